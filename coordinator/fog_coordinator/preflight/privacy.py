@@ -28,13 +28,13 @@ def privacy_problems(job: Job, file: JobFile, node_table: NodeTable) -> list[str
 
     As a side effect, set `job.simulated` if any node derives its secrets from a seed, so that they protect nothing.
     """
-    kinds = {
+    privacy_support = {
         name: node.profile.privacy
         for name in sorted(job.participants())
         if (node := node_table.get(name)) is not None and node.online
     }
-    job.simulated = "simulated" in kinds.values()
-    if outdated_nodes := [name for name, kind in kinds.items() if not kind]:
+    job.simulated = "simulated" in privacy_support.values()
+    if outdated_nodes := [name for name, support in privacy_support.items() if not support]:
         return [
             (
                 f"privacy: the agents of {format_list(outdated_nodes, 8)} are too old for secure aggregation and "
@@ -74,21 +74,25 @@ def _row_share_refusals(job: Job, file: JobFile, node_table: NodeTable) -> Itera
             for assignment in cluster
             if (node := node_table.get(assignment.node)) and node.profile.max_row_share
         }
-        if not limits or not all(
-            (rows := {assignment.node: _example_count(job, assignment, node_table) for assignment in cluster}).values()
-        ):
+        if not limits:
+            continue
+        rows = {assignment.node: _example_count(job, assignment, node_table) for assignment in cluster}
+        if not all(rows.values()):
             continue
         size = group_size(file, len(cluster))
         for name, limit in limits.items():
             largest_others = sorted((count for other, count in rows.items() if other != name), reverse=True)[: size - 1]
-            if reason := row_share_refusal(max_row_share(rows[name], largest_others, share_threshold(size)), limit):
+            row_share = max_row_share(rows[name], largest_others, share_threshold(size))
+            if reason := row_share_refusal(row_share, limit):
                 yield f"{name}: {reason}"
 
 
 def _example_count(job: Job, assignment: Assignment, node_table: NodeTable) -> int:
     """Return the number of rows in the task's slot, or 0 until its worker is ready."""
     node = node_table.get(assignment.node)
-    examples = node.workers[job.id].examples if node is not None and wait_reason_of(job, node) is None else None
+    if node is None or wait_reason_of(job, node) is not None:
+        return 0
+    examples = node.workers[job.id].examples
     return 0 if examples is None else examples.rows.get(assignment.slot, 0)
 
 
@@ -106,9 +110,10 @@ def _cluster_problem(job: Job, file: JobFile) -> str | None:
                 f"the cluster of {format_list(nodes)} has fewer than the {MIN_GROUP_SIZE} nodes that a sum needs; "
                 "add nodes to it, change `topology`, or use fedavg"
             )
-        if head not in lowest_heads and (
-            ("compressed" in file.method and file.compression) or (not lowest_heads and file.averaging.rule != "mean")
-        ):
+        if head in lowest_heads:
+            continue
+        is_compressed = "compressed" in file.method and file.compression
+        if is_compressed or (not lowest_heads and file.averaging.rule != "mean"):
             return (
                 "`compression` and `aggregation` apply only above the lowest cluster heads, "
                 f"and {format_list(nodes, 4)} have none; add a layer to `topology`"

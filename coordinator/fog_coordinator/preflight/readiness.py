@@ -67,9 +67,8 @@ def preflight(job: Job, node_table: NodeTable) -> tuple[list[PendingNode], list[
     for name in sorted(job.participants()):
         node = node_table.get(name)
         if node is None or node.state == OFFLINE or node.leaving:
-            pending.append(
-                PendingNode(name, "absent", node.since if node is not None and not node.online else job.since)
-            )
+            absent_since = node.since if node is not None and not node.online else job.since
+            pending.append(PendingNode(name, "absent", absent_since))
             continue
         wait_reason = wait_reason_of(job, node)
         if wait_reason == "refused":
@@ -104,16 +103,18 @@ def skippable_nodes(
     A node can be skipped if it only holds data, and is absent or has not become ready within `rules.prepare_s`. The
     job's quorum (the fraction of data nodes that a round needs) must be below 1, and the remaining nodes must reach it.
     """
-    absent = list(pending)
-    names = {item.node for item in absent}
+    pending_nodes = list(pending)
+    names = {item.node for item in pending_nodes}
     if not names:
         return ()
     needs_all = (
         file.stragglers.quorum >= 1.0
-        or any(item.online and now - item.since < rules.prepare_s for item in absent)
+        or any(item.online and now - item.since < rules.prepare_s for item in pending_nodes)
         or any(assignment.movable and assignment.node in names for assignment in job.assignments)
     )
-    passed = sum(name not in names for name in job.roster)
-    if needs_all or not names <= {*job.roster} or passed < quorum_size(file.stragglers.quorum, len(job.roster)):
+    ready_count = sum(name not in names for name in job.roster)
+    if needs_all or not names <= set(job.roster):
+        return None
+    if ready_count < quorum_size(file.stragglers.quorum, len(job.roster)):
         return None
     return tuple(sorted(names))

@@ -34,20 +34,21 @@ def encoded_inputs(job: Job, node_table: NodeTable, keys: IdentityKeys | None) -
     Raises:
         ConfigError: The job has no usable vocabulary.
     """
-    sets = example_sets(job, node_table)
-    examples_by_node = sets.get("", {})  # the empty key stands for the job's main data set
+    examples_by_dataset = example_sets(job, node_table)
+    examples_by_node = examples_by_dataset.get("", {})  # the empty key stands for the job's main data set
     if not any(examples.columns for examples in examples_by_node.values()):
         return None
-    raw = raw_inputs(job, sets)
-    words = (_node_vocabulary(job, node, examples, keys) for node, examples in examples_by_node.items())
-    return with_encoded_columns(raw, merge_vocabularies(raw.features, column_kinds(raw), words))
+    raw = raw_inputs(job, examples_by_dataset)
+    vocabularies = (_node_vocabulary(job, node, examples, keys) for node, examples in examples_by_node.items())
+    return with_encoded_columns(raw, merge_vocabularies(raw.features, column_kinds(raw), vocabularies))
 
 
 def _node_vocabulary(job: Job, node: str, examples: ExampleSummary, keys: IdentityKeys | None) -> Vocabulary:
     try:
         if job.sealed and keys is not None and "word" in column_kinds(examples):
             return open_example_vocabulary(keys, node, (job.id, job.submitted_at), examples)
-        check_vocabulary(examples, words := vocabulary_of(examples))
+        words = vocabulary_of(examples)
+        check_vocabulary(examples, words)
         return words
     except WireError as error:
         raise ConfigError(
@@ -64,12 +65,11 @@ def recompute_layout(entry: JobEntry) -> None:
     if not (encoding_changes_shape(job.inputs) and entry.method.gives_model):
         return
     try:
-        shapes = resolve_model(
-            with_encoded_input_shape(file.model, job.inputs), None, job.classes.output_count if job.classes else None
-        ).parameter_shapes()
+        model_section = with_encoded_input_shape(file.model, job.inputs)
+        output_count = job.classes.output_count if job.classes else None
+        shapes = resolve_model(model_section, None, output_count).parameter_shapes()
     except ConfigError:  # the job was recovered from its nodes before any worker had reported its classes
         job.layout = ""
         return
-    job.layout = shared_layout(
-        file, {name: ("F64" if file.train.dtype == "float64" else "F32", shape) for name, shape in shapes.items()}
-    )
+    dtype = "F64" if file.train.dtype == "float64" else "F32"
+    job.layout = shared_layout(file, {name: (dtype, shape) for name, shape in shapes.items()})

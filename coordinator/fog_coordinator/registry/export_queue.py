@@ -63,7 +63,8 @@ class CheckQueue:
 
     def recent_failure(self, check: CheckModel) -> str | None:
         """Return why the same check failed recently, or None if it did not."""
-        return self._failures.get(check.subject, (None, 0.0))[0]
+        reason, _ = self._failures.get(check.subject, (None, 0.0))
+        return reason
 
     def add(self, check: CheckModel) -> None:
         """Queue a check, unless it is queued already."""
@@ -81,10 +82,10 @@ class CheckQueue:
         self._effects.write(JournalRow("checks", (number,), None))
         self._failures.pop(check.subject, None)
         if outcome.verdict != "sound" and check.claimed_export is None:
-            self._failures[check.subject] = (
-                outcome.reason,
-                now + RETRY_S if outcome.verdict == "unknown" and check.number else inf,
-            )
+            # A pushed file has the version number 0 until it has passed.
+            may_retry = outcome.verdict == "unknown" and check.number != 0
+            expires_at = now + RETRY_S if may_retry else inf
+            self._failures[check.subject] = (outcome.reason, expires_at)
             if len(self._failures) > MAX_REMEMBERED_FAILURES:
                 del self._failures[next(iter(self._failures))]
 
@@ -98,4 +99,8 @@ class CheckQueue:
             self._effects.emit(next(iter(self)))
 
     def on_timer(self, now: float) -> None:
-        self._failures = {subject: failure for subject, failure in self._failures.items() if now < failure[1]}
+        self._failures = {
+            subject: (reason, expires_at)
+            for subject, (reason, expires_at) in self._failures.items()
+            if now < expires_at
+        }

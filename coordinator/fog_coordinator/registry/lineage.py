@@ -43,17 +43,20 @@ def inherited_account(spec: Mapping[str, Any], models: ModelRegistry) -> Lineage
     public. Ancestors that are missing or were trained without effective DP are listed as unprotected.
     """
     accounts: list[LineageAccount] = []
-    parents, counted = deque(_parents(spec)), set[str]()
+    parents = deque(_parents(spec))
+    counted = set[str]()
     while parents:
         parent = parents.popleft()
-        name, version = printable(parent.reference, 64), _find_version(parent, models)
+        name = printable(parent.reference, 64)
+        version = _find_version(parent, models)
         if ":" not in parent.reference or (version is not None and version.card is None):
             accounts.append(LineageAccount(public=(name,)))
         elif version is None:
             accounts.append(LineageAccount(unprotected=(f"{name} (not in the registry)",)))
         elif version.ref not in counted:
             assert version.card is not None
-            card, grandparents = version.card, list(_parents(_spec_of(version)))
+            card = version.card
+            grandparents = list(_parents(_spec_of(version)))
             counted.add(version.ref)
             accounts.append(card.lineage or single_job_account(card.privacy))
             if card.lineage:
@@ -85,11 +88,9 @@ def version_privacy(version: ModelVersion, models: ModelRegistry) -> JobPrivacy 
 
 
 def with_version_privacy(version: ModelVersion, models: ModelRegistry) -> ModelVersion:
-    return (
-        version
-        if version.card is None
-        else replace(version, card=replace(version.card, privacy=version_privacy(version, models)))
-    )
+    if version.card is None:
+        return version
+    return replace(version, card=replace(version.card, privacy=version_privacy(version, models)))
 
 
 def _spec_of(version: ModelVersion) -> dict[str, Any]:
@@ -106,12 +107,17 @@ def _parents(spec: Mapping[str, Any]) -> Iterator[_Parent]:
         yield _Parent(retrain["model"], retrain.get("source"))
     if model.get("weights"):
         yield _Parent(str(model["weights"]), model.get("weights_file", {}))
-    references, files = learner.get("weights") or (), learner.get("weight_files")
+    references = learner.get("weights") or ()
+    files = learner.get("weight_files")
     for reference in map(str, references if isinstance(references, list | tuple) else [references]):
         yield _Parent(reference, files.get(reference, {}) if isinstance(files, dict) else {})
 
 
 def _find_version(parent: _Parent, models: ModelRegistry) -> ModelVersion | None:
     name, _, number = parent.reference.partition(":")
-    version = models.get(name, int(number)) if number.isdecimal() and len(number) < 10 else None
-    return version if version is not None and parent.file in (None, msgspec.to_builtins(version.source)) else None
+    if not number.isdecimal() or len(number) >= 10:
+        return None
+    version = models.get(name, int(number))
+    if version is None or parent.file not in (None, msgspec.to_builtins(version.source)):
+        return None
+    return version

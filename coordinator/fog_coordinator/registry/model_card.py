@@ -32,7 +32,8 @@ def build_model_card(entry: JobEntry, kept_round: int = 0, final_records: Iterab
         kept_round: The earlier round whose weights were kept and are described, or 0 for the last round.
         final_records: The records of rounds that are not in the job's history yet.
     """
-    job, file, final_records = entry.job, entry.file, tuple(final_records)
+    job, file = entry.job, entry.file
+    final_records = tuple(final_records)
     sources = _source_inputs(entry) if entry.method.branches else {}
     class_names = (
         job.classes.names if job.classes is not None and len(job.classes.names) == job.classes.output_count else ()
@@ -62,14 +63,14 @@ def build_model_card(entry: JobEntry, kept_round: int = 0, final_records: Iterab
 
 def _anomaly_threshold(entry: JobEntry, kept_round: int, final_records: Iterable[RoundRecord]) -> Threshold | UnsetType:
     """Return the threshold for anomaly scores from the newest evaluated round up to `kept_round` (0 means any)."""
-    records = {
-        record.round: record for record in (*(item.record for item in entry.history.rounds.values()), *final_records)
-    }
+    stored_records = (closed_round.record for closed_round in entry.history.rounds.values())
+    records = {record.round: record for record in (*stored_records, *final_records)}
     for round_number in sorted(records, reverse=True):
-        if (
-            round_number <= (kept_round or round_number)
-            and 0 < (score := records[round_number].numbers.get(THRESHOLD, 0.0)) <= MAX_SAFE_INTEGER
-        ):
+        if kept_round and round_number > kept_round:
+            continue
+        metrics = records[round_number].numbers
+        score = metrics.get(THRESHOLD, 0.0)
+        if 0 < score <= MAX_SAFE_INTEGER:
             return Threshold(score, entry.file.evaluation.false_alarm_share, round_number)
     return UNSET
 

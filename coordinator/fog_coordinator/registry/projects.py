@@ -61,18 +61,18 @@ def job_base_weights(spec: Mapping[str, Any]) -> dict[str, StoredFile]:
 def result_base_weights(version: ModelVersion) -> list[str]:
     """List `NAME:N` of the base weights that a result needs, because it holds only what was trained."""
     card = version.card
-    base_references = (
-        [str(card.model.get("weights"))]
-        if card is not None and card.seed is not UNSET and "weights_file" in card.model
-        else []
-    )
+    base_references: list[str] = []
+    # A card with a seed means that the frozen base was left out of the result, and must be built again.
+    if card is not None and card.seed is not UNSET and "weights_file" in card.model:
+        base_references.append(str(card.model.get("weights")))
     if card is not None and is_pretrained(card.model):
         base_references.append(str(card.model.get("source")))
     return [name for name in (*base_references, *_result_learner_files(version).weight_files) if name != version.ref]
 
 
 def _result_learner_files(version: ModelVersion) -> LearnerFiles:
-    return _job_projects_or_empty({"learner": version.card and version.card.learner}).get("learner", LearnerFiles())
+    learner_section = None if version.card is None else version.card.learner
+    return _job_projects_or_empty({"learner": learner_section}).get("learner", LearnerFiles())
 
 
 def _job_projects_or_empty(spec: Mapping[str, Any]) -> dict[str, LearnerFiles]:

@@ -81,9 +81,15 @@ class Registrar:
 
         `on_export` is called with the current time whenever an export succeeds or fails.
         """
-        self._models, self._job_table, self._nodes, self._files = models, job_table, nodes, files
-        self._audit, self._operators, self._effects = audit, operators, effects
-        self._keep_versions, self._on_export = keep_versions, on_export
+        self._models = models
+        self._job_table = job_table
+        self._nodes = nodes
+        self._files = files
+        self._audit = audit
+        self._operators = operators
+        self._effects = effects
+        self._keep_versions = keep_versions
+        self._on_export = on_export
         self._protected_refs = {version.ref for version in models}
         self._protected_until: float | None = None
         files.claims.append(self._needed_digests)  # protects these files from garbage collection
@@ -92,10 +98,10 @@ class Registrar:
 
     def add(self, now: float, version: ModelVersion) -> ModelVersion:
         """Register a version under the next number, and prune the old versions beyond the limit."""
-        served = [
+        numbers_in_use = [
             number for job in self._job_table.jobs for name, number in job.model_versions() if name == version.name
         ]
-        version = self._models.add(replace(version, created_at=now), after=max(served, default=0))
+        version = self._models.add(replace(version, created_at=now), after=max(numbers_in_use, default=0))
         if self._keep_versions is not None:
             self._prune(now, version, self._keep_versions)
         return version
@@ -107,20 +113,17 @@ class Registrar:
         """
         job = entry.job
         if files.model is not None:
-            version = self.add(
-                now, replace(_version_from_result(entry, files.model), provenance=self._base_provenance(entry))
-            )
+            version = _version_from_result(entry, files.model)
+            version = self.add(now, replace(version, provenance=self._base_provenance(entry)))
             job.registered_as = version.number
             self._effects.write(entry.log.add(now, f"its model is {version.ref} in the registry"))
         job.personalised_models = files.personalised
         if job.personalised_digests:
-            self._effects.write(
-                entry.log.add(
-                    now,
-                    f"its result has the personalised models of {len(job.personalised_digests)} of "
-                    f"{len(job.personalised_models)} nodes",
-                )
+            line = (
+                f"its result has the personalised models of {len(job.personalised_digests)} of "
+                f"{len(job.personalised_models)} nodes"
             )
+            self._effects.write(entry.log.add(now, line))
         for export in files.exports:
             job.digest = ""  # the result of an export job is a list of exports, and has no weights
             if job.pinned_model is not None and (exported := self._models.get(*job.pinned_model)) is not None:
@@ -202,18 +205,13 @@ class Registrar:
             yield from self._files.store.names()
         yield from (file.digest for version in self._models for file in version.files)
         for job in (entry.job for entry in self._job_table.live):  # the version's export may have been replaced since
-            served = (
-                (file for served_version in job.serving.all_versions for file in files_of(served_version.export))
-                if job.serving is not None
-                else ()
-            )
-            yield from (file.digest for file in (*job.files, *served))
+            served_versions = job.serving.all_versions if job.serving is not None else ()
+            served_files = (file for served in served_versions for file in files_of(served.export))
+            yield from (file.digest for file in (*job.files, *served_files))
         yield from (digest for job in self._job_table.jobs for digest in job.personalised_digests)
         for check in self._models.checks:
-            yield from (
-                file.digest
-                for file in (check.source, *(files_of(check.claimed_export) if check.claimed_export else ()))
-            )
+            export_files = files_of(check.claimed_export) if check.claimed_export else ()
+            yield from (file.digest for file in (check.source, *export_files))
 
 
 def _card_for_export(version: ModelVersion, entry: JobEntry) -> ModelCard | None:
@@ -225,9 +223,12 @@ def _card_for_export(version: ModelVersion, entry: JobEntry) -> ModelCard | None
 
 
 def _version_from_result(entry: JobEntry, source: StoredFile) -> ModelVersion:
-    job, retrain = entry.job, entry.file.retrain
-    metrics, reads_data = without_breakdowns(job.metrics), entry.method.reads_data and entry.file.learner is UNSET
-    reads_data &= not retrain or retrain.old_rows > 0
+    job = entry.job
+    retrain = entry.file.retrain
+    metrics = without_breakdowns(job.metrics)
+    reads_data = entry.method.reads_data and entry.file.learner is UNSET
+    if retrain:  # `old_rows` is the fraction of each batch that comes from the job's `data` section
+        reads_data = reads_data and retrain.old_rows > 0
     primary_metrics = {
         metric.name: metrics[metric.name] for metric in entry.method.headline_of(entry.file) if metric.name in metrics
     }

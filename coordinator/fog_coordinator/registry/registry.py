@@ -72,13 +72,14 @@ class ModelRegistry:
         The value is the error if the record has an unknown format, and None if it is damaged.
         """
         for name, number, record, copies_differ in load_records(tables):
-            self._records.setdefault(name, {})[number] = (
-                record if isinstance(record, VersionRecord) else VersionRecord(0, None)
-            )
-            if not isinstance(record, VersionRecord):
+            records = self._records.setdefault(name, {})
+            if isinstance(record, VersionRecord):
+                records[number] = record
+                if copies_differ:  # the journal's row and its backup on disk disagree
+                    effects.write(record_row(name, number, record))
+            else:
+                records[number] = VersionRecord(revision=0, version=None)  # keeps the number from being reused
                 self.unreadable[name, number] = record
-            elif copies_differ:  # the journal's row and its backup on disk disagree
-                effects.write(record_row(name, number, record))
 
     def __iter__(self) -> Iterator[ModelVersion]:
         return (version for name in self._records for version in self.versions(name))
@@ -108,11 +109,10 @@ class ModelRegistry:
             and not any(selector in version.tags for version in versions)
         )
         for model, number in sorted(self.unreadable):
-            if model == name and (
-                selector == number
-                or is_unknown_tag
-                or (selector == LATEST and all(version.number < number for version in versions))
-            ):
+            if model != name:
+                continue
+            may_be_latest = selector == LATEST and all(version.number < number for version in versions)
+            if selector == number or is_unknown_tag or may_be_latest:
                 raise ConfigError(self._unreadable_reason(name, number))
         if not versions and name in MODELS:
             raise ConfigError(
@@ -128,7 +128,7 @@ class ModelRegistry:
         for version in reversed(versions):
             if selector in (LATEST, version.number, *version.tags):
                 return version
-        available = ", ".join(str(each) for version in versions for each in (version.number, *version.tags))
+        available = ", ".join(str(label) for version in versions for label in (version.number, *version.tags))
         raise ConfigError(
             f"model {name!r} has no {'version' if isinstance(selector, int) else 'tag'} {selector}; it has {available}"
         )
@@ -212,7 +212,8 @@ class ModelRegistry:
         """
         if self.unreadable.get((name, number)) is not None:
             raise FormatError(self._unreadable_reason(name, number))
-        for old in [other for other in self._records[name] if self.was_removed(name, other)][:-MAX_TOMBSTONES]:
+        tombstones = [other for other in self._records[name] if self.was_removed(name, other)]
+        for old in tombstones[:-MAX_TOMBSTONES]:
             del self._records[name][old]
             self._effects.write(record_row(name, old, None))
         self.unreadable.pop((name, number), None)
@@ -223,7 +224,8 @@ class ModelRegistry:
 
     def _write_record(self, name: str, number: int, version: ModelVersion | None) -> None:
         records = self._records.setdefault(name, {})
-        records[number] = VersionRecord(records[number].revision + 1 if number in records else 1, version)
+        revision = records[number].revision + 1 if number in records else 1
+        records[number] = VersionRecord(revision, version)
         self._effects.write(record_row(name, number, records[number]))
 
     def _unreadable_reason(self, name: str, number: int) -> str:

@@ -36,11 +36,9 @@ class ResultFiles(Struct, frozen=True):
     @property
     def digests(self) -> list[str]:
         personalised_digests = {model.digest for model in self.personalised.values() if isinstance(model, Blob)}
-        return sorted(
-            {file.digest for export in self.exports for file in files_of(export)}
-            | ({self.model.digest} if self.model else set())
-            | personalised_digests
-        )
+        export_digests = {file.digest for export in self.exports for file in files_of(export)}
+        model_digests = {self.model.digest} if self.model else set()
+        return sorted(export_digests | model_digests | personalised_digests)
 
 
 def result_files(method: Method, result: Result, weights: str, contents: Mapping[str, memoryview]) -> ResultFiles:
@@ -62,9 +60,9 @@ def result_files(method: Method, result: Result, weights: str, contents: Mapping
         return ResultFiles()
     if method.gives_exports:
         return ResultFiles(exports=_decode_exports(result, contents))
-    return ResultFiles(
-        StoredFile(weights, len(contents[weights])) if method.gives_model and weights in contents else None
-    )
+    if method.gives_model and weights in contents:
+        return ResultFiles(model=StoredFile(weights, len(contents[weights])))
+    return ResultFiles()
 
 
 def _decode_exports(result: Result, contents: Mapping[str, memoryview]) -> tuple[Export, ...]:

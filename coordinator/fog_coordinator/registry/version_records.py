@@ -46,13 +46,15 @@ def load_records(tables: JournalTables) -> Iterator[tuple[str, int, VersionRecor
     rows = dict(tables.get(VERSION_ROWS, []))
     copies = dict(tables[VERSION_COPIES]) if VERSION_COPIES in tables else rows
     for key in sorted({*rows, *copies}):
-        name, number, bodies = str(key[0]), int(key[1]), dict.fromkeys([rows.get(key, b""), copies.get(key, b"")])
+        name, number = str(key[0]), int(key[1])
+        bodies = dict.fromkeys([rows.get(key, b""), copies.get(key, b"")])  # one item if the two are equal
         try:
             records = [record for body in bodies if (record := _decode_record(body, f"{name}:{number}")) is not None]
         except FormatError as error:
             yield name, number, error, False
         else:
-            yield name, number, max(records, key=lambda record: record.revision, default=None), len(bodies) > 1
+            newest = max(records, key=lambda record: record.revision, default=None)
+            yield name, number, newest, len(bodies) > 1
 
 
 def _decode_record(body: bytes, ref: str) -> VersionRecord | None:

@@ -22,31 +22,34 @@ def model_uses(job_table: JobTable, nodes: NodeTable, models: ModelRegistry) -> 
     Jobs that have not ended count as uses. A module or base weights are also used by the versions trained with them.
     """
     uses: dict[str, tuple[ModelUse, ...]] = {}
+
+    def add_uses(reference: str, *new_uses: ModelUse) -> None:
+        uses[reference] = (*uses.get(reference, ()), *new_uses)
+
     for job in (entry.job for entry in job_table.live):
         for name, number in sorted(job.model_versions()):
             states = {assignment.node: serving_state(job, nodes.get(assignment.node)) for assignment in job.assignments}
             serving_nodes = tuple(
                 sorted(node for node, state in states.items() if state is not None and state.active_version == number)
             )
-            uses[f"{name}:{number}"] = (
-                *uses.get(f"{name}:{number}", ()),
-                ModelUse(job=job.id, purpose=_purpose(job, number), nodes=serving_nodes),
-            )
+            add_uses(f"{name}:{number}", ModelUse(job=job.id, purpose=_purpose(job, number), nodes=serving_nodes))
         for module_pin in pinned_modules(job.spec).values():
-            uses[module_pin.reference] = (*uses.get(module_pin.reference, ()), ModelUse(job=job.id, purpose="code"))
-        for base in job_base_weights(job.spec):
-            uses[base] = (*uses.get(base, ()), ModelUse(job=job.id, purpose="input"))
+            add_uses(module_pin.reference, ModelUse(job=job.id, purpose="code"))
+        for base_reference in job_base_weights(job.spec):
+            add_uses(base_reference, ModelUse(job=job.id, purpose="input"))
     uses_by_module: dict[tuple[str, ...], list[ModelUse]] = {}
     for version in models:
-        for base in result_base_weights(version):
-            uses[base] = (*uses.get(base, ()), ModelUse(model=version.ref, purpose="input"))
+        for base_reference in result_base_weights(version):
+            add_uses(base_reference, ModelUse(model=version.ref, purpose="input"))
         if (module := version.trained_module) is not None:
             uses_by_module.setdefault((module.name, *module.code_identity), []).append(
                 ModelUse(model=version.ref, purpose="code")
             )
     for version in models:
-        if version.module is not None and (users := uses_by_module.get((version.name, *version.module.code_identity))):
-            uses[version.ref] = (*uses.get(version.ref, ()), *users)
+        if version.module is None:
+            continue
+        if module_uses := uses_by_module.get((version.name, *version.module.code_identity)):
+            add_uses(version.ref, *module_uses)
     return uses
 
 

@@ -120,13 +120,13 @@ class Adoption:
         """
         job_table, rules = self._fleet_state.job_table, self._fleet_state.rules
         for worker in node.workers.values():
-            if (
-                worker.phase == READY
-                and (entry := job_table.get(worker.job)) is not None
-                and 0 < worker.view <= entry.job.view
-            ):
+            if worker.phase != READY:
+                continue
+            entry = job_table.get(worker.job)
+            if entry is not None and 0 < worker.view <= entry.job.view:
                 entry.up_to_date_nodes.add(node.node)
-        jobs, reported_jobs = [], self._fleet_state.desired_state.reported_jobs(node)
+        jobs = []
+        reported_jobs = self._fleet_state.desired_state.reported_jobs(node)
         for job in self._fleet_state.desired_state.jobs_to_adopt(node):
             serves = job in self._pending_tables or (job in job_table and job_table[job].job.serves)
             request_key = (f"{job}/{node.node}" if serves else job, reported_jobs[job].partial_table)
@@ -175,7 +175,8 @@ class Adoption:
 
     def discard_job(self, name: str) -> bool:
         """End a job that only the nodes know, and return whether there was one of this name."""
-        desired_state, nodes = self._fleet_state.desired_state, self.nodes_with_job(name)
+        desired_state = self._fleet_state.desired_state
+        nodes = self.nodes_with_job(name)
         for node in nodes:
             _remember(desired_state.ended_jobs, (name, desired_state.reported_jobs(node)[name].submitted_at), None)
             desired_state.mark_changed(node.node)
@@ -202,7 +203,7 @@ class Adoption:
                 fleet_state.remove_job(entry.job)
                 fleet_state.job_table.forgotten.discard(table.job)
                 entry = None
-            live = (peer.node for peer in table.placement.tasks if peer.live)
+            live_nodes = (peer.node for peer in table.placement.tasks if peer.live)
             if not is_authentic:
                 reason = (
                     "its table was not made by this coordinator; "
@@ -221,7 +222,7 @@ class Adoption:
                 if fleet_state.desired_state.reported_jobs(node)[table.job].view > entry.job.view:
                     entry.distrusted_nodes.add(node.node)
             elif not (should_pause := self._should_pause(table)) and (
-                unadmitted_names := unadmitted_nodes(fleet_state.node_table, live)
+                unadmitted_names := unadmitted_nodes(fleet_state.node_table, live_nodes)
             ):
                 _remember(
                     self.unadoptable,
@@ -258,18 +259,17 @@ class Adoption:
 
     def _on_partial_table(self, now: float, node: Node, table: DesiredJob, in_grace_period: bool) -> None:
         """Handle a part of a newer table. It is used only once the full table has failed to arrive in time."""
-        fleet_state, partial_table = self._fleet_state, table.placement
+        fleet_state = self._fleet_state
+        partial_table = table.placement
         _remember(self._partial_since, table.job, self._partial_since.get(table.job, now))
         if in_grace_period or now - self._partial_since[table.job] <= TABLE_TIMEOUT_S:
             return
         entry = fleet_state.job_table.get(table.job)
-        if (
-            entry is not None
-            and entry.job.assignments
-            and (full_table := _merge_tables(fleet_state.desired_state.placement(entry.job), partial_table)) is not None
-        ):
-            self._adopt(now, node.node, replace(table, placement=full_table))
-            return
+        if entry is not None and entry.job.assignments:
+            full_table = _merge_tables(fleet_state.desired_state.placement(entry.job), partial_table)
+            if full_table is not None:
+                self._adopt(now, node.node, replace(table, placement=full_table))
+                return
         # The root (the top aggregator) has the full table, as has its buddy, which replicates its checkpoints.
         full_table_nodes = [
             *(peer.node for peer in partial_table.tasks if peer.task == partial_table.root),
@@ -285,7 +285,8 @@ class Adoption:
 
     def _on_serving_table(self, now: float, node: Node, table: DesiredJob) -> None:
         """Handle a node's part of the table of a serving job."""
-        fleet_state, entry = self._fleet_state, self._fleet_state.job_table.get(table.job)
+        fleet_state = self._fleet_state
+        entry = self._fleet_state.job_table.get(table.job)
         is_newer = (
             entry is None
             or table.placement.view > entry.job.view
@@ -296,16 +297,17 @@ class Adoption:
                 entry.distrusted_nodes.add(node.node)
             return
         self._first_asked_at.pop((node.node, table.job), None)
-        if not (tables := self._collect_tables(now, node, table)):
+        tables = self._collect_tables(now, node, table)
+        if not tables:
             return
-        several = len(tables) > 1
+        has_several_tables = len(tables) > 1
         if entry is None or entry.job.state != RUNNING:
-            first = min(tables, key=lambda name: _authority_sort_key(tables[name]))
-            self._adopt(now, first, tables.pop(first))
+            leading_node = min(tables, key=lambda name: _authority_sort_key(tables[name]))
+            self._adopt(now, leading_node, tables.pop(leading_node))
         if tables and (entry := fleet_state.job_table.get(table.job)) is not None:
             entry.received_tables |= tables
             fleet_state.schedule_reconcile(now, entry.job)
-            if several:  # adopt the rest now, before any node is sent a table that lacks them
+            if has_several_tables:  # adopt the rest now, before any node is sent a table that lacks them
                 self.adopt_serving_tables(now, entry)
 
     def _collect_tables(self, now: float, node: Node, table: DesiredJob) -> dict[str, DesiredJob]:
@@ -367,16 +369,14 @@ class Adoption:
             return []
         fleet_state = self._fleet_state
         jobs = [job for job in fleet_state.desired_state.jobs_to_adopt(node) if job not in fleet_state.job_table]
-        lines = {
-            job: f"{'runs' if job in node.workers else 'holds'} {job}, which this coordinator does not know"
-            for job in jobs
-        }
-        return [
-            f"{line}: {self.unadoptable[job]}; `fogctl job cancel {job} --discard` ends it"
-            if job in self.unadoptable
-            else f"{line} yet"
-            for job, line in lines.items()
-        ]
+        lines = []
+        for job in jobs:
+            line = f"{'runs' if job in node.workers else 'holds'} {job}, which this coordinator does not know"
+            if job in self.unadoptable:
+                lines.append(f"{line}: {self.unadoptable[job]}; `fogctl job cancel {job} --discard` ends it")
+            else:
+                lines.append(f"{line} yet")
+        return lines
 
     def _have_all_reported(self, table: DesiredJob, should_pause: bool) -> bool:
         """Whether every node with a live task has reported what it runs. For a job to be paused, all tasks count."""
@@ -387,7 +387,8 @@ class Adoption:
 
     def _adopt(self, now: float, node: str, table: DesiredJob) -> None:
         """Create or update a job from the table that `node` has sent, or record why that is impossible."""
-        fleet_state, name = self._fleet_state, table.job
+        fleet_state = self._fleet_state
+        name = table.job
         try:
             file, method = fleet_state.check_job(table.spec)
         except ConfigError as error:
@@ -401,7 +402,8 @@ class Adoption:
             return
         self.unadoptable.pop(name, None)
         self._partial_since.pop(name, None)
-        entry, should_pause = fleet_state.job_table.get(name), self._should_pause(table)
+        entry = fleet_state.job_table.get(name)
+        should_pause = self._should_pause(table)
         if entry is None:
             entry = fleet_state.job_table.add(_job_from_table(now, table, file, method))
             entry.job.inherited_privacy = inherited_account(table.spec, fleet_state.models)
@@ -415,7 +417,8 @@ class Adoption:
         restore_capacities(job, fleet_state.node_table)
         job.max_incarnations[node] = max(job.max_incarnations.get(node, 0), table.min_incarnation)
         if should_pause:
-            _pause(now, job, PauseRecord(age_s=job.age_s(now)) if table.pause is UNSET else table.pause, fleet_state)
+            pause = PauseRecord(age_s=job.age_s(now)) if table.pause is UNSET else table.pause
+            _pause(now, job, pause, fleet_state)
         entry.invalidate_index()
         for other in fleet_state.node_table:
             if other.online and name in other.workers:
@@ -464,7 +467,8 @@ def _pause(now: float, job: Job, pause: PauseRecord, fleet_state: FleetState) ->
     Its view is not raised, so that any later table of a node still counts.
     """
     if job.under_way:
-        job.started_at, job.paused_s = now - pause.age_s, 0.0
+        job.started_at = now - pause.age_s
+        job.paused_s = 0.0
     job.max_incarnations |= {
         node: max(incarnation, job.max_incarnations.get(node, 0))
         for node, incarnation in pause.stale_incarnations.items()
@@ -513,24 +517,31 @@ def _job_from_table(now: float, table: DesiredJob, file: JobFile, method: Method
         file, method, table.spec, id=table.job, user=table.user, token=token, submitted_at=table.submitted_at or now
     )
     job.replanned = True
-    job.sealed = table.grant is not None if table.pause is UNSET else table.pause.sealed
+    if table.pause is UNSET:
+        job.sealed = table.grant is not None  # the grant carries the job's key
+    else:
+        job.sealed = table.pause.sealed
     return job
 
 
 def adopt_assignments(now: float, job: Job, table: DesiredJob, file: JobFile, method: Method) -> None:
     """Give the job the assignments of the table, as if this coordinator had placed them."""
     placement = table.placement
-    live = method.serves or any(peer.live for peer in placement.tasks)
+    is_live = method.serves or any(peer.live for peer in placement.tasks)
     if job.state != RUNNING:
-        begun = live or table.pause is not UNSET or any(peer.since for peer in placement.tasks)
-        job.state, job.since, job.reason = (RUNNING if live else PREPARING), now, ""
-        job.started_at = now - table.age_s if begun else None
-        job.paused_at, job.paused_s = (now if begun and not live else None), 0.0
-    index = {task.task: task.index for task in free_tasks(file, method)}
+        has_begun = is_live or table.pause is not UNSET or any(peer.since for peer in placement.tasks)
+        job.state = RUNNING if is_live else PREPARING
+        job.since = now
+        job.reason = ""
+        job.started_at = now - table.age_s if has_begun else None
+        job.paused_at = now if has_begun and not is_live else None
+        job.paused_s = 0.0
+    task_indices = {task.task: task.index for task in free_tasks(file, method)}
     job.spec = table.spec
     job.planned_settings = {}
     job.memory_needs = dict(memory_needs_by_role(file, method))
-    job.adopted, job.files = True, table.files
+    job.adopted = True
+    job.files = table.files
     job.apply_job_file(file, method)
     if job.serves:
         # The other nodes send their rows themselves.
@@ -538,10 +549,12 @@ def adopt_assignments(now: float, job: Job, table: DesiredJob, file: JobFile, me
         job.max_incarnations = {}
         _adopt_serving_row(now, job, table, file, method)
         return
-    job.assignments = [_assignment_from_peer(now, peer, method, placement.fetch, index) for peer in placement.tasks]
+    job.assignments = [
+        _assignment_from_peer(now, peer, method, placement.fetch, task_indices) for peer in placement.tasks
+    ]
     mark_inheritable_tasks(job.assignments, file, method)
-    nodes = {peer.slot: peer.node for peer in placement.tasks if peer.slot >= 0}
-    job.roster = [nodes[slot] for slot in sorted(nodes)]
+    nodes_by_slot = {peer.slot: peer.node for peer in placement.tasks if peer.slot >= 0}
+    job.roster = [nodes_by_slot[slot] for slot in sorted(nodes_by_slot)]
     job.view = placement.view
     job.replica_holders = dict(placement.buddies)
     job.row_terms = dict(placement.terms)  # each node's restrictions on moving training data
@@ -550,7 +563,8 @@ def adopt_assignments(now: float, job: Job, table: DesiredJob, file: JobFile, me
     if placement.tree is not UNSET:
         # The aggregation tree may change while the job runs, so its inner tasks get no checkpoint replicas.
         for assignment in job.assignments:
-            assignment.stateful &= assignment.binding != "tree"  # as in auto_tree.assign_tree
+            if assignment.binding == "tree":
+                assignment.stateful = False
     job.ingress = dict(placement.ingress)  # the clients that may send requests to the job
     job.published_ingress = dict(placement.ingress)
     job.inputs = table.inputs
@@ -566,7 +580,8 @@ def _receiver_rows(table: DesiredJob) -> list[Peer]:
 def _adopt_serving_row(now: float, job: Job, table: DesiredJob, file: JobFile, method: Method) -> None:
     """Add the task of a node's table to a serving job. For an entry node, add its helpers and chains too."""
     assert table.deployment is not None
-    (peer,), deployment = _receiver_rows(table), table.deployment
+    (peer,) = _receiver_rows(table)
+    deployment = table.deployment
     split_state = (job.serving.split_state if job.serving is not None else None) or new_split_state(file)
     job.serving = adopt_serving_state(now, job, peer.node, deployment, table.placement.view)
     job.serving.split_state = split_state
@@ -579,20 +594,18 @@ def _adopt_serving_row(now: float, job: Job, table: DesiredJob, file: JobFile, m
         existing.incarnation = assignment.incarnation
         existing.live_since_view = assignment.live_since_view
         existing.last_instance = assignment.last_instance
-    job.adopted, job.view = True, max(job.view, table.placement.view)
+    job.adopted = True
+    job.view = max(job.view, table.placement.view)
     job.max_incarnations[peer.node] = max(job.max_incarnations.get(peer.node, 0), peer.incarnation)
     if split_state is not None and split_state.plan.is_cut and not deployment.is_helper:
-        for helper in (
-            row
-            for row in table.placement.tasks
-            if row.task in deployment.links and not job.assignment_index.on_node(row.node)
-        ):
-            add_assignment(job, _assignment_from_peer(now, helper, method, {}, {}))
+        for helper in table.placement.tasks:
+            if helper.task in deployment.links and not job.assignment_index.on_node(helper.node):
+                add_assignment(job, _assignment_from_peer(now, helper, method, {}, {}))
         adopt_cuts(now, job, split_state, deployment)
 
 
 def _assignment_from_peer(
-    now: float, peer: Peer, method: Method, checkpoint_sources: Mapping[str, str], index: Mapping[str, int]
+    now: float, peer: Peer, method: Method, checkpoint_sources: Mapping[str, str], task_indices: Mapping[str, int]
 ) -> Assignment:
     """Rebuild an assignment from a row of a table.
 
@@ -600,6 +613,11 @@ def _assignment_from_peer(
     counts as one that has run, until its node reports more (see `live_workers.runs_last_instance`).
     """
     role = method.role(peer.role)
+    if peer.live:
+        last_instance = (peer.node, peer.incarnation)
+    else:
+        has_run = peer.since > 0  # `since` is the view in which the task last went live
+        last_instance = ("", 1 if has_run else 0)
     return Assignment(
         task=peer.task,
         role=peer.role,
@@ -611,10 +629,10 @@ def _assignment_from_peer(
         parent=peer.parent,
         home=(peer.site, peer.tier) if role.bound == "tree" else ("", ""),
         layer=peer.layer,
-        index=index.get(peer.task, 0),
+        index=task_indices.get(peer.task, 0),
         incarnation=peer.incarnation,
         live_since_view=peer.since,
-        last_instance=(peer.node, peer.incarnation) if peer.live else ("", int(peer.since > 0)),
+        last_instance=last_instance,
         checkpoint_source=checkpoint_sources.get(peer.task, ""),
         live_link=peer.link,
         examples=peer.examples,

@@ -78,22 +78,27 @@ def _migrate_history(job: Job, rounds: list[dict[str, Any]]) -> list[JournalRow]
     """
     spans: list[UsageSpan] = []
     rows: list[JournalRow] = []
-    sent, joules, total_j = 0, 0.0, fsum(job.energy_j.values())
-    share = (job.energy().value or 0.0) / total_j if total_j else 0.0
+    sent_bytes = 0
+    joules = 0.0
+    total_j = fsum(job.energy_j.values())
+    # Version 1 also counted idle power and preparation, so scale its joules to the total that the job now reports.
+    energy_scale = (job.energy().value or 0.0) / total_j if total_j else 0.0
     for stored in rounds:
         closed_round = msgspec.convert(stored, ClosedRound)
-        number, before = closed_round.record.round, (sent, joules)
-        sent, joules = max(sent, stored["bytes"]), max(joules, stored["joules"] or 0.0)
-        spans.append(UsageSpan(number, number, sent - before[0], (joules - before[1]) * share))
+        number = closed_round.record.round
+        previous_bytes, previous_joules = sent_bytes, joules
+        sent_bytes = max(sent_bytes, stored["bytes"])
+        joules = max(joules, stored["joules"] or 0.0)
+        spans.append(UsageSpan(number, number, sent_bytes - previous_bytes, (joules - previous_joules) * energy_scale))
         rows.append(JournalRow("rounds", (job.id, number), msgspec.msgpack.encode(closed_round)))
     if not spans:
         return []
     next_round = spans[-1].last + 1
-    spans.append(
-        UsageSpan(next_round, next_round, max(0, job.sent_bytes().payload - sent), max(0.0, total_j - joules) * share)
-    )
+    remaining_bytes = max(0, job.sent_bytes().payload - sent_bytes)
+    remaining_joules = max(0.0, total_j - joules) * energy_scale
+    spans.append(UsageSpan(next_round, next_round, remaining_bytes, remaining_joules))
     pages = [
-        UsageRow(joules=total_j * share),
+        UsageRow(joules=total_j * energy_scale),
         *(UsageRow(spans[first : first + SPANS_PER_PAGE]) for first in range(0, len(spans), SPANS_PER_PAGE)),
     ]
     return [

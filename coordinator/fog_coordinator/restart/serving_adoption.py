@@ -28,13 +28,16 @@ def adopt_serving_state(now: float, job: Job, node: str, deployment: Deployment,
     `view` is the version of the node's placement table. A rollout that was under way ends with the job's version
     according to the newest table. A node that is stuck on another version keeps it.
     """
-    serving, stable = job.serving, deployment.stable_release or deployment.active
+    serving = job.serving
+    stable_release = deployment.stable_release or deployment.active
     # A rollout that this coordinator has started is newer than any adopted view.
     adopted_view = serving.active.adopted_view if serving is not None and _has_no_known_rollout(serving) else 0
     if serving is None or view > (adopted_view or job.view):
-        scales = dict(serving.active.scales) if serving is not None and serving.active.export == stable.export else {}
-        active = ServedVersion(stable.version, stable.export, scales, view, stable.exits)
-        if serving is not None and _has_no_known_rollout(serving) and serving.active.version == stable.version:
+        scales = {}
+        if serving is not None and serving.active.export == stable_release.export:
+            scales = dict(serving.active.scales)
+        active = ServedVersion(stable_release.version, stable_release.export, scales, view, stable_release.exits)
+        if serving is not None and _has_no_known_rollout(serving) and serving.active.version == stable_release.version:
             serving.active = active
         else:
             serving = ServingJobState(deployment.model, active, memory=serving.memory if serving else {})
@@ -42,12 +45,12 @@ def adopt_serving_state(now: float, job: Job, node: str, deployment: Deployment,
         serving.memory.setdefault(node, NodeMemory(deployment.max_batch))
     if (
         deployment.stable_release is not None
-        and stable.version == serving.active.version
+        and stable_release.version == serving.active.version
         and _has_no_known_rollout(serving)
     ):
         # The node is stuck on another version, so record a finished rollout in which it lags behind.
         node_version = deployment.active.version
-        old, new = sorted((node_version, stable.version))
+        old, new = sorted((node_version, stable_release.version))
         phase: RolloutPhase = "done" if node_version == old else "rolled_back"
         serving.rollout = serving.rollout or Rollout(
             old, new, RolloutPolicy(), now, phase=phase, reason=LOST_REASON, adopted=True
@@ -56,7 +59,7 @@ def adopt_serving_state(now: float, job: Job, node: str, deployment: Deployment,
         serving.other_versions.setdefault(
             node_version, ServedVersion(node_version, deployment.active.export, exits=deployment.active.exits)
         )
-    for release in (stable, deployment.active):
+    for release in (stable_release, deployment.active):
         served = serving.other_versions.get(release.version, serving.active)
         if release.scale is not None and served.export == release.export:
             served.scales[node] = release.scale
@@ -69,7 +72,8 @@ def adopt_cuts(now: float, job: Job, split_state: SplitState, deployment: Deploy
         [task for task in deployment.links if job.assignment_of(task) is not None]
     )
     chains = deployment.active.split.chains if deployment.active.split is not None else ()
-    if chains := tuple(chain for chain in chains if set(chain.tasks[1:]).issubset(cuts.helpers)):
+    chains = tuple(chain for chain in chains if set(chain.tasks[1:]).issubset(cuts.helpers))
+    if chains:
         # If the plan wants a split, a chain without helpers is only a fallback.
         is_local_fallback = not chains[0].hops and bool(split_state.plan.cuts)
         cuts.versions[deployment.active.version] = CutChoice(

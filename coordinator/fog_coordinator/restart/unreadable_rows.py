@@ -50,21 +50,23 @@ def drop_unreadable_rows(tables: JournalTables) -> tuple[JournalTables, tuple[st
 
     The rows are not deleted from the journal.
     """
-    readable_tables, lines = dict(tables), []
+    readable_tables = dict(tables)
+    lines = []
     for name, decode in DECODERS.items():
-        bad: list[tuple[str, str]] = []
-        rows = []
+        failures: list[tuple[str, str]] = []
+        readable_rows = []
         for key, body in tables.get(name, []):
             try:
                 decode(body)
             except Exception as error:  # whatever is wrong with one row, the others are read
-                bad.append(("/".join(map(str, key)), str(error)[:MAX_REASON_CHARS]))
+                failures.append(("/".join(map(str, key)), str(error)[:MAX_REASON_CHARS]))
             else:
-                rows.append((key, body))
-        if bad:
-            readable_tables[name] = rows
+                readable_rows.append((key, body))
+        if failures:
+            readable_tables[name] = readable_rows
+            first_key, first_reason = failures[0]
             lines.append(
-                f"the journal's table {name} has {len(bad)} rows that cannot be read and are left out; "
-                f"the first, {bad[0][0]}: {bad[0][1]}"
+                f"the journal's table {name} has {len(failures)} rows that cannot be read and are left out; "
+                f"the first, {first_key}: {first_reason}"
             )
     return readable_tables, tuple(lines)

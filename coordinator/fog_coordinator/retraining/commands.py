@@ -37,7 +37,8 @@ def start_loop(core: Core, now: float, user: str, request: StartLoop) -> LoopSta
         raise ConfigError(f"spec: larger than {MAX_SPEC_BYTES // 1024} KiB: too large for a loop file")
     file = config.convert({**request.spec, "model": request.model}, LoopFile)
     core.models.resolve(file.model)  # raises if the model is unknown
-    if (serving_job := serving_job_of(core, file.model)) is None or serving_job.serving is None:
+    serving_job = serving_job_of(core, file.model)
+    if serving_job is None or serving_job.serving is None:
         raise Refused(f"no job serves {file.model}; `fogctl serve {file.model}` starts one")
     if serving_job.name == file.model:
         raise Refused(
@@ -54,7 +55,10 @@ def start_loop(core: Core, now: float, user: str, request: StartLoop) -> LoopSta
     loop = core.loops.by_model.get(file.model) or Loop(file, user, now)
     if not loop.stopped and loop.user != user:
         raise Refused(f"{loop.user} runs a loop for {file.model}; `fogctl loop stop {file.model}` ends it")
-    loop.file, loop.user, loop.started_at, loop.stopped = file, user, now, False
+    loop.file = file
+    loop.user = user
+    loop.started_at = now
+    loop.stopped = False
     core.loops.write(loop)
     step_loop(core, now, loop)
     return _loop_status(core, now, loop)
@@ -80,29 +84,36 @@ def read_loops(core: Core, now: float, model: str) -> LoopList:
 
 
 def _require_loop(core: Core, model: str) -> Loop:
-    if model not in (loops := core.loops.by_model):
-        raise ConfigError(
-            f"loop {model!r}: "
-            f"{config.unknown_name_message(model, sorted(loops), 'loop') if loops else 'there is none; see `fogctl docs loop`'}"
-        )
+    loops = core.loops.by_model
+    if model not in loops:
+        if loops:
+            hint = config.unknown_name_message(model, sorted(loops), "loop")
+        else:
+            hint = "there is none; see `fogctl docs loop`"
+        raise ConfigError(f"loop {model!r}: {hint}")
     return loops[model]
 
 
 def _loop_status(core: Core, now: float, loop: Loop) -> LoopStatus:
-    model, serving_job = loop.file.model, serving_job_of(core, loop.file.model)
+    model = loop.file.model
+    serving_job = serving_job_of(core, loop.file.model)
     labels = FleetLabels.from_reports(serving_job, core.node_table) if serving_job else FleetLabels()
-    state: Any = "stopped" if loop.stopped else loop.current_cycle.phase if loop.current_cycle else "watching"
-    version = (
-        core.models.get(model, serving_job.serving.active.version) if serving_job and serving_job.serving else None
-    )
+    state: Any
+    if loop.stopped:
+        state = "stopped"
+        line = "`fogctl loop start FILE` lets it go on"
+    else:
+        state = loop.current_cycle.phase if loop.current_cycle else "watching"
+        line = core.loops.wait_reasons.get(model, "the coordinator has just started")
+    version = None
+    if serving_job and serving_job.serving:
+        version = core.models.get(model, serving_job.serving.active.version)
     return LoopStatus(
         now=now,
         model=model,
         user=loop.user,
         state=state,
-        line="`fogctl loop start FILE` lets it go on"
-        if loop.stopped
-        else core.loops.wait_reasons.get(model, "the coordinator has just started"),
+        line=line,
         new_labels=labels.count_new_since(loop.used_label_counts | loop.pending_label_counts),
         accuracy=labels.accuracy,
         drifting=labels.drifting,

@@ -71,11 +71,10 @@ def step_loops(core: Core, now: float) -> None:
 def step_loop(core: Core, now: float, loop: Loop) -> None:
     """Advance the loop's cycle, or start one if it is due, and record what it waits for. An error fails the cycle."""
     try:
-        status_line = (
-            _advance_cycle(core, now, loop, loop.current_cycle)
-            if loop.current_cycle
-            else _start_cycle_if_due(core, now, loop)
-        )
+        if loop.current_cycle:
+            status_line = _advance_cycle(core, now, loop, loop.current_cycle)
+        else:
+            status_line = _start_cycle_if_due(core, now, loop)
     except FogError as error:
         status_line = str(error)
         if loop.current_cycle:
@@ -85,14 +84,8 @@ def step_loop(core: Core, now: float, loop: Loop) -> None:
 
 def serving_job_of(core: Core, model: str) -> Job | None:
     """Return the live job that serves the model, or None."""
-    return next(
-        (
-            entry.job
-            for entry in core.job_table.live
-            if entry.job.serving is not None and entry.job.serving.model == model
-        ),
-        None,
-    )
+    jobs = (entry.job for entry in core.job_table.live)
+    return next((job for job in jobs if job.serving is not None and job.serving.model == model), None)
 
 
 def end_cycle(core: Core, now: float, loop: Loop, phase: CyclePhase, outcome: str) -> str:
@@ -103,25 +96,23 @@ def end_cycle(core: Core, now: float, loop: Loop, phase: CyclePhase, outcome: st
     for step in ("train", "export"):
         if (job := _find_job(core, loop, step)) is not None and job.state not in ENDED_STATES:
             core.cancel(now, job)
-    if (
-        (serving_job := serving_job_of(core, loop.file.model))
-        and (rollout := _find_rollout(serving_job, loop))
-        and not rollout.settled
-    ):
-        with core.rollout_controller.edit_rollout(now, serving_job):
-            rollout.roll_back(truncate_text(outcome))
-    loop.used_label_counts, loop.pending_label_counts, loop.cycle_file = (
-        loop.used_label_counts | (loop.pending_label_counts if phase in ("promoted", "rejected") else {}),
-        {},
-        None,
-    )
+    if serving_job := serving_job_of(core, loop.file.model):
+        rollout = _find_rollout(serving_job, loop)
+        if rollout and not rollout.settled:
+            with core.rollout_controller.edit_rollout(now, serving_job):
+                rollout.roll_back(truncate_text(outcome))
+    if phase in ("promoted", "rejected"):
+        loop.used_label_counts = loop.used_label_counts | loop.pending_label_counts
+    loop.pending_label_counts = {}
+    loop.cycle_file = None
     _update_cycle(core, loop, phase=phase, ended_at=now, outcome=truncate_text(outcome))
     return outcome
 
 
 def _start_cycle_if_due(core: Core, now: float, loop: Loop) -> str:
     """Start a cycle if the triggers fire and nothing is in the way. Return the loop's status line."""
-    file, serving_job = loop.file, serving_job_of(core, loop.file.model)
+    file = loop.file
+    serving_job = serving_job_of(core, loop.file.model)
     if serving_job is None or serving_job.serving is None or serving_job.state != RUNNING:
         return f"waits for a running job that serves {file.model}"
     if reason := core.operators.refusal(loop.user, SubmitJob.command, "submit"):
@@ -129,11 +120,12 @@ def _start_cycle_if_due(core: Core, now: float, loop: Loop) -> str:
     check_label_gate(serving_job.serving)
     labels = FleetLabels.from_reports(serving_job, core.node_table)
     # A label total that has gone down means that the node's store of captured requests was created anew.
-    if reset_nodes := [
+    reset_nodes = [
         name
         for name, capture in labels.captures.items()
         if not capture.problem and capture.labels_total < loop.used_label_counts.get(name, 0)
-    ]:
+    ]
+    if reset_nodes:
         loop.used_label_counts |= dict.fromkeys(reset_nodes, 0)
         core.loops.write(loop)
     due, reason = check_triggers(now, loop, labels)
@@ -143,20 +135,17 @@ def _start_cycle_if_due(core: Core, now: float, loop: Loop) -> str:
         return f"waits for the rollout of {file.model}:{serving_job.serving.rollout.new_version}"
     if same_name_job := next((entry.job for entry in core.job_table.live if entry.job.name == file.model), None):
         return f"waits for the end of job {same_name_job.id}, which has the model's name"
-    if now < (core.started_at or 0.0) + core.rules.offline_after_s and any(
-        node.awaits_heartbeat for node in core.node_table
-    ):
+    has_just_started = now < (core.started_at or 0.0) + core.rules.offline_after_s
+    if has_just_started and any(node.awaits_heartbeat for node in core.node_table):
         return "waits for the first reports of the nodes"
     if not (nodes := _training_nodes(core, file, labels)):
         return "none of the nodes that job.nodes.select admits has labelled examples"
     cycle_number = loop.cycles[-1].number + 1 if loop.cycles else 1
-    loop.cycles.append(
-        cycle := Cycle(number=cycle_number, started_at=now, parent=serving_job.serving.active.version, reason=reason)
-    )
+    cycle = Cycle(number=cycle_number, started_at=now, parent=serving_job.serving.active.version, reason=reason)
+    loop.cycles.append(cycle)
     loop.pending_label_counts = {name: capture.labels_total for name, capture in labels.captures.items()}
-    loop.cycle_file = replace(
-        file, job={**file.job, "nodes": {**file.job.get("nodes", {}), "select": {"names": nodes}, "count": None}}
-    )
+    nodes_section = {**file.job.get("nodes", {}), "select": {"names": nodes}, "count": None}
+    loop.cycle_file = replace(file, job={**file.job, "nodes": nodes_section})
     core.loops.write(loop)
     core.audit.record_change(now, loop.user, loop.token("begin"), "loop.cycle", f"{file.model} cycle={cycle_number}")
     return _advance_cycle(core, now, loop, cycle)
@@ -168,19 +157,20 @@ def _training_nodes(core: Core, file: LoopFile, labels: FleetLabels) -> list[str
     `old_rows` is the fraction of each batch that comes from the original training data. If it is above 0, nodes without
     labels take part too, so that the model does not forget their data.
     """
-    nodes, captures = msgspec.convert(file.job.get("nodes", {}), Nodes), labels.captures
-    names = (
-        [*captures]
-        if nodes.select == Nodes().select
-        else [node.node for node in node_selection.matching_nodes(nodes, core.node_table) if node.node in captures]
-    )
+    nodes = msgspec.convert(file.job.get("nodes", {}), Nodes)
+    captures = labels.captures
+    if nodes.select == Nodes().select:  # the loop file does not restrict the nodes
+        names = list(captures)
+    else:
+        names = [node.node for node in node_selection.matching_nodes(nodes, core.node_table) if node.node in captures]
     labelled = [name for name in names if captures[name].labelled > captures[name].held_out]
     return names if labelled and file.old_rows else labelled
 
 
 def _advance_cycle(core: Core, now: float, loop: Loop, cycle: Cycle) -> str:
     """Take the next step of an open cycle, and return the loop's status line."""
-    file, serving_job = loop.cycle_file or loop.file, serving_job_of(core, loop.file.model)
+    file = loop.cycle_file or loop.file
+    serving_job = serving_job_of(core, loop.file.model)
     if cycle.phase != "gating" and now > cycle.started_at + file.timeout_s:
         raise JobFailed(f"it took longer than timeout_s; {core.loops.wait_reasons.get(file.model, cycle.phase)}")
     if cycle.phase == "training":
@@ -189,23 +179,15 @@ def _advance_cycle(core: Core, now: float, loop: Loop, cycle: Cycle) -> str:
         return f"{file.model}:{cycle.version} waits for a running job that serves {file.model}"
     if (rollout := _find_rollout(serving_job, loop)) is not None:
         status_line = rollout_line(file.model, rollout)
-        if rollout.settled:
-            return end_cycle(
-                core,
-                now,
-                loop,
-                "promoted" if rollout.phase == "done" else "rejected" if rollout.rejected else "failed",
-                status_line,
-            )
-        return "; ".join(filter(None, (status_line, rollout_advice(file.model, rollout) if rollout.stalled else "")))
-    if (active_version := serving.active.version) != cycle.parent:
-        return end_cycle(
-            core,
-            now,
-            loop,
-            "promoted" if active_version == cycle.version else "stopped",
-            f"an operator has chosen {file.model}:{active_version}",
-        )
+        if not rollout.settled:
+            advice = rollout_advice(file.model, rollout) if rollout.stalled else ""
+            return "; ".join(filter(None, (status_line, advice)))
+        if rollout.phase == "done":
+            return end_cycle(core, now, loop, "promoted", status_line)
+        return end_cycle(core, now, loop, "rejected" if rollout.rejected else "failed", status_line)
+    if (active_version := serving.active.version) != cycle.parent:  # the parent is the version that was retrained
+        phase: CyclePhase = "promoted" if active_version == cycle.version else "stopped"
+        return end_cycle(core, now, loop, phase, f"an operator has chosen {file.model}:{active_version}")
     version = core.models.resolve(f"{file.model}:{cycle.version}")
     if wait_reason := _advance_export(core, now, loop, version, serving.active.export.precision):
         return wait_reason
@@ -215,9 +197,8 @@ def _advance_cycle(core: Core, now: float, loop: Loop, cycle: Cycle) -> str:
     _update_cycle(core, loop, phase="gating")
     # Every node is a canary: it compares both versions on its own labels before the switch.
     policy = {"canary": 1.0, "labels": msgspec.to_builtins(file.gate)}
-    return start_rollout(
-        core, now, loop.user, loop.token("gate"), StartRollout(serving_job.id, version.ref, policy)
-    ).line
+    reply = start_rollout(core, now, loop.user, loop.token("gate"), StartRollout(serving_job.id, version.ref, policy))
+    return reply.line
 
 
 def _advance_training(core: Core, now: float, loop: Loop, cycle: Cycle, file: LoopFile) -> str:
@@ -237,8 +218,10 @@ def _advance_training(core: Core, now: float, loop: Loop, cycle: Cycle, file: Lo
 def _advance_export(core: Core, now: float, loop: Loop, version: ModelVersion, precision: Precision) -> str | None:
     """Return what the export waits for, or None once it exists. Submit an export job if one is needed."""
     export = core.models.export(version, precision)
-    if not isinstance(export, MissingExport) or export.pending:
-        return export.reason if isinstance(export, MissingExport) else None
+    if not isinstance(export, MissingExport):
+        return None
+    if export.pending:
+        return export.reason
     if precision == "float32" and not needs_torch(version):
         raise JobFailed(export.reason)
     spec = export_job_spec(version, precision)
@@ -257,10 +240,10 @@ def _job_line(core: Core, now: float, job: Job) -> str:
 
 
 def _find_or_submit_job(core: Core, now: float, loop: Loop, step: str, spec: dict[str, Any]) -> Job:
-    return (
-        _find_job(core, loop, step)
-        or core.job_table[job_commands.submit(core, now, loop.user, "", SubmitJob(spec, loop.token(step))).job].job
-    )
+    if existing := _find_job(core, loop, step):
+        return existing
+    job_id = job_commands.submit(core, now, loop.user, "", SubmitJob(spec, loop.token(step))).job
+    return core.job_table[job_id].job
 
 
 def _find_job(core: Core, loop: Loop, step: str) -> Job | None:

@@ -24,7 +24,8 @@ from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_coordinator.state.retraining import Loop
 
 RETRY_S: Final = 60.0
-"""The delay after a failed cycle. It doubles with each further failure, up to a day."""
+"""The delay after a failed cycle. It doubles with each further failure, up to MAX_RETRY_S."""
+MAX_RETRY_S: Final = 86_400.0
 MIN_SCORED_LABELS: Final = 20
 """The number of scored labels that the accuracy needs before it can trigger a cycle."""
 
@@ -63,21 +64,19 @@ class FleetLabels(Struct, frozen=True):
     @property
     def accuracy(self) -> float | None:
         """The served version's accuracy over all nodes, weighted by their scored labels, or None if there are none."""
-        return (
-            sum(capture.judged * (capture.accuracy or 0.0) for capture in self.captures.values()) / self.scored_count
-            if self.scored_count
-            else None
-        )
+        if not self.scored_count:
+            return None
+        correct_count = sum(capture.judged * (capture.accuracy or 0.0) for capture in self.captures.values())
+        return correct_count / self.scored_count
 
     def count_new_since(self, used_label_counts: Mapping[str, int]) -> int:
         """Return how many stored labels are new, given each node's label total that earlier cycles have used."""
-        return min(
-            MAX_SAFE_INTEGER,
-            sum(
-                max(0, min(capture.labelled, capture.labels_total - used_label_counts.get(name, 0)))
-                for name, capture in self.captures.items()
-            ),
+        # `labels_total` counts all labels ever received, and `labelled` only those that the node still stores.
+        new_counts = (
+            max(0, min(capture.labelled, capture.labels_total - used_label_counts.get(name, 0)))
+            for name, capture in self.captures.items()
         )
+        return min(MAX_SAFE_INTEGER, sum(new_counts))
 
 
 def check_triggers(now: float, loop: Loop, labels: FleetLabels) -> tuple[bool, str]:
@@ -86,30 +85,27 @@ def check_triggers(now: float, loop: Loop, labels: FleetLabels) -> tuple[bool, s
     A cycle needs enough new and held-out labels, and the pause after the last cycle (`rest_s`) must be over. If the
     loop sets `accuracy_below` or `every_s`, one of those must be met as well.
     """
-    file, trigger, new_labels, accuracy = (
-        loop.file,
-        loop.file.trigger,
-        labels.count_new_since(loop.used_label_counts),
-        labels.accuracy,
-    )
+    file = loop.file
+    trigger = loop.file.trigger
+    new_labels = labels.count_new_since(loop.used_label_counts)
+    accuracy = labels.accuracy
     last_cycle = loop.cycles[-1] if loop.cycles else None
     drift_suffix = f"; drift on {format_list(labels.drifting)}" if labels.drifting else ""
     if not labels.captures:
         return False, f"no node reports that it captures {file.model}; check policy.capture.models of their agents"
     if new_labels < trigger.labels:
         return False, f"waits for labels: {new_labels} of {trigger.labels} new ones{drift_suffix}"
-    if (
-        held_out := sum(min(MAX_COMPARED_ROWS, capture.held_out) for capture in labels.captures.values())
-    ) < file.gate.min_labels:
+    held_out = sum(min(MAX_COMPARED_ROWS, capture.held_out) for capture in labels.captures.values())
+    if held_out < file.gate.min_labels:
         return False, f"waits for labels: {held_out} are held out, and the gate needs {file.gate.min_labels}"
     failures = len(list(itertools.takewhile(lambda cycle: cycle.phase == "failed", reversed(loop.cycles))))
-    backoff_s = max(trigger.rest_s, min(86_400.0, RETRY_S * 2 ** (failures - 1)) if failures else 0.0)
-    if (
-        last_cycle is not None
-        and (ended_at := last_cycle.ended_at or 0.0) >= loop.started_at
-        and now < ended_at + backoff_s
-    ):
-        return False, f"rests for another {ended_at + backoff_s - now:.0f} s after cycle {last_cycle.number}"
+    retry_delay_s = min(MAX_RETRY_S, RETRY_S * 2 ** (failures - 1)) if failures else 0.0
+    pause_s = max(trigger.rest_s, retry_delay_s)
+    if last_cycle is not None:
+        ended_at = last_cycle.ended_at or 0.0
+        # Starting the loop again cuts the pause short.
+        if ended_at >= loop.started_at and now < ended_at + pause_s:
+            return False, f"rests for another {ended_at + pause_s - now:.0f} s after cycle {last_cycle.number}"
     unmet_conditions = []
     if trigger.accuracy_below is not UNSET:
         if accuracy is None or labels.scored_count < MIN_SCORED_LABELS:
@@ -122,10 +118,9 @@ def check_triggers(now: float, loop: Loop, labels: FleetLabels) -> tuple[bool, s
         else:
             unmet_conditions.append(f"accuracy {accuracy:.3f} is not below {trigger.accuracy_below:g}")
     if trigger.every_s is not UNSET:
-        if (
-            failures
-            or (remaining_s := (last_cycle.started_at if last_cycle else loop.started_at) + trigger.every_s - now) <= 0
-        ):
+        last_started_at = last_cycle.started_at if last_cycle else loop.started_at
+        remaining_s = last_started_at + trigger.every_s - now
+        if failures or remaining_s <= 0:
             return True, f"{new_labels} new labels; the schedule is due{drift_suffix}"
         unmet_conditions.append(f"the schedule is due in {remaining_s:.0f} s")
     return not unmet_conditions, "; ".join([f"{new_labels} new labels", *unmet_conditions]) + drift_suffix

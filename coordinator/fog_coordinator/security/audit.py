@@ -65,7 +65,8 @@ class AuditTrail:
         self._add(now, user, command, subject, "done")
 
     def record_refusal(self, now: float, user: str, command: str, subject: str, reason: str) -> None:
-        user, command = printable(user, MAX_FIELD_CHARS), printable(command, MAX_FIELD_CHARS)
+        user = printable(user, MAX_FIELD_CHARS)
+        command = printable(command, MAX_FIELD_CHARS)
         previous = self._entries.get(self._last_refusals.get((user, command), -1))
         if previous is None or now - previous.at >= MERGE_WINDOW_S:
             self._add(now, user, command, subject, reason)

@@ -45,7 +45,8 @@ class BrokerUsers:
         self.managed = managed
         self._directory = directory or DynamicSecurity()
         self._members: dict[str, str] = {}
-        self._nonce, self._effects = nonce, effects
+        self._nonce = nonce
+        self._effects = effects
         self._temporary_users: dict[str, TemporaryUser] = {}
         self._desired_markers: dict[str, str] = {}
         """The marker that each user should have at the broker. An empty one means that the user should be deleted."""
@@ -104,10 +105,15 @@ class BrokerUsers:
         ]
 
     def on_connected(self) -> None:
-        self._connected, self._broker_markers, self._awaits_response, self._due_at = True, None, False, 0.0
+        self._connected = True
+        self._broker_markers = None
+        self._awaits_response = False
+        self._due_at = 0.0
 
     def on_disconnected(self) -> None:
-        self._connected, self._broker_markers, self._unconfirmed_since = False, None, None
+        self._connected = False
+        self._broker_markers = None
+        self._unconfirmed_since = None
 
     def next_timer(self) -> float | None:
         return self._due_at if self.managed and self._connected else None
@@ -123,7 +129,8 @@ class BrokerUsers:
             self._due_at = self._unconfirmed_since = None
             return
         self._batch_count += 1
-        self._awaits_response, self._due_at = True, now + self._directory.timeout_s
+        self._awaits_response = True
+        self._due_at = now + self._directory.timeout_s
         if self._unconfirmed_since is None:
             self._unconfirmed_since = now
         changes = tuple(
@@ -140,16 +147,22 @@ class BrokerUsers:
         if not self._awaits_response or listing.batch != self._batch_id:
             return
         markers = self._broker_markers = listing.markers
+        # Forget the deletions that the listing confirms.
         self._desired_markers = {
             user: marker
             for user, marker in self._desired_markers.items()
             if marker or markers is None or user in markers
         }
-        batch_users, self._batch_users, self._awaits_response = self._batch_users, [], False
+        batch_users = self._batch_users
+        self._batch_users = []
+        self._awaits_response = False
         if markers is None or (listing.error and not all(map(self.is_confirmed, batch_users))):
-            self._error, self._due_at = listing.error, now + RETRY_S
+            self._error = listing.error
+            self._due_at = now + RETRY_S
         else:
-            self._error, self._unconfirmed_since, self._due_at = None, None, now
+            self._error = None
+            self._unconfirmed_since = None
+            self._due_at = now
 
     @property
     def _batch_id(self) -> str:
@@ -170,13 +183,12 @@ class BrokerUsers:
         if user in self._desired_markers:
             return self._desired_markers[user] or self._members.get(user, "")
         marker = (self._broker_markers or {}).get(user, "")
-        return (
-            marker
-            if marker == BLOCKED_MARKER
-            else self._members.get(
-                user, "" if marker.startswith((TEMPORARY_USER_PREFIX, f"{MEMBER_PREFIX}operator")) else marker
-            )
-        )
+        if marker == BLOCKED_MARKER:
+            return marker
+        if user in self._members:
+            return self._members[user]
+        is_temporary_or_operator = marker.startswith((TEMPORARY_USER_PREFIX, f"{MEMBER_PREFIX}operator"))
+        return "" if is_temporary_or_operator else marker
 
     def _users_to_change(self) -> Iterator[str]:
         if (markers := self._broker_markers) is not None:

@@ -33,23 +33,26 @@ class ErrorDetailsTable:
 
     def receive(self, keys: IdentityKeys, node: str, old_report: WorkerState | None, new_report: WorkerState) -> None:
         """Store the full texts in a worker's report, if they are new and were sealed by that node."""
-        if new_report.error_details is UNSET or (
-            old_report is not None and old_report.error_details == new_report.error_details
-        ):
+        if new_report.error_details is UNSET:
+            return
+        if old_report is not None and old_report.error_details == new_report.error_details:
             return
         with suppress(WireError):
-            for short_text, full_text in open_error_details(
+            full_texts = open_error_details(
                 keys, node, (new_report.job, new_report.submitted_at), new_report.error_details
-            ).items():
-                self._by_reference.setdefault(
-                    REFERENCE_PATTERN.findall(short_text)[-1], (short_text, printable(full_text))
-                )
+            )
+            for short_text, full_text in full_texts.items():
+                reference = REFERENCE_PATTERN.findall(short_text)[-1]
+                self._by_reference.setdefault(reference, (short_text, printable(full_text)))
         while len(self._by_reference) > MAX_STORED_ERRORS:
             del self._by_reference[next(iter(self._by_reference))]
 
     def with_full_texts(self, reply: Reply) -> Reply:
         """Return the reply with the full texts. It must not travel unsealed."""
-        if not self._by_reference or b" (error " not in (encoded := msgspec.msgpack.encode(reply)):
+        if not self._by_reference:
+            return reply
+        encoded = msgspec.msgpack.encode(reply)
+        if b" (error " not in encoded:  # every reference begins like this
             return reply
         return replace(
             reply,
@@ -59,10 +62,11 @@ class ErrorDetailsTable:
 
     def _expand_references(self, value: Any) -> Any:
         if isinstance(value, dict):
-            return {key: self._expand_references(each) for key, each in value.items()}
+            return {key: self._expand_references(item) for key, item in value.items()}
         if isinstance(value, list):
-            return [self._expand_references(each) for each in value]
+            return [self._expand_references(item) for item in value]
         if isinstance(value, str):
             for reference in set(REFERENCE_PATTERN.findall(value)) & self._by_reference.keys():
-                value = value.replace(*self._by_reference[reference])[:MAX_TEXT_CHARS]
+                short_text, full_text = self._by_reference[reference]
+                value = value.replace(short_text, full_text)[:MAX_TEXT_CHARS]
         return value

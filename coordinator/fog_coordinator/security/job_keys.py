@@ -67,7 +67,8 @@ class JobKeys:
 
     def __init__(self, nonce: str, keys: IdentityKeys | None) -> None:
         """Start without job keys. `nonce` identifies this process. Without `keys`, no job has members."""
-        self._nonce, self._keys = nonce, keys
+        self._nonce = nonce
+        self._keys = keys
         self._epochs: dict[str, KeyEpoch] = {}
         self._sealers: dict[str, Sealer] = {}
         self._epoch_count = 0
@@ -85,21 +86,18 @@ class JobKeys:
             node.node: certificate_holder for node in nodes if (certificate_holder := key_recipient(node)) is not None
         }
         previous = self._epochs.get(job.id)
-        lost_members = (
-            []
-            if previous is None
-            else sorted(
-                name
-                for name, certificate_holder in previous.members.items()
-                if not _has_same_public_key(certificate_holder, members.get(name))
-            )
+        previous_members = {} if previous is None else previous.members
+        lost_members = sorted(
+            name
+            for name, certificate_holder in previous_members.items()
+            if not _has_same_public_key(certificate_holder, members.get(name))
         )
         if self._keys is None:
             return []
-        epoch = self._epochs[job.id] = (
-            self._new_epoch(job, self._keys) if previous is None or lost_members else previous
-        )
-        epoch.members, epoch.cipher = members, choose_cipher(node.profile.aes for node in nodes)
+        epoch = self._new_epoch(job, self._keys) if previous is None or lost_members else previous
+        self._epochs[job.id] = epoch
+        epoch.members = members
+        epoch.cipher = choose_cipher(node.profile.aes for node in nodes)
         self._sealer(job, self._keys).set_key(epoch.key, epoch.cipher)
         return lost_members
 
@@ -163,10 +161,8 @@ class JobKeys:
         """Return the wrapped key with which a user sends inference requests to the job. The job must have members."""
         assert self._keys is not None
         epoch = self._epochs[job.id]
-        return IngressKey(
-            epoch.cipher,
-            self._keys.wrap(user_key(self._keys.primitives, epoch.key, user.name).secret, user, USER_KEY_CONTEXT),
-        )
+        key = user_key(self._keys.primitives, epoch.key, user.name)
+        return IngressKey(epoch.cipher, self._keys.wrap(key.secret, user, USER_KEY_CONTEXT))
 
     def sealer(self, job: Job) -> Sealer | None:
         """Return the object that decrypts the job's result, or None if the coordinator has no keys of its own."""
@@ -178,13 +174,8 @@ class JobKeys:
 
     def _new_epoch(self, job: Job, keys: IdentityKeys) -> KeyEpoch:
         self._epoch_count += 1
-        return KeyEpoch(
-            self._epoch_count,
-            job_key(
-                keys.primitives,
-                keys.derive_secret(f"key {self._epoch_count} of process {self._nonce}: {job.id} {job.submitted_at}"),
-            ),
-        )
+        secret = keys.derive_secret(f"key {self._epoch_count} of process {self._nonce}: {job.id} {job.submitted_at}")
+        return KeyEpoch(self._epoch_count, job_key(keys.primitives, secret))
 
     def _sealer(self, job: Job, keys: IdentityKeys) -> Sealer:
         if job.id not in self._sealers:
@@ -194,4 +185,6 @@ class JobKeys:
 
 def _has_same_public_key(one: CertificateHolder | None, other: CertificateHolder | None) -> bool:
     """Whether both have the same public key, as a certificate and its renewal may, or both are None."""
-    return (one and one.public_key) == (other and other.public_key)
+    if one is None or other is None:
+        return one is None and other is None
+    return one.public_key == other.public_key

@@ -46,8 +46,9 @@ class Operators:
         if OPERATOR_ROLES.index(role) < OPERATOR_ROLES.index(required_role):
             return f"{command} needs the role {required_role}; operator {user!r} has {role}"
         if owner is not None and not self.may_change(user, owner):
+            action = "request this for" if required_role == "read" else "change"
             return (
-                f"{command}: the job belongs to {owner or 'an unknown operator'}; operator {user!r} may "
-                f"{'request this for' if required_role == 'read' else 'change'} its own jobs only"
+                f"{command}: the job belongs to {owner or 'an unknown operator'}; "
+                f"operator {user!r} may {action} its own jobs only"
             )
         return None

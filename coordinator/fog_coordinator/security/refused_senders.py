@@ -45,7 +45,8 @@ class RefusedSenders:
         sender.faults += 1
         if sender.faults < QUARANTINE_AFTER_FAULTS:
             return False
-        sender.faults, sender.quarantined_until = 0, now + QUARANTINE_S
+        sender.faults = 0
+        sender.quarantined_until = now + QUARANTINE_S
         return True
 
     def is_quarantined(self, now: float, name: str) -> bool:

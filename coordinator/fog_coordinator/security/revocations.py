@@ -39,7 +39,8 @@ class Revocations:
 
     def __init__(self, rows: Mapping[str, bytes], broker_users: BrokerUsers, effects: EffectQueue) -> None:
         """Load the journal's rows, which are given by name, and block the revoked names at the broker."""
-        self._broker_users, self._effects = broker_users, effects
+        self._broker_users = broker_users
+        self._effects = effects
         self._rows = {name: decode_certificate_row(body) for name, body in rows.items()}
         self._revoked = {name for name, row in self._rows.items() if row.revoked_by}
         for name in sorted(self._revoked):
@@ -63,10 +64,12 @@ class Revocations:
 
     def record_certificate(self, certificate_holder: CertificateHolder) -> None:
         """Remember a certificate, for a later list of revoked ones."""
-        row, serial = self._rows.get(certificate_holder.name, CertificateRow()), f"{certificate_holder.serial:x}"
+        row = self._rows.get(certificate_holder.name, CertificateRow())
+        serial = f"{certificate_holder.serial:x}"
         if serial not in row.serials:
-            serials = sorted({**row.serials, serial: certificate_holder.expires_at}.items(), key=lambda item: item[1])
-            self._store_row(certificate_holder.name, replace(row, serials=dict(serials[-MAX_SERIALS_PER_NAME:])))
+            expiry_times = {**row.serials, serial: certificate_holder.expires_at}
+            by_expiry = sorted(expiry_times.items(), key=lambda item: item[1])
+            self._store_row(certificate_holder.name, replace(row, serials=dict(by_expiry[-MAX_SERIALS_PER_NAME:])))
 
     def revoke(self, name: str, operator: str) -> None:
         self._revoked.add(name)

@@ -50,7 +50,9 @@ class RequestAuthenticator:
 
     def __init__(self, nonce: str, credentials: Credentials, wall_clock: WallClock) -> None:
         """`nonce` identifies this instance, so that timestamps from before a restart are refused."""
-        self._nonce, self._credentials, self._wall_clock = nonce, credentials, wall_clock
+        self._nonce = nonce
+        self._credentials = credentials
+        self._wall_clock = wall_clock
         self._signed_requests: OrderedDict[tuple[str, str], _SignedRequest] = OrderedDict()
         """The recent signed requests by user and request id, oldest first."""
         self._now = 0.0
@@ -69,12 +71,10 @@ class RequestAuthenticator:
         Raises:
             WireError: The request is forged.
         """
-        self._now, keys, proof = now, self._credentials.keys, request.proof
-        while (
-            self._signed_requests
-            and now >= next(iter(self._signed_requests.values())).received_at + REQUEST_RETENTION_S
-        ):
-            self._signed_requests.popitem(last=False)
+        self._now = now
+        keys = self._credentials.keys
+        proof = request.proof
+        self._forget_old_requests(now)
         request_type = API_REQUESTS.get(request.command)
         is_write = request_type is not None and request_type.required_role != "read"
         operator = (
@@ -115,19 +115,22 @@ class RequestAuthenticator:
 
     def seal_reply(self, user: str, session: str, reply: Reply) -> Reply:
         """Return the reply as it is to be sent, which is encrypted for the operator if the request was signed."""
-        signed_request, keys = self._signed_requests.get((user, reply.id)), self._credentials.keys
+        signed_request = self._signed_requests.get((user, reply.id))
+        keys = self._credentials.keys
         if signed_request is None or keys is None or reply.envelope is not None:
             return _without_vocabulary(reply) if self._credentials.seals_jobs else reply
-        reply = seal_reply(
-            keys,
-            signed_request.operator,
-            session,
-            reply.id,
-            StampedReply(self._timestamp, self.error_details.with_full_texts(reply)),
-        )
+        stamped_reply = StampedReply(self._timestamp, self.error_details.with_full_texts(reply))
+        reply = seal_reply(keys, signed_request.operator, session, reply.id, stamped_reply)
         if signed_request.is_write:
             signed_request.reply = reply
         return reply
+
+    def _forget_old_requests(self, now: float) -> None:
+        while self._signed_requests:
+            oldest = next(iter(self._signed_requests.values()))
+            if now < oldest.received_at + REQUEST_RETENTION_S:
+                return
+            self._signed_requests.popitem(last=False)
 
     @property
     def _timestamp(self) -> CoordinatorTimestamp:
@@ -140,9 +143,8 @@ def _without_vocabulary(reply: Reply) -> Reply:
     if isinstance(body, JobResult) and body.model is not None:
         return replace(reply, body=replace(body, model=without_vocabulary(body.model)))
     if isinstance(body, ModelDetails) and body.version.card is not None:
-        return replace(
-            reply, body=replace(body, version=replace(body.version, card=without_vocabulary(body.version.card)))
-        )
+        version = replace(body.version, card=without_vocabulary(body.version.card))
+        return replace(reply, body=replace(body, version=version))
     return reply
 
 

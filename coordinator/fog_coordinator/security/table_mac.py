@@ -68,7 +68,7 @@ def _authenticated_fields(deployment: Deployment | None) -> object:
         return None
     return (
         deployment.model,
-        deployment.active.mark_stored_files(lambda spec_bytes: False),
+        deployment.active.mark_stored_files(lambda _: False),
         deployment.stable_release,
         deployment.task,
         deployment.is_helper,

@@ -56,7 +56,9 @@ class UserDirectory(Protocol):
 class ManagementApi:
     """The adapter for RabbitMQ. `fog_coordinator.shell.rabbitmq` makes the HTTP calls, and always answers."""
 
-    needs_members, batch_size, timeout_s = True, 50, 120.0
+    needs_members = True
+    batch_size = 50
+    timeout_s = 120.0
     remedy = "check that most of its nodes are up, and `rabbitmq:` in the coordinator's configuration"
 
     def request(self, batch: str, changes: tuple[UserChange, ...]) -> Effect:
@@ -66,7 +68,9 @@ class ManagementApi:
 class DynamicSecurity:
     """The adapter for mosquitto's dynamic security plugin, which takes commands over MQTT."""
 
-    needs_members, batch_size, timeout_s = False, USERS_PER_BATCH, 2.0
+    needs_members = False
+    batch_size = USERS_PER_BATCH
+    timeout_s = 2.0
     remedy = "start it with the files of `fogctl broker init`, or set `dynamic_security: false`"
 
     def request(self, batch: str, changes: tuple[UserChange, ...]) -> Effect:
@@ -119,7 +123,8 @@ class _Responses(Struct):
 
 def _commands(change: UserChange) -> Iterator[dict[str, Any]]:
     """Yield the commands that replace the user's entry. The broker handles no other message between them."""
-    user, user_role = change.user, TEMPORARY_USER_PREFIX + change.user
+    user = change.user
+    user_role = TEMPORARY_USER_PREFIX + change.user
     yield {"command": "deleteClient", "username": user}
     yield {"command": "deleteRole", "rolename": user_role}
     client = {"command": "createClient", "username": user, "textname": change.marker}

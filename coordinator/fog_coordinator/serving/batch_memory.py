@@ -48,8 +48,10 @@ def corrected_memory(job: Job, node: Node, measured: MeasuredMemory) -> NodeMemo
     serving = job.serving
     if serving is None or measured.version != serving.active.version or job.spec["resources"]["memory_mb"] is not None:
         return None
-    current, export = serving.memory.get(node.node, NodeMemory()), serving.active.export
-    if not export.whole.size_bytes < measured.peak_bytes <= (node.profile.memory_bytes or measured.peak_bytes):
+    current = serving.memory.get(node.node, NodeMemory())
+    export = serving.active.export
+    model_file_bytes = export.whole.size_bytes
+    if not model_file_bytes < measured.peak_bytes <= (node.profile.memory_bytes or measured.peak_bytes):
         return None
     full_batch_rows = (current.max_batch or job.max_batch) if export.signature.batches else 1
     extra_bytes = (
@@ -61,8 +63,7 @@ def corrected_memory(job: Job, node: Node, measured: MeasuredMemory) -> NodeMemo
     if abs(change_bytes) < MIN_CHANGE_BYTES or (change_bytes < 0 and measured.rows < full_batch_rows):
         return None
     memory = replace(current, version=measured.version, extra_bytes=extra_bytes)
-    return (
-        memory
-        if change_bytes < 0 or node.free_bytes is None
-        else fit_batch_to_memory(job, node.free_bytes + node.reserved_bytes.get(job.id, 0), memory)
-    )
+    if change_bytes < 0 or node.free_bytes is None:
+        return memory
+    capacity_bytes = node.free_bytes + node.reserved_bytes.get(job.id, 0)
+    return fit_batch_to_memory(job, capacity_bytes, memory)

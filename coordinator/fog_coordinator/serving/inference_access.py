@@ -37,7 +37,8 @@ class InferenceAccess:
 
     def __init__(self, fleet_state: FleetState, operators: Operators) -> None:
         """Remove the users who are no longer operators. The nodes learn of that with the job's next view."""
-        self._fleet_state, self._operators = fleet_state, operators
+        self._fleet_state = fleet_state
+        self._operators = operators
         for entry in fleet_state.job_table.live:
             entry.job.ingress = self._allowed_users(entry.job)
 
@@ -65,9 +66,10 @@ class InferenceAccess:
                 f"user {printable(user, 80)!r} cannot send requests to nodes; "
                 "use a name of a-z, 0-9 and '-' that no task has"
             )
-        if certificate_holder is None and (sealed := next((job for job in jobs if job.sealed), None)) is not None:
+        sealed_job = next((job for job in jobs if job.sealed), None)
+        if certificate_holder is None and sealed_job is not None:
             raise Refused(
-                f"job {sealed.id} is sealed, and a request needs the operator's certificate: "
+                f"job {sealed_job.id} is sealed, and a request needs the operator's certificate: "
                 f"{REMEDY.format(user=printable(user))}"
             )
         job_keys = self._fleet_state.desired_state.job_keys
@@ -75,23 +77,19 @@ class InferenceAccess:
             if job.under_way and job.assignments and user not in job.published_ingress:
                 self._admit_user(now, job, user)
         serving_states = [job.serving for job in jobs if job.serving is not None]
+        targets = (
+            target
+            for job in jobs
+            if user in job.published_ingress
+            for target in self._targets(job, version_number, request.node)
+        )
         return InferenceRoute(
             model=model,
             version=version_number or (serving_states[0].active.version if serving_states else 0),
             signatures={
-                each.version: each.export.signature for serving in serving_states for each in serving.all_versions
+                served.version: served.export.signature for serving in serving_states for served in serving.all_versions
             },
-            targets=tuple(
-                islice(
-                    (
-                        each
-                        for job in jobs
-                        if user in job.published_ingress
-                        for each in self._targets(job, version_number, request.node)
-                    ),
-                    MAX_TARGETS,
-                )
-            ),
+            targets=tuple(islice(targets, MAX_TARGETS)),
             jobs=tuple(job.id for job in jobs),
             keys={
                 name: job_keys.ingress_key(job, certificate_holder)
@@ -102,10 +100,8 @@ class InferenceAccess:
 
     def _jobs_serving(self, model: str, version_number: int, node: str) -> list[Job]:
         """Return the unpaused jobs that serve the model. Version 0 and an empty `node` each match any."""
-        serving_jobs, reference = (
-            [entry.job for entry in self._fleet_state.job_table.live if entry.job.serves],
-            f"{model}:{version_number}" if version_number else model,
-        )
+        serving_jobs = [entry.job for entry in self._fleet_state.job_table.live if entry.job.serves]
+        reference = f"{model}:{version_number}" if version_number else model
         jobs = [
             job
             for job in serving_jobs
@@ -115,20 +111,22 @@ class InferenceAccess:
             served = ", ".join(
                 sorted({f"{name}:{version}" for job in serving_jobs for name, version in _running_versions(job)})
             )
-            advice = (
-                f"`fogctl rollout {reference}` changes the version"
-                if self._fleet_state.job_table.serving_entry(model)
-                else f"`fogctl serve {reference}` starts one"
-            )
-            raise ConfigError(f"no job serves {reference}{f', only {served}' if served else ''}; {advice}")
-        if not (running := [job for job in jobs if job.state != PAUSED]):
+            if self._fleet_state.job_table.serving_entry(model):
+                advice = f"`fogctl rollout {reference}` changes the version"
+            else:
+                advice = f"`fogctl serve {reference}` starts one"
+            alternatives = f", only {served}" if served else ""
+            raise ConfigError(f"no job serves {reference}{alternatives}; {advice}")
+        running = [job for job in jobs if job.state != PAUSED]
+        if not running:
             raise Refused(f"{jobs[0].id}, which serves {reference}, is paused; see `fogctl job resume`")
-        if node and not (
-            running := [job for job in running if job.assignment_index.on_node(node) or not job.assignments]
-        ):
-            raise ConfigError(
-                f"node {node[:80]!r} does not serve {reference}; `fogctl job status {jobs[0].id}` lists those that do"
-            )
+        if node:
+            running = [job for job in running if job.assignment_index.on_node(node) or not job.assignments]
+            if not running:
+                raise ConfigError(
+                    f"node {node[:80]!r} does not serve {reference}; "
+                    f"`fogctl job status {jobs[0].id}` lists those that do"
+                )
         return running
 
     def _allowed_users(self, job: Job) -> dict[str, tuple[str, ...]]:
@@ -141,7 +139,8 @@ class InferenceAccess:
     def _admit_user(self, now: float, job: Job, user: str) -> None:
         roles = tuple(role.name for role in self._fleet_state.job_table[job.id].method.roles if role.bound == "slot")
         job.ingress = dict([*self._allowed_users(job).items(), (user, roles)][-MAX_USERS:])
-        job.published_ingress, job.ingress_view = dict(job.ingress), job.view + 1
+        job.published_ingress = dict(job.ingress)
+        job.ingress_view = job.view + 1
         self._fleet_state.raise_view(now, job, f"operator {printable(user)} may send requests")
 
     def _targets(self, job: Job, version_number: int, only_node: str) -> Iterator[InferenceTarget]:
@@ -151,7 +150,8 @@ class InferenceAccess:
             state = serving_state(job, node)
             if assignment.slot < 0 or node is None or state is None or node.workers[job.id].view < job.ingress_view:
                 continue
-            if version_number in state.loaded_versions if version_number else state.active_version:
+            has_version = version_number in state.loaded_versions if version_number else bool(state.active_version)
+            if has_version:
                 profile = node.profile
                 yield InferenceTarget(
                     job=job.id,

@@ -64,10 +64,8 @@ def check_serving_job(
 
 def admit_serving_jobs(now: float, fleet_state: FleetState) -> Iterator[tuple[Job, str]]:
     """Advance the queued and waiting serving jobs, and yield (job, log line) for each whose state or reason changed."""
-    for entry in sorted(
-        (entry for entry in fleet_state.job_table if entry.job.serves and entry.job.state in (WAITING, QUEUED)),
-        key=lambda each: each.job.order,
-    ):
+    pending = (entry for entry in fleet_state.job_table if entry.job.serves and entry.job.state in (WAITING, QUEUED))
+    for entry in sorted(pending, key=lambda entry: entry.job.order):
         job = entry.job
         try:
             job.serving = job.serving or _new_serving_state(entry.file, fleet_state.models, start=True)
@@ -75,21 +73,18 @@ def admit_serving_jobs(now: float, fleet_state: FleetState) -> Iterator[tuple[Jo
             fleet_state.end_job(now, job, FAILED, str(error))
             continue
         if job.serving is None:
-            state, reason = QUEUED, f"{entry.file.model['registry']} is being exported"
+            state = QUEUED
+            reason = f"{entry.file.model['registry']} is being exported"
         else:
-            reason = truncate_text(
-                assign_first_nodes(
-                    job,
-                    entry.file,
-                    entry.method,
-                    fleet_state.node_table,
-                    [other.job for other in fleet_state.job_table.placed],
-                )
-                or ""
-            )
+            placed_jobs = [other.job for other in fleet_state.job_table.placed]
+            refusal = assign_first_nodes(job, entry.file, entry.method, fleet_state.node_table, placed_jobs)
+            reason = truncate_text(refusal or "")
             state = WAITING if reason else PREPARING
         if (state, reason) != (job.state, job.reason):
-            job.state, job.reason, job.since = state, reason, job.since if state == job.state else now
+            if state != job.state:
+                job.since = now
+            job.state = state
+            job.reason = reason
             if job.assignments:
                 job.view += 1  # publishes a new revision of the job's placement
                 fleet_state.reindex_job(now, job)
@@ -104,9 +99,13 @@ def start_serving_if_ready(now: float, job: Job, fleet_state: FleetState) -> Non
     ):
         return
     fleet_state.log(now, job, "serving resumes" if job.under_way else "serving begins")
-    job.paused_s, job.paused_at = job.total_paused_s(now), None
-    job.state, job.since, job.reason = RUNNING, now, ""
-    job.started_at = now if job.started_at is None else job.started_at
+    job.paused_s = job.total_paused_s(now)
+    job.paused_at = None
+    job.state = RUNNING
+    job.since = now
+    job.reason = ""
+    if job.started_at is None:
+        job.started_at = now
     fleet_state.write_job(job)
 
 

@@ -5,7 +5,7 @@ keeps the assignment while it is offline, because it may still answer local requ
 spare node replaces one that is being drained, refuses the job or stays offline for long.
 
 The nodes that take requests are numbered by their slot, and `job.roster` lists them in that order. Their tasks have the
-role (kind of task) `method.root`. A node that only computes part of a split model has the slot -1.
+role (kind of task) `method.root`. A helper, which only computes part of a split model, has the slot -1.
 """
 
 from __future__ import annotations
@@ -39,9 +39,8 @@ def candidates_with_refusals(
 
     def refusals_of(node: Node) -> tuple[Refusal, ...]:
         needed_bytes = job.serving_bytes(memory=_memory_for(job, node, jobs))
-        return refusals(
-            node, TaskNeeds(method.root, "slot", needed_bytes, promised_bytes=_promised_bytes(node, jobs)), job, {}
-        )
+        needs = TaskNeeds(method.root, "slot", needed_bytes, promised_bytes=_promised_bytes(node, jobs))
+        return refusals(node, needs, job, {})
 
     return [
         (node, refusals_of(node))
@@ -55,15 +54,14 @@ def assign_first_nodes(
 ) -> str | None:
     """Assign the nodes with which the job starts or resumes. Return None, or the reason why no node is eligible."""
     drop_assignments(job, [assignment.node for assignment in job.assignments])
-    nodes = candidates_with_refusals(job, file, method, node_table, jobs)
-    for node in [node for node, reasons in nodes if not reasons][: file.nodes.count]:
+    candidates = candidates_with_refusals(job, file, method, node_table, jobs)
+    eligible_nodes = [node for node, reasons in candidates if not reasons]
+    for node in eligible_nodes[: file.nodes.count]:
         _assign_node(job, node, method, jobs)
-    reasons = merge_problems((node.node, reason.text) for node, reasons in nodes for reason in reasons)
-    return (
-        None
-        if job.assignments
-        else "; ".join(reasons) or f"no node is known that is {node_selection.describe_selector(file.nodes)}"
-    )
+    reasons = merge_problems((node.node, reason.text) for node, reasons in candidates for reason in reasons)
+    if job.assignments:
+        return None
+    return "; ".join(reasons) or f"no node is known that is {node_selection.describe_selector(file.nodes)}"
 
 
 def update_members(now: float, entry: JobEntry, nodes: Iterable[Node], fleet_state: FleetState) -> None:
@@ -88,8 +86,10 @@ def update_members(now: float, entry: JobEntry, nodes: Iterable[Node], fleet_sta
     joining = [node for node, reasons in candidates_with_refusals(job, file, entry.method, nodes, jobs) if not reasons]
     if (count := file.nodes.count) is not None:
         replaceable = [node for node in members if _is_replaceable(now, job, node, fleet_state)]
-        joining = joining[: max(0, count - len(members) + len(replaceable))]
-        for node in replaceable[: max(0, len(members) + len(joining) - count)]:
+        vacancies = max(0, count - len(members) + len(replaceable))
+        joining = joining[:vacancies]
+        surplus = max(0, len(members) + len(joining) - count)
+        for node in replaceable[:surplus]:
             record_refusal(node, job)
             leaving.add(node.node)
     if not leaving and not joining:
@@ -146,14 +146,11 @@ def drop_assignments(job: Job, nodes: Collection[str]) -> None:
     for slot in reversed([assignment.slot for assignment in assignments if assignment.node in nodes]):
         last = assignments.pop()
         if slot < len(assignments):
-            assignments[slot], last.slot = last, slot
-    job.assignments, job.roster = (
-        [
-            *assignments,
-            *(assignment for assignment in job.assignment_index.without_slot if assignment.node not in nodes),
-        ],
-        [assignment.node for assignment in assignments],
-    )
+            assignments[slot] = last
+            last.slot = slot
+    helpers = [assignment for assignment in job.assignment_index.without_slot if assignment.node not in nodes]
+    job.assignments = [*assignments, *helpers]
+    job.roster = [assignment.node for assignment in assignments]
 
 
 def _is_replaceable(now: float, job: Job, node: Node, fleet_state: FleetState) -> bool:

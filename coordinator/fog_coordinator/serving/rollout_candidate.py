@@ -46,37 +46,38 @@ def validate_candidate(
         check_label_gate(job.serving)
     if (served := served_version(models, version, active.export.precision, job.serving.split_state)) is None:
         return None
-    if not policy.breaking and (
-        changes := "; ".join(_breaking_changes(active.export.signature, served.export.signature))
-    ):
+    changes = "" if policy.breaking else "; ".join(_breaking_changes(active.export.signature, served.export.signature))
+    if changes:
         raise Refused(
             f"{version.ref} would break clients of {version.name}:{active.version}: {printable(changes, 1000)}; "
             "if they are ready for that, pass --breaking"
         )
     if policy.canary and (split_state := job.serving.split_state) is not None and split_state.plan.is_cut:
         # The tasks with a slot take the requests. With `fallback` they keep all blocks loaded, if those fit.
-        entries = [
+        request_takers = [
             assignment
             for assignment in job.assignments
             if assignment.slot >= 0 and is_available(node_table.get(assignment.node))
         ]
         has_fallback = split_state.plan.fallback
-        if incomplete_entries := [
+        nodes_lacking_blocks = [
             assignment.node
-            for assignment in entries
+            for assignment in request_takers
             if not (
                 has_fallback
-                and all(split_state.fits_all_blocks(assignment.task, each.export) for each in (active, served))
+                and all(split_state.fits_all_blocks(assignment.task, compared.export) for compared in (active, served))
             )
-        ]:
+        ]
+        if nodes_lacking_blocks:
             raise Refused(
                 "a canary compares both versions on one node, "
-                f"and {format_list(incomplete_entries)} would not have all their blocks; pass --canary 0%"
+                f"and {format_list(nodes_lacking_blocks)} would not have all their blocks; pass --canary 0%"
             )
     nodes = (node for node in map(node_table.get, job.roster) if node is not None and is_available(node))
-    if refusal_lines := merge_problems(
+    refusal_lines = merge_problems(
         (node.node, reason.text) for node in nodes if (reason := version_refusal(node, served, job)) is not None
-    ):
+    )
+    if refusal_lines:
         raise Refused(
             f"{version.ref} cannot run on {'; '.join(refusal_lines[:3])}; `fogctl node drain NODE` leaves a node out"
         )
@@ -100,13 +101,17 @@ def _breaking_changes(old: Signature, new: Signature) -> Iterator[str]:
     Class and feature names are compared only if both versions know them.
     """
     if (old.any_image and not new.any_image) or (old.text and not new.text) or (old.sound and not new.sound):
-        yield f"it takes no {'image files' if old.any_image else 'WAV files' if old.sound else 'text'}"
+        if old.any_image:
+            yield "it takes no image files"
+        elif old.sound:
+            yield "it takes no WAV files"
+        else:
+            yield "it takes no text"
     elif old.takes_files and (old_units := _input_units(old)) != (new_units := _input_units(new)):
         yield f"its tensors hold {new_units}, not {old_units}"
     if old.windows and new.windows:  # how clients cut a time series into examples
-        same_windows = replace(
-            new.windows, step=old.windows.step, skips_missing=old.windows.skips_missing
-        ).is_compatible_with(old.windows)
+        comparable_windows = replace(new.windows, step=old.windows.step, skips_missing=old.windows.skips_missing)
+        same_windows = comparable_windows.is_compatible_with(old.windows)
         if not same_windows or (old.windows.forecast and old.windows.label != new.windows.label):
             yield f"its windows have {new.windows}, not {old.windows}"
     for kind, before, after in (
@@ -122,7 +127,8 @@ def _breaking_changes(old: Signature, new: Signature) -> Iterator[str]:
             yield f"its {kind} {index} is {after[index]!r}, not {before[index]!r}"
     old_columns = {column.name: column for column in old.columns or map(ServedColumn, old.features)}
     for column in new.columns or map(ServedColumn, new.features):
-        if (old_column := old_columns.get(column.name, column)).kind != column.kind:
+        old_column = old_columns.get(column.name, column)
+        if old_column.kind != column.kind:
             yield f"its column {column.name!r} takes a {column.kind}, not a {old_column.kind}"
         elif old_column.optional and not column.optional:
             yield f"its column {column.name!r} may not be missing"

@@ -70,7 +70,8 @@ class RolloutController:
 
     def sweep(self, now: float) -> None:
         """Step the rollouts that are due. Call this at every sweep while the broker is connected."""
-        last_steps, self._last_steps, fleet_state = self._last_steps, {}, self._fleet_state
+        fleet_state = self._fleet_state
+        last_steps, self._last_steps = self._last_steps, {}
         if now >= self._next_memory_check_at:
             self._next_memory_check_at = now + max(MEMORY_CHECK_INTERVAL_S, len(fleet_state.node_table) / NODES_PER_S)
             for job in fleet_state.job_table.jobs:
@@ -83,22 +84,24 @@ class RolloutController:
                 or fleet_state.desired_state.may_have_newer_table(job)
             ):
                 continue
-            stepped_at, requests = self._last_steps[job.id] = last_steps.get(job.id, (now, {}))
+            self._last_steps[job.id] = last_steps.get(job.id, (now, {}))
+            stepped_at, requests = self._last_steps[job.id]
             interval_s = len(job.roster) / NODES_PER_S
             if job.id not in last_steps or now - stepped_at >= interval_s:
                 # The elapsed time is capped, so that a pause of the coordinator does not count.
-                self._step(now, job, min(now - stepped_at, interval_s + 2 * fleet_state.rules.sweep_s), requests)
+                elapsed_s = min(now - stepped_at, interval_s + 2 * fleet_state.rules.sweep_s)
+                self._step(now, job, elapsed_s, requests)
 
     def _correct_memory(self, now: float, job: Job) -> None:
-        fleet_state, changed = self._fleet_state, []
+        fleet_state = self._fleet_state
+        changed = []
         if job.serving is None or job.state != RUNNING or fleet_state.desired_state.may_have_newer_table(job):
             return
         for node in filter(None, map(fleet_state.node_table.get, job.roster)):
-            if (
-                (state := serving_state(job, node))
-                and state.memory
-                and (memory := corrected_memory(job, node, state.memory))
-            ):
+            state = serving_state(job, node)
+            if not (state and state.memory):
+                continue
+            if memory := corrected_memory(job, node, state.memory):
                 job.serving.memory[node.node] = memory
                 changed.append(f"{job.serving_bytes(node.node) / 1e6:.0f} MB on {node.node}")
         if changed:
@@ -110,11 +113,9 @@ class RolloutController:
         """Begin a rollout in a job whose previous rollout has ended."""
         assert job.serving is not None
         if (last_rollout := job.serving.rollout) is not None:
-            rollout.attempt, rollout.lagging, rollout.previous_version = (
-                last_rollout.attempt + 1,
-                last_rollout.lagging,
-                last_rollout.rollback_version,
-            )
+            rollout.attempt = last_rollout.attempt + 1
+            rollout.lagging = last_rollout.lagging
+            rollout.previous_version = last_rollout.rollback_version
         job.serving.rollout = rollout
         self._fleet_state.raise_view(now, job, f"{user} rolls out {job.serving.model}:{rollout.new_version}")
         self._step(now, job, 0.0, {})
@@ -126,15 +127,13 @@ class RolloutController:
         `line` is an extra line for the job's log, for a change that a user asked for. The rollout's
         `transitions` are the nodes that take part in it, and its `lagging` nodes those that have missed a switch.
         """
-        (serving, rollout), fleet_state = _serving_and_rollout(job), self._fleet_state
-        old_stage, old_stable_version = (
-            (rollout.phase, rollout.attempt, rollout.label_gate_passed),
-            rollout.stable_version,
-        )
-        old_transitions, old_lagging = (
-            set(rollout.transitions),
-            {node: transition.reason for node, transition in rollout.lagging.items()},
-        )
+        serving, rollout = _serving_and_rollout(job)
+        fleet_state = self._fleet_state
+        old_phase = rollout.phase
+        old_stage = (rollout.phase, rollout.attempt, rollout.label_gate_passed)
+        old_stable_version = rollout.stable_version
+        old_transitions = set(rollout.transitions)
+        old_lagging = {node: transition.reason for node, transition in rollout.lagging.items()}
         yield rollout
         lines = [line] if line else []
         lagging_changes = [
@@ -152,7 +151,7 @@ class RolloutController:
             (node, f"stays with {serving.model}:{transition.fallback}: {transition.reason}")
             for node, transition in stuck
         )[:3]
-        if old_stage[0] == rollout.phase == "canary" and old_transitions != rollout.transitions.keys():
+        if old_phase == "canary" and rollout.phase == "canary" and old_transitions != rollout.transitions.keys():
             lines.append(
                 f"canaries of {serving.model}:{rollout.new_version}: "
                 f"{format_list(sorted(rollout.transitions)) or 'none'}"
@@ -192,7 +191,8 @@ class RolloutController:
 
     def _check_export(self, job: Job) -> None:
         """End the exporting phase once the export exists, or roll back if the version is refused."""
-        (serving, rollout), models = _serving_and_rollout(job), self._fleet_state.models
+        serving, rollout = _serving_and_rollout(job)
+        models = self._fleet_state.models
         try:
             served = validate_candidate(
                 job,
@@ -220,7 +220,8 @@ def node_report(
     """
     if node is None:
         return NodeReport(available=False)
-    worker, state = worker_of(job, node), serving_state(job, node)
+    worker = worker_of(job, node)
+    state = serving_state(job, node)
     crashing = node.node in job.worker_crashes and job.worker_crashes[node.node].count >= MAX_CRASHES
     available = absence_refusal(node) in (None, NOT_SEEN_YET) and (worker is None or worker.phase != REFUSED)
     if worker is None or state is None or job.serving is None or job.is_stale(node.node, worker.incarnation):
@@ -233,13 +234,8 @@ def node_report(
     # A version also counts as failed if the helpers, which compute later parts of a split model, cannot load it.
     state = replace(state, failed_versions=failed_on_helpers(job, node, state) | failed_versions(job, node))
     requests = worker.counters.get(REQUESTS_COUNTER, 0.0)
-    return NodeReport(
-        available,
-        state,
-        0.0 if previous_requests is None else max(0.0, requests - previous_requests),
-        requests,
-        crashing=crashing,
-    )
+    recent_requests = 0.0 if previous_requests is None else max(0.0, requests - previous_requests)
+    return NodeReport(available, state, recent_requests, requests, crashing=crashing)
 
 
 def _serving_and_rollout(job: Job) -> tuple[ServingJobState, Rollout]:

@@ -54,14 +54,13 @@ def rollout_advice(model: str, rollout: Rollout) -> str:
             f"it continues automatically as {needed} arrive; "
             f"`fogctl rollout {model} --promote` skips the gates, `--abort` goes back"
         )
-    if rollout.phase == "rolled_back" and (
-        gates := [each.gate for each in failed_gates(rollout.policy, rollout.shadow_counts) or ()]
-    ):
-        prefix = (
-            "a better model also disagrees with the old one; if this one is better"
-            if gates == ["agreement"]
-            else "if that is acceptable"
-        )
+    failures = failed_gates(rollout.policy, rollout.shadow_counts) if rollout.phase == "rolled_back" else None
+    if failures:
+        gates = [failure.gate for failure in failures]
+        if gates == ["agreement"]:
+            prefix = "a better model also disagrees with the old one; if this one is better"
+        else:
+            prefix = "if that is acceptable"
         return (
             f"{prefix}, repeat `fogctl rollout {model}:{rollout.new_version}` with "
             f"{' and '.join(_GATE_OPTIONS[gate] for gate in gates)}"
@@ -81,17 +80,16 @@ def earlier_version_advice(model: str, rollout: Rollout) -> str:
 
 
 def _canary_progress(rollout: Rollout) -> str:
+    only = "only " if rollout.stalled else ""
     if gate := rollout.policy.labels:
-        return (
-            f"{'only ' * rollout.stalled}{rollout.label_counts.rows} held-out labels are compared, "
-            f"and the gate needs {gate.min_labels}"
-        )
-    counts, needed = rollout.shadow_counts, rollout.policy.min_requests
+        return f"{only}{rollout.label_counts.rows} held-out labels are compared, and the gate needs {gate.min_labels}"
+    counts = rollout.shadow_counts
+    needed = rollout.policy.min_requests
     if counts.requests >= needed and failed_gates(rollout.policy, counts) is None:  # the gates are undecided
         text = (
             f"{counts.requests} of up to {JITTER_REQUESTS_FACTOR * needed} shadowed requests, "
             "as its p95 is too high so far"
         )
     else:
-        text = f"{'only ' * rollout.stalled}{counts.requests} of {needed} shadowed requests"
+        text = f"{only}{counts.requests} of {needed} shadowed requests"
     return f"{text} ({counts.skipped} more were beyond method.shadow_budget)" if counts.skipped else text

@@ -51,11 +51,10 @@ def block_capacity_bytes(job: Job, node: Node) -> int:
     """Return the memory that the job's worker on this node could use for the model's blocks."""
     if (declared_mb := job.spec["resources"]["memory_mb"]) is not None:
         return max(0, min(MAX_SAFE_INTEGER, int(declared_mb) * 1_000_000 - SERVING_WORKER_BYTES))
-    return (
-        MAX_SAFE_INTEGER
-        if node.free_bytes is None
-        else max(0, min(MAX_SAFE_INTEGER, node.free_bytes + node.reserved_bytes.get(job.id, 0) - SERVING_WORKER_BYTES))
-    )
+    if node.free_bytes is None:
+        return MAX_SAFE_INTEGER
+    available_bytes = node.free_bytes + node.reserved_bytes.get(job.id, 0)
+    return max(0, min(MAX_SAFE_INTEGER, available_bytes - SERVING_WORKER_BYTES))
 
 
 def restore_capacities(job: Job, node_table: NodeTable) -> None:
@@ -74,7 +73,8 @@ class HelperPool:
     """A snapshot of the nodes that could be helpers in one job."""
 
     def __init__(self, job: Job, file: JobFile, method: Method, node_table: NodeTable) -> None:
-        self._job, self._node_table = job, node_table
+        self._job = job
+        self._node_table = node_table
         self._role = next(role.name for role in method.roles if role.bound == "free")
         self._constraints = constraints = constraints_of(file, self._role) or NodeConstraints()
         self._has_constraints = bool(constraints.tier or constraints.site or constraints.names or constraints.labels)
@@ -85,9 +85,8 @@ class HelperPool:
         for node in node_table:
             if node.node not in self.entries and meets_constraints(constraints, node):
                 tier = node.profile.tier
-                self._nodes.setdefault(
-                    (tier, "" if self._has_constraints or tier in CROSS_SITE_TIERS else node.profile.site), []
-                ).append(node)
+                site = "" if self._has_constraints or tier in CROSS_SITE_TIERS else node.profile.site
+                self._nodes.setdefault((tier, site), []).append(node)
         split_state = job.serving.split_state if job.serving is not None else None
         self.entry_counts = Counter(
             helper
@@ -118,11 +117,11 @@ class HelperPool:
                 node.node,
             )
 
-        tiers = [
+        best_by_tier = [
             nsmallest(max_helpers, (node for node in nodes if not self.refusal(entry, node)), key=sort_key)
             for nodes in self._nodes_by_tier(entry)
         ]
-        return [node for node in chain.from_iterable(zip_longest(*tiers)) if node is not None][:max_helpers]
+        return [node for node in chain.from_iterable(zip_longest(*best_by_tier)) if node is not None][:max_helpers]
 
     def refusal(self, entry: Node, node: Node) -> str | None:
         """Return why the node cannot help the entry now, or None if it can."""
@@ -135,6 +134,7 @@ class HelperPool:
         needed_bytes = 0 if assignments else SERVING_WORKER_BYTES
         if reasons := refusals(node, TaskNeeds(self._role, "free", needed_bytes, self._constraints), self._job, {}):
             return reasons[0].text
+        # The node can help if it may see either the raw inputs or the activations.
         return self.policy_refusal(entry, node, inputs=True) and self.policy_refusal(entry, node, inputs=False)
 
     def topology_refusal(self, entry: Node, node: Node) -> str | None:
@@ -144,7 +144,8 @@ class HelperPool:
         """
         if node.node in self.entries:
             return "is selected as an entry"
-        tier, same_site = node.profile.tier, node.profile.site == entry.profile.site
+        tier = node.profile.tier
+        same_site = node.profile.site == entry.profile.site
         if self._has_constraints or (
             TIERS.index(tier) > TIERS.index(entry.profile.tier) and (same_site or tier in CROSS_SITE_TIERS)
         ):
@@ -161,7 +162,7 @@ class HelperPool:
         if not meets_constraints(self._constraints, node):
             return f"not {describe_constraints(self._constraints)} (placement)"
         # `profile.rows` is a node's policy on sharing data with other nodes.
-        receiver = SharingNode(node.node, node.profile.site, node.profile.rows.to_terms(True))
+        receiver = SharingNode(node.node, node.profile.site, node.profile.rows.to_terms(may_see_samples=True))
         return request_refusal(SharingNode(entry.node, entry.profile.site), entry.profile.rows, receiver, inputs)
 
     def shortage_reason(self, entry: Node) -> str:
@@ -171,12 +172,12 @@ class HelperPool:
         )
         if reasons := merge_problems((node.node, reason) for node in nodes if (reason := self.refusal(entry, node))):
             return "; ".join(reasons[:MAX_NAMED_REASONS])
-        requirement = (
-            describe_constraints(self._constraints)
-            if self._has_constraints
-            else f"of a higher tier than {entry.profile.tier}"
-        )
-        return f"no {'further ' * bool(nodes)}node is known that is {requirement}, and is not an entry itself"
+        if self._has_constraints:
+            requirement = describe_constraints(self._constraints)
+        else:
+            requirement = f"of a higher tier than {entry.profile.tier}"
+        further = "further " if nodes else ""
+        return f"no {further}node is known that is {requirement}, and is not an entry itself"
 
     def _nodes_by_tier(self, entry: Node) -> list[list[Node]]:
         tiers = TIERS if self._has_constraints else TIERS[TIERS.index(entry.profile.tier) + 1 :]

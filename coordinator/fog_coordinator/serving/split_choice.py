@@ -47,14 +47,15 @@ EMPTY_REPORT: Final = SplitState()
 
 def describe_chain(job: Job, chain: SegmentChain, export: Export) -> str:
     """Describe a chain by its block names and nodes, as in 'conv1 on pi-1, conv2 to output on cloud-1'."""
-    names, parts = list(export.borders), []
+    names = list(export.borders)
+    parts = []
     for task in chain.tasks:
         if (blocks := chain.blocks_of(task, len(names))) and (assignment := job.assignment_of(task)) is not None:
-            span = (
-                "all blocks"
-                if len(blocks) == len(names)
-                else " to ".join(dict.fromkeys((names[blocks[0]], names[blocks[-1]])))
-            )
+            if len(blocks) == len(names):
+                span = "all blocks"
+            else:
+                first, last = names[blocks[0]], names[blocks[-1]]
+                span = first if first == last else f"{first} to {last}"
             parts.append(f"{span} on {assignment.node}")
     return ", ".join(parts)
 
@@ -76,9 +77,16 @@ class CutChooser:
         """`utilisation` maps each helper task to the fraction of its time that it computes for other entries."""
         node = node_table.get(assignment.node)
         assert job.serving is not None and job.serving.split_state is not None and node is not None
-        self._now, self._job, self._task, self._node = now, job, assignment.task, node
-        self._serving, self._split_state = job.serving, job.serving.split_state
-        self._node_table, self._pool, self._placement, self._utilisation = node_table, pool, placement, utilisation
+        self._now = now
+        self._job = job
+        self._task = assignment.task
+        self._node = node
+        self._serving = job.serving
+        self._split_state = job.serving.split_state
+        self._node_table = node_table
+        self._pool = pool
+        self._placement = placement
+        self._utilisation = utilisation
         self._cuts = self._split_state.entries.setdefault(assignment.task, EntryCuts())
         self.log_lines: list[str] = []
         """The lines that the caller should add to the job's log."""
@@ -87,12 +95,13 @@ class CutChooser:
 
     def update_cuts(self) -> bool:
         """Choose the chains and assign new helpers. Return whether anything changed that the nodes must be sent."""
-        cuts, serving, old_state = self._cuts, self._serving, self._published_state()
+        cuts = self._cuts
+        serving = self._serving
+        old_state = self._published_state()
         shortlist = self._assign_shortlist()
-        for task in (
-            task for task in (self._task, *cuts.helpers, *shortlist) if task not in self._split_state.capacities
-        ):
-            self._split_state.capacities[task] = block_capacity_bytes(self._job, self._node_of(task))
+        for task in (self._task, *cuts.helpers, *shortlist):
+            if task not in self._split_state.capacities:
+                self._split_state.capacities[task] = block_capacity_bytes(self._job, self._node_of(task))
         assigned_versions = serving.versions_of(self._node.node)
         served_versions = {served.version: served for served in serving.all_versions}
         for version in dict.fromkeys([*assigned_versions, *cuts.versions]):
@@ -127,7 +136,8 @@ class CutChooser:
 
     def _assign_shortlist(self) -> list[str]:
         """Return the tasks of the best candidate helpers, and add those to the job that are not part of it yet."""
-        pool, nodes = self._pool, self._pool.shortlist(self._node, self._cuts.helpers, self._split_state.plan.helpers)
+        pool = self._pool
+        nodes = self._pool.shortlist(self._node, self._cuts.helpers, self._split_state.plan.helpers)
         for node in nodes:
             if not self._job.assignment_index.on_node(node.node):
                 self._job.assignment_index.append(pool.new_assignment(node))
@@ -135,14 +145,15 @@ class CutChooser:
 
     def _choose_chain(self, choice: CutChoice, served: ServedVersion, shortlist: list[str]) -> None:
         """Keep or replace the chain of one version, by the rules in the module's docstring."""
-        current, entry_only = choice.chain, SegmentChain(self._task, served.version)
+        current = choice.chain
+        entry_only = SegmentChain(self._task, served.version)
         tasks = self._sort_by_tier({*shortlist, *(current.tasks[1:] if current is not None else ())})
         problems = {task: reason for task in tasks if (reason := self._helper_problem(task, served))}
         cost_model = self._cost_model(served, [task for task in tasks if task not in problems])
-        best, broken_reason = (
-            cost_model.best_chain(),
-            None if current is None else self._policy_refusal(current) or self._first_problem(current, problems),
-        )
+        best = cost_model.best_chain()
+        broken_reason = None
+        if current is not None:
+            broken_reason = self._policy_refusal(current) or self._first_problem(current, problems)
         measured = (
             choice.measured
             or self._now >= choice.first_chosen_at + MAX_MEASUREMENT_WAIT_S
@@ -166,10 +177,12 @@ class CutChooser:
                 and any(self._load_failure(task, served.version) for task in problems)
             )
             choice.failed_attempt = self._serving.attempt if failed else None
-            choice.first_chosen_at = self._now if best is None else choice.first_chosen_at
+            if best is None:
+                choice.first_chosen_at = self._now
         elif best is not None and measured:
             margin, hold_s = self._placement.hysteresis(serves=True) if choice.measured else (0.0, 0.0)
             current_price, best_price = cost_model.price(current), cost_model.price(best)
+            # All better chains share one name, so that the hold time does not restart when the best one changes.
             if choice.hysteresis.should_switch(
                 self._now, current_price, best_price, "another", margin=margin, hold_s=hold_s
             ):
@@ -191,21 +204,17 @@ class CutChooser:
     ) -> None:
         if chain != choice.chain:
             description = "has no chain" if chain is None else f"runs {describe_chain(self._job, chain, served.export)}"
-            self.log_lines.append(
-                f"{self._serving.model}:{served.version} of {self._node.node} "
-                f"{description}{f': {reason}' if reason else ''}"
-            )
+            suffix = f": {reason}" if reason else ""
+            self.log_lines.append(f"{self._serving.model}:{served.version} of {self._node.node} {description}{suffix}")
             self._replace_chain(choice, chain)
             if chain is None:
                 choice.older_chains = []
 
     def _replace_chain(self, choice: CutChoice, chain: SegmentChain | None) -> None:
-        choice.older_chains, choice.chain, choice.predicted, choice.hysteresis.better_plan = (
-            choice.chains,
-            chain,
-            None,
-            "",
-        )
+        choice.older_chains = choice.chains
+        choice.chain = chain
+        choice.predicted = None
+        choice.hysteresis.better_plan = ""
 
     def _cost_model(self, served: ServedVersion, helpers: list[str]) -> ChainCostModel:
         byte_inputs = self._report(self._task).byte_inputs
@@ -223,10 +232,11 @@ class CutChooser:
         )
 
     def _serving_task(self, task: str, version: int) -> ServingTask:
-        node, report = self._node_of(task), self._report(task)
-        inputs, activations = (
-            node is self._node or not self._pool.policy_refusal(self._node, node, each) for each in (True, False)
-        )
+        node = self._node_of(task)
+        report = self._report(task)
+        is_entry = node is self._node
+        may_see_inputs = is_entry or not self._pool.policy_refusal(self._node, node, inputs=True)
+        may_see_activations = is_entry or not self._pool.policy_refusal(self._node, node, inputs=False)
         return ServingTask(
             task,
             NodeProfile(node.node, node.facts),
@@ -235,20 +245,22 @@ class CutChooser:
             report.links,
             node.gauges.get("battery_ratio", node.profile.battery),
             self._utilisation.get(task, 0.0),
-            inputs,
-            activations,
+            may_see_inputs,
+            may_see_activations,
         )
 
     def _is_measured(self, served: ServedVersion, helpers: list[str]) -> bool:
         """Whether every task has timed its blocks, and its links to the tasks after it."""
-        split_state, tasks = self._split_state, [self._task, *self._sort_by_tier(set(helpers))]
+        split_state = self._split_state
+        tasks = [self._task, *self._sort_by_tier(set(helpers))]
         if not set(helpers).issubset(self._cuts.helpers):
             return False
         for index, task in enumerate(tasks):
-            split, report = (
-                (split_state.segment_split if index else split_state.entry_split)(task, served.version, served.export),
-                self._report(task),
-            )
+            if index == 0:
+                split = split_state.entry_split(task, served.version, served.export)
+            else:
+                split = split_state.segment_split(task, served.version, served.export)
+            report = self._report(task)
             profiled_s = report.block_s.get(served.version)
             if (
                 profiled_s is None
@@ -260,17 +272,16 @@ class CutChooser:
 
     def _helper_problem(self, task: str, served: ServedVersion) -> str | None:
         """Return why a helper cannot be used for the version now, or None if it can."""
-        node, assignment = self._node_of(task), self._job.assignment_of(task)
+        node = self._node_of(task)
+        assignment = self._job.assignment_of(task)
         if reason := self._pool.refusal(self._node, node) or self._load_failure(task, served.version):
             return reason
-        ended = (worker := node.workers.get(self._job.id)) is not None and worker.phase == "exited"
-        return (
-            None
-            if assignment is not None and assignment.incarnation
-            else "its worker has ended"
-            if ended
-            else STARTING_REASON
-        )
+        if assignment is not None and assignment.incarnation:  # the incarnation is 0 unless a worker runs the task
+            return None
+        worker = node.workers.get(self._job.id)
+        if worker is not None and worker.phase == "exited":
+            return "its worker has ended"
+        return STARTING_REASON
 
     def _load_failure(self, task: str, version: int) -> str | None:
         """Return why a helper cannot fetch or load the version, or None.
@@ -278,23 +289,21 @@ class CutChooser:
         A failure is remembered for RETRY_S, or until the next rollout attempt or the next incarnation (start) of the
         helper's worker.
         """
-        node, assignment, failures = self._node_of(task), self._job.assignment_of(task), self._split_state.failures
-        state, attempt_key = (
-            serving_state(self._job, node),
-            (self._serving.attempt, 0 if assignment is None else assignment.incarnation),
-        )
-        if (
-            state is not None
-            and state.attempt == attempt_key[0]
-            and (reason := failed_versions(self._job, node).get(version)) is not None
-        ):
-            failures[task, version] = HelperFailure(reason or "no reason given", self._now + RETRY_S, attempt_key)
+        node = self._node_of(task)
+        assignment = self._job.assignment_of(task)
+        failures = self._split_state.failures
+        state = serving_state(self._job, node)
+        attempt = self._serving.attempt
+        incarnation = 0 if assignment is None else assignment.incarnation
+        attempt_key = (attempt, incarnation)
+        if state is not None and state.attempt == attempt:
+            reason = failed_versions(self._job, node).get(version)
+            if reason is not None:
+                failures[task, version] = HelperFailure(reason or "no reason given", self._now + RETRY_S, attempt_key)
         failure = failures.get((task, version))
-        return (
-            failure.reason
-            if failure is not None and failure.attempt_key == attempt_key and self._now < failure.retry_at
-            else None
-        )
+        if failure is not None and failure.attempt_key == attempt_key and self._now < failure.retry_at:
+            return failure.reason
+        return None
 
     def _may_recover(self, chain: SegmentChain, served: ServedVersion) -> bool:
         """Whether a broken chain is only waiting for a node or a worker to come back."""
@@ -306,48 +315,41 @@ class CutChooser:
 
     def _policy_refusal(self, chain: SegmentChain) -> str | None:
         """Return why a helper of the chain may not see the inputs or activations that it would get, or None."""
-        return self._first_problem(
-            chain,
-            {
-                hop.task: self._pool.policy_refusal(self._node, self._node_of(hop.task), hop.first_block == 0)
-                for hop in chain.hops
-            },
-        )
+        refusals = {
+            hop.task: self._pool.policy_refusal(self._node, self._node_of(hop.task), inputs=hop.first_block == 0)
+            for hop in chain.hops
+        }
+        return self._first_problem(chain, refusals)
 
     def _first_problem(self, chain: SegmentChain, problems: Mapping[str, str | None]) -> str | None:
-        return next(
-            (
-                f"{self._node_of(task).node}: {printable(reason, 300)}"
-                for task in chain.tasks
-                if (reason := problems.get(task))
-            ),
-            None,
-        )
+        for task in chain.tasks:
+            if reason := problems.get(task):
+                return f"{self._node_of(task).node}: {printable(reason, 300)}"
+        return None
 
     def _no_chain_reason(self, tasks: list[str], problems: Mapping[str, str]) -> str:
-        plan, reasons = (
-            self._split_state.plan,
-            merge_problems((self._node_of(task).node, reason) for task, reason in problems.items()),
-        )
+        plan = self._split_state.plan
+        reasons = merge_problems((self._node_of(task).node, reason) for task, reason in problems.items())
         needed = max(1, len(plan.cuts))
         if len(tasks) - len(problems) < needed:
-            reasons += [self._pool.shortage_reason(self._node)] * (len(tasks) < needed)
-            return f"the cut needs {needed} node{'s' * (needed > 1)} behind the entry: {'; '.join(reasons)}"
+            if len(tasks) < needed:
+                reasons.append(self._pool.shortage_reason(self._node))
+            noun = "nodes" if needed > 1 else "node"
+            return f"the cut needs {needed} {noun} behind the entry: {'; '.join(reasons)}"
         capacities = [
             (self._node_of(task).node, capacity)
             for task in (self._task, *tasks)
             if (capacity := self._split_state.capacities.get(task, 0)) < MAX_SAFE_INTEGER
         ]
+        # Blocks may fill only half of a capacity, to leave room for those of another cut or version.
         reasons += merge_problems((node, f"{capacity / 2e6:.0f} MB for blocks") for node, capacity in capacities)
         policy_refusals = (
             (node, self._pool.policy_refusal(self._node, node, inputs))
             for node in map(self._node_of, tasks)
             for inputs in (True, False)
         )
-        return (
-            "no cut fits the memory and the policies of the nodes: "
-            f"{'; '.join(reasons + merge_problems((n.node, reason) for n, reason in policy_refusals if reason))}"
-        )
+        reasons += merge_problems((node.node, reason) for node, reason in policy_refusals if reason)
+        return f"no cut fits the memory and the policies of the nodes: {'; '.join(reasons)}"
 
     def _sort_by_tier(self, tasks: set[str]) -> list[str]:
         return sorted(tasks, key=lambda task: (TIERS.index(self._node_of(task).profile.tier), task))

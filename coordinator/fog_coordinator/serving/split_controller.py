@@ -45,7 +45,8 @@ class _SweepState:
     """What the sweeps remember about one job. It is kept in memory only."""
 
     def __init__(self, pool: HelperPool, now: float) -> None:
-        self.pool, self.pool_built_at = pool, now
+        self.pool = pool
+        self.pool_built_at = now
         self.round_robin: dict[str, None] = {}
         self.urgent: dict[str, None] = {}
         """The entries to review first. Like `round_robin`, this is an ordered set."""
@@ -63,11 +64,17 @@ class _SweepState:
         """For each helper task, the sum of `loads` over all entries."""
 
     def set_load(self, entry: str, fractions: dict[str, float]) -> None:
-        previous, self.loads[entry] = self.loads.get(entry, {}), fractions
+        previous = self.loads.get(entry, {})
+        self.loads[entry] = fractions
         for task in previous | fractions:
             self.utilisation[task] = (
                 self.utilisation.get(task, 0.0) - previous.get(task, 0.0) + fractions.get(task, 0.0)
             )
+
+
+def _entries_of(helper: str, split_state: SplitState) -> list[str]:
+    """Return the tasks of the entries that have this task as a helper, in order."""
+    return sorted(task for task in split_state.index.partners.get(helper, ()) if task in split_state.entries)
 
 
 class SplitController:
@@ -79,14 +86,16 @@ class SplitController:
 
     def sweep(self, now: float) -> None:
         """Review the next entries of each job. Call this at every sweep while the broker is connected."""
-        old_states, self._jobs, fleet_state = self._jobs, {}, self._fleet_state
+        fleet_state = self._fleet_state
+        old_states, self._jobs = self._jobs, {}
         for entry in fleet_state.job_table.placed:
             job = entry.job
             if job.serving is None or (split_state := job.serving.split_state) is None or not split_state.plan.is_cut:
                 continue
             sweep_state = self._jobs[job.id] = old_states.get(job.id) or _SweepState(self._build_pool(entry), now)
             if now - sweep_state.pool_built_at >= len(fleet_state.node_table) / NODES_PER_S:
-                sweep_state.pool, sweep_state.pool_built_at = self._build_pool(entry), now
+                sweep_state.pool = self._build_pool(entry)
+                sweep_state.pool_built_at = now
             if job.view and not fleet_state.desired_state.may_have_newer_table(job):
                 self._step(now, entry, split_state, sweep_state)
 
@@ -100,20 +109,19 @@ class SplitController:
         for key in [key for key, failure in split_state.failures.items() if failure.retry_at <= now]:
             del split_state.failures[key]
         lines: list[str] = []
-        segments, changed, helpers_changed = set(sweep_state.was_running), False, False
-        for task in dict.fromkeys(
-            [*islice(sweep_state.urgent, MAX_URGENT_PER_SWEEP), *islice(sweep_state.round_robin, MAX_ROUTINE_PER_SWEEP)]
-        ):
+        known_helpers = set(sweep_state.was_running)
+        changed = False
+        helpers_changed = False
+        urgent = islice(sweep_state.urgent, MAX_URGENT_PER_SWEEP)
+        routine = islice(sweep_state.round_robin, MAX_ROUTINE_PER_SWEEP)
+        for task in dict.fromkeys([*urgent, *routine]):
             sweep_state.urgent.pop(task, None)
-            sweep_state.round_robin[task] = sweep_state.round_robin.pop(task, None)
-            if (assignment := job.assignment_of(task)) is None or not self._has_fresh_reports(
-                job, assignment, split_state
-            ):
+            sweep_state.round_robin[task] = sweep_state.round_robin.pop(task, None)  # move it to the end
+            assignment = job.assignment_of(task)
+            if assignment is None or not self._has_fresh_reports(job, assignment, split_state):
                 continue
-            helpers, entry_load = (
-                list(split_state.entries[task].helpers) if task in split_state.entries else [],
-                sweep_state.loads.get(task, {}),
-            )
+            helpers = list(split_state.entries[task].helpers) if task in split_state.entries else []
+            entry_load = sweep_state.loads.get(task, {})
             utilisation = {
                 helper: max(0.0, sweep_state.utilisation.get(helper, 0.0) - entry_load.get(helper, 0.0))
                 for helper in helpers
@@ -128,18 +136,18 @@ class SplitController:
                 utilisation=utilisation,
             )
             if chooser.update_cuts():
-                changed, lines = True, lines + chooser.log_lines
+                changed = True
+                lines += chooser.log_lines
                 helpers_changed |= helpers != split_state.entries[task].helpers
             self._record_load(now, job, assignment, sweep_state, chooser.compute_s)
-        for line in [
-            *lines[:MAX_LOG_LINES],
-            *([f"and {len(lines) - MAX_LOG_LINES} more cuts"] if lines[MAX_LOG_LINES:] else []),
-        ]:
+        for line in lines[:MAX_LOG_LINES]:
             fleet_state.log(now, job, line)
+        if len(lines) > MAX_LOG_LINES:
+            fleet_state.log(now, job, f"and {len(lines) - MAX_LOG_LINES} more cuts")
         if changed:
             split_state.invalidate_index()
         new_helpers = [
-            assignment.node for assignment in job.assignment_index.without_slot if assignment.task not in segments
+            assignment.node for assignment in job.assignment_index.without_slot if assignment.task not in known_helpers
         ]
         if helpers_changed or new_helpers or dropped_nodes:
             changes = [
@@ -155,11 +163,9 @@ class SplitController:
 
     def _has_fresh_reports(self, job: Job, assignment: Assignment, split_state: SplitState) -> bool:
         """Whether the entry is available, and it and its helpers have reported since the coordinator started."""
-        helpers = map(
-            job.assignment_of,
-            split_state.entries[assignment.task].helpers if assignment.task in split_state.entries else (),
-        )
-        nodes = [self._fleet_state.node_table.get(each.node) for each in (assignment, *helpers) if each is not None]
+        helper_tasks = split_state.entries[assignment.task].helpers if assignment.task in split_state.entries else ()
+        assignments = (assignment, *map(job.assignment_of, helper_tasks))
+        nodes = [self._fleet_state.node_table.get(member.node) for member in assignments if member is not None]
         return is_available(nodes[0]) and not any(
             node is None or node.state == UNKNOWN or (node.online and node.awaits_heartbeat) for node in nodes
         )
@@ -168,12 +174,11 @@ class SplitController:
         self, now: float, job: Job, split_state: SplitState, sweep_state: _SweepState
     ) -> list[str]:
         """Drop the helpers that no entry has needed for long or whose nodes are leaving, and return their nodes."""
-        rules, dropped_nodes = self._fleet_state.rules, []
+        rules = self._fleet_state.rules
+        dropped_nodes = []
         for assignment in job.assignment_index.without_slot:
-            node, used = (
-                self._fleet_state.node_table.get(assignment.node),
-                assignment.task in split_state.index.partners,
-            )
+            node = self._fleet_state.node_table.get(assignment.node)
+            used = assignment.task in split_state.index.partners
             used_at = sweep_state.used_at[assignment.task] = (
                 now if used else sweep_state.used_at.get(assignment.task, now)
             )
@@ -183,14 +188,9 @@ class SplitController:
             )
             # If the job was recovered from its nodes after a loss of the database, a node may just not be known yet.
             in_grace_period = job.adopted and now < self._fleet_state.node_table.listening_since + rules.offline_after_s
-            if (not in_grace_period if node is None else node.exclusion_reason) or drained or unneeded:
-                sweep_state.urgent |= dict.fromkeys(
-                    sorted(
-                        task
-                        for task in split_state.index.partners.get(assignment.task, ())
-                        if task in split_state.entries
-                    )
-                )
+            excluded = not in_grace_period if node is None else bool(node.exclusion_reason)
+            if excluded or drained or unneeded:
+                sweep_state.urgent |= dict.fromkeys(_entries_of(assignment.task, split_state))
                 dropped_nodes.append(assignment.node)
                 del sweep_state.used_at[assignment.task]
         if dropped_nodes:
@@ -200,26 +200,21 @@ class SplitController:
     def _queue_affected_entries(self, job: Job, split_state: SplitState, sweep_state: _SweepState) -> None:
         """Mark as urgent the entries whose helpers started or stopped, and those that lack a chain for a version."""
         assert job.serving is not None
-        rollout, previous = job.serving.rollout, sweep_state.was_running
+        rollout = job.serving.rollout
+        previous = sweep_state.was_running
         sweep_state.was_running = {
             assignment.task: assignment.incarnation > 0
             and is_available(self._fleet_state.node_table.get(assignment.node))
             for assignment in job.assignment_index.without_slot
         }
-        for task in (task for task, is_running in sweep_state.was_running.items() if is_running != previous.get(task)):
-            sweep_state.urgent |= dict.fromkeys(
-                sorted(other for other in split_state.index.partners.get(task, ()) if other in split_state.entries)
-            )
-        if (
-            state_key := (
-                job.view,
-                None if rollout is None else (rollout.phase, rollout.attempt, len(rollout.transitions)),
-            )
-        ) != sweep_state.queued_for:
-            entries, sweep_state.queued_for = (
-                {assignment.task: assignment for assignment in job.assignments if assignment.slot >= 0},
-                state_key,
-            )
+        for task, is_running in sweep_state.was_running.items():
+            if is_running != previous.get(task):
+                sweep_state.urgent |= dict.fromkeys(_entries_of(task, split_state))
+        rollout_state = None if rollout is None else (rollout.phase, rollout.attempt, len(rollout.transitions))
+        state_key = (job.view, rollout_state)
+        if state_key != sweep_state.queued_for:
+            entries = {assignment.task: assignment for assignment in job.assignments if assignment.slot >= 0}
+            sweep_state.queued_for = state_key
             sweep_state.round_robin = dict.fromkeys(
                 task for task in (*sweep_state.round_robin, *entries) if task in entries
             )
@@ -232,9 +227,10 @@ class SplitController:
 
     def _lacks_choice(self, job: Job, assignment: Assignment, split_state: SplitState) -> bool:
         assert job.serving is not None
-        return assignment.task not in split_state.entries or not split_state.entries[
-            assignment.task
-        ].versions.keys() >= set(job.serving.versions_of(assignment.node))
+        if assignment.task not in split_state.entries:
+            return True
+        chosen_versions = split_state.entries[assignment.task].versions.keys()
+        return not chosen_versions >= set(job.serving.versions_of(assignment.node))
 
     def _record_load(
         self, now: float, job: Job, assignment: Assignment, sweep_state: _SweepState, compute_s: dict[str, float]
@@ -243,11 +239,12 @@ class SplitController:
         node = self._fleet_state.node_table.get(assignment.node)
         state = serving_state(job, node)
         rows = state.split.rows if state is not None and state.split is not None else 0
-        counted_at, previous, rate = sweep_state.row_rates.setdefault(assignment.task, (now, rows, 0.0))
-        if now - counted_at >= MIN_RATE_WINDOW_S and not (
-            node is not None and node.slow_heartbeats and node.last_heartbeat_at <= counted_at
-        ):
-            sweep_state.row_rates[assignment.task] = now, rows, (rate := max(0, rows - previous) / (now - counted_at))
+        counted_at, previous_rows, rate = sweep_state.row_rates.setdefault(assignment.task, (now, rows, 0.0))
+        # A node that sends heartbeats rarely may not have reported since the last count.
+        count_is_stale = node is not None and node.slow_heartbeats and node.last_heartbeat_at <= counted_at
+        if now - counted_at >= MIN_RATE_WINDOW_S and not count_is_stale:
+            rate = max(0, rows - previous_rows) / (now - counted_at)
+            sweep_state.row_rates[assignment.task] = (now, rows, rate)
         sweep_state.set_load(
             assignment.task,
             {task: min(1.0, rate * seconds) for task, seconds in compute_s.items() if task != assignment.task},

@@ -34,7 +34,7 @@ def restore_scales(serving: ServingJobState | None, models: ModelRegistry) -> No
 
 def new_split_state(file: JobFile) -> SplitState | None:
     """Return the initial split-inference state of a new job, or None if it does not run the model block by block."""
-    plan = plan_of(file)[1]
+    _, plan = plan_of(file)
     if not isinstance(plan, CutKeys) or not plan.runs_by_blocks:
         return None
     return SplitState(CutKeys(**{key: getattr(plan, key) for key in CutKeys.__struct_fields__}))
@@ -61,9 +61,8 @@ def served_version(
         raise Refused(export.reason)
     scales = version.card.scales if version.card is not None and export.signature.own_scale else {}
     try:
-        return ServedVersion(
-            version.number, export, scales, exits=() if split_state is None else _choose_exits(export, split_state.plan)
-        )
+        exits = () if split_state is None else _choose_exits(export, split_state.plan)
+        return ServedVersion(version.number, export, scales, exits=exits)
     except ConfigError as error:
         raise Refused(f"{version.ref}: {str(error).replace('MODEL', version.ref)}") from None
 

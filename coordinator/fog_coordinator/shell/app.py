@@ -97,7 +97,8 @@ def run(
     Running jobs continue while the coordinator is down, and it takes them over again when it starts.
     If another coordinator leads with the same journal in PostgreSQL, this one stands by.
     """
-    raise typer.Exit(serve(*_load_settings(config, broker, fleet, state, debug)))
+    settings, warnings = _load_settings(config, broker, fleet, state, debug)
+    raise typer.Exit(serve(settings, warnings))
 
 
 @app.command()
@@ -123,19 +124,18 @@ def check(
     folder = state_dir(settings)
     with _lock_folder(folder):
         rows = _check_and_count_rows(settings, folder)
-    broker_address, nodes, jobs = settings.broker.address_text, rows["nodes"], rows["jobs"]
+    broker_address = settings.broker.address_text
+    nodes = rows["nodes"]
+    jobs = rows["jobs"]
     if json:
-        typer.echo(
-            json_envelope.success_json(
-                {
-                    "fleet": settings.fleet,
-                    "broker": broker_address,
-                    "state_dir": str(folder),
-                    "nodes": nodes,
-                    "jobs": jobs,
-                }
-            )
-        )
+        data = {
+            "fleet": settings.fleet,
+            "broker": broker_address,
+            "state_dir": str(folder),
+            "nodes": nodes,
+            "jobs": jobs,
+        }
+        typer.echo(json_envelope.success_json(data))
     else:
         typer.echo(f"ok: fleet {settings.fleet}, broker {broker_address}, state in {folder}")
         typer.echo(f"    {nodes} nodes, {jobs} jobs in the journal")
@@ -180,11 +180,10 @@ def backup(
     settings, config, folder = _installed_settings(config, state, debug)
     manifest = back_up(file, settings, config, folder)
     data = {"file": str(file), "size_bytes": file.stat().st_size, **asdict(manifest)}
-    hint = (
-        "keep it secret, and on another machine"
-        if config
-        else "it lacks the configuration and its keys; pass --config to include them"
-    )
+    if config:
+        hint = "keep it secret, and on another machine"
+    else:
+        hint = "it lacks the configuration and its keys; pass --config to include them"
     typer.echo(json_envelope.success_json(data) if json else f"wrote {file}, {manifest.summary}\n{hint}")
 
 
@@ -218,11 +217,10 @@ def restore(
         f"state in {state}" + (f", configuration in {folder}" if folder and manifest.config else ""),
         *steps,
     ]
-    typer.echo(
-        json_envelope.success_json({**asdict(manifest), "state_dir": str(state), "steps": steps})
-        if json
-        else "\n".join(lines)
-    )
+    if json:
+        typer.echo(json_envelope.success_json({**asdict(manifest), "state_dir": str(state), "steps": steps}))
+    else:
+        typer.echo("\n".join(lines))
 
 
 @app.command()
@@ -247,19 +245,20 @@ def migrate(
     with _lock_folder(folder):
         counts = migrating.migrate(settings, folder)
     copied = ", ".join(f"{count} {name.replace('_', ' ')}" for name, count in counts.items())
-    typer.echo(
-        json_envelope.success_json(counts)
-        if json
-        else f"copied {copied}\nstart the coordinator, then its standby; {folder / JOURNAL_FILE} is no longer used"
-    )
+    if json:
+        typer.echo(json_envelope.success_json(counts))
+    else:
+        typer.echo(
+            f"copied {copied}\nstart the coordinator, then its standby; {folder / JOURNAL_FILE} is no longer used"
+        )
 
 
-def serve(config: CoordinatorConfig, questions: Sequence[str] = ()) -> int:
-    """Run the coordinator until SIGTERM, and return the exit code. `questions` are configuration warnings to log."""
+def serve(config: CoordinatorConfig, warnings: Sequence[str] = ()) -> int:
+    """Run the coordinator until SIGTERM, and return the exit code. `warnings` about the configuration are logged."""
     from fog_coordinator.shell.leadership import CoordinatorProcess
 
     log_to_stderr(config.log_level, "coordinator")
-    for text in questions:
+    for text in warnings:
         log.warning("%s", text)
     METHODS.allow(config.methods)  # the learning methods from plug-ins that jobs may use
     folder = state_dir(config)
@@ -275,7 +274,7 @@ def _installed_settings(
     """Return the settings, their file and the state folder. They default to those of the installed service."""
     if config is None and state in (None, SERVICE_STATE) and os.path.exists(SERVICE_CONFIG):
         config = SERVICE_CONFIG
-    settings = _load_settings(config, None, None, state, debug)[0]
+    settings, _ = _load_settings(config, None, None, state, debug)
     is_service = config is not None and config.resolve() == SERVICE_CONFIG.resolve() and not settings.state_dir
     return settings, config, SERVICE_STATE if is_service else state_dir(settings)
 
@@ -296,7 +295,9 @@ def _load_settings(
         password_path = config.parent / settings.broker.password_file
         if password_path.exists():
             settings = replace(settings, broker=replace(settings.broker, password_file=str(password_path)))
-    return replace(settings, log_level="DEBUG") if debug else settings, warnings
+    if debug:
+        settings = replace(settings, log_level="DEBUG")
+    return settings, warnings
 
 
 def _load_credentials(config: CoordinatorConfig) -> Credentials:
@@ -377,7 +378,7 @@ def _run(arguments: list[str]) -> int:
     except typer.Exit as exit_request:
         return exit_request.exit_code
     except typer.Abort:
-        return 130
+        return 130  # the shell's code for Ctrl-C
     except Exception as error:
         return error_exit.report_error(
             error_exit.usage_error(error, "fog-coordinator") or error, arguments, "fog-coordinator", "error"

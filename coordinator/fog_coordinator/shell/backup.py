@@ -83,7 +83,8 @@ def back_up(file: Path, config: CoordinatorConfig, config_file: Path | None, sta
         )
         for _ in range(MAX_ATTEMPTS):
             with tempfile.TemporaryDirectory(prefix=".backup-", dir=file.parent) as name:
-                scratch, stored_files = Path(name), _stored_files(state)
+                scratch = Path(name)
+                stored_files = _stored_files(state)
                 row_counts = copy_journal(config.journal or f"sqlite:///{state / JOURNAL_FILE}", scratch / JOURNAL_FILE)
                 if _stored_files(state) != stored_files:
                     continue
@@ -101,9 +102,8 @@ def back_up(file: Path, config: CoordinatorConfig, config_file: Path | None, sta
                 )
                 (scratch / MANIFEST).write_bytes(msgspec.json.encode(manifest))
                 members = {MANIFEST: scratch / MANIFEST, f"state/{JOURNAL_FILE}": scratch / JOURNAL_FILE}
-                members |= {f"state/{path.relative_to(state)}": path for path in stored_files} | {
-                    f"config/{key}": path for key, path in config_files.items()
-                }
+                members |= {f"state/{path.relative_to(state)}": path for path in stored_files}
+                members |= {f"config/{key}": path for key, path in config_files.items()}
                 members |= _download_shared_only_files(
                     config, {path.name for path in stored_files}, FolderFileStore.in_state_dir(scratch)
                 )
@@ -144,7 +144,8 @@ def _download_shared_only_files(
 
 def _stored_files(state: Path) -> dict[Path, int]:
     """Return the finished results and registry files, each with its inode, which changes if it is replaced."""
-    inodes, folders = {}, [folder for folder in (state / "files", state / "results") if folder.exists()]
+    inodes = {}
+    folders = [folder for folder in (state / "files", state / "results") if folder.exists()]
     for folder in folders:  # the list grows as subfolders are found
         for entry in os.scandir(folder):
             if _UNFINISHED.fullmatch(entry.name):
@@ -162,7 +163,8 @@ def _config_files(config: CoordinatorConfig, file: Path, state: Path) -> tuple[d
     They are the configuration, the files that it names and, if the setup command `fogctl broker init` made the folder,
     its other contents.
     """
-    folder, paths = Path(os.path.abspath(file.parent)), [file]
+    folder = Path(os.path.abspath(file.parent))
+    paths = [file]
     if (folder / "mosquitto.conf").is_file() or any(folder.glob("rabbitmq-*/rabbitmq.conf")):
         nearby_paths = [
             path
@@ -175,9 +177,14 @@ def _config_files(config: CoordinatorConfig, file: Path, state: Path) -> tuple[d
             for path in nearby_paths
             if not path.resolve().is_relative_to(state.resolve()) and path.suffix not in (".tgz", ".gz")
         ]
-    files, external_files = {os.path.relpath(path, folder): path for path in paths}, dict[str, str]()
+    files = {os.path.relpath(path, folder): path for path in paths}
+    external_files = dict[str, str]()
     for key in CREDENTIAL_KEYS:
-        if getattr(config, key.partition(".")[0]) is None or not (configured_path := attrgetter(key)(config)):
+        section = key.partition(".")[0]
+        if getattr(config, section) is None:
+            continue
+        configured_path = attrgetter(key)(config)
+        if not configured_path:
             continue
         path = Path(os.path.abspath(configured_path))
         if not path.is_file():
@@ -185,7 +192,8 @@ def _config_files(config: CoordinatorConfig, file: Path, state: Path) -> tuple[d
         if path.is_relative_to(folder):
             files[str(path.relative_to(folder))] = path
         elif str(path) not in external_files.values():
-            files[f"elsewhere/{key}"], external_files[f"elsewhere/{key}"] = path, str(path)
+            files[f"elsewhere/{key}"] = path
+            external_files[f"elsewhere/{key}"] = str(path)
     return files, external_files
 
 

@@ -239,12 +239,10 @@ def read_config(path: str | Path) -> tuple[CoordinatorConfig, list[str]]:
     if config.rabbitmq is not None and not (config.operators and config.broker.has_tls):
         raise ConfigError(f"{path}: rabbitmq: it needs TLS under `broker:`, and `operators:`, whose users it creates")
     if config.store is not None:
-        config = replace(
-            config, store=replace(config.store, tls_ca=resolve_config_path(Path(path).parent, config.store.tls_ca))
-        )
-    return replace(config, ca_key=resolve_config_path(Path(path).parent, config.ca_key)), list(
-        empty_key_warnings(document, PERMISSIVE_IF_EMPTY).values()
-    )
+        tls_ca = resolve_config_path(Path(path).parent, config.store.tls_ca)
+        config = replace(config, store=replace(config.store, tls_ca=tls_ca))
+    config = replace(config, ca_key=resolve_config_path(Path(path).parent, config.ca_key))
+    return config, list(empty_key_warnings(document, PERMISSIVE_IF_EMPTY).values())
 
 
 def state_dir(config: CoordinatorConfig, environ: Mapping[str, str] = os.environ) -> Path:

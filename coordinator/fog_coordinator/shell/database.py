@@ -35,7 +35,8 @@ def create_engine(url: str, name: str = "foglearn", **options: Any) -> sql.Engin
     if "@" in (parsed.host or ""):
         raise ValueError("write an @ in the password as %40")
     if "+" not in parsed.drivername:
-        if not (driver := next(filter(find_spec, ("psycopg", "psycopg2")), None)):
+        driver = next(filter(find_spec, ("psycopg", "psycopg2")), None)
+        if not driver:
             raise ImportError("PostgreSQL needs `pip install 'foglearn[cluster]'`")
         parsed = parsed.set(drivername=f"postgresql+{driver}")
     return sql.create_engine(parsed.set(query={**_TIMEOUTS, **parsed.query, "application_name": name}), **options)
@@ -43,9 +44,9 @@ def create_engine(url: str, name: str = "foglearn", **options: Any) -> sql.Engin
 
 def describe_error(error: Exception, url: str) -> str:
     """Return the first line of the driver's error, without the secrets in the URL."""
-    return " ".join(
-        redact_url_secrets(str(getattr(error, "orig", None) or error), url).split("\n", maxsplit=1)[0].split()
-    )
+    driver_error = getattr(error, "orig", None) or error
+    first_line = redact_url_secrets(str(driver_error), url).split("\n", maxsplit=1)[0]
+    return " ".join(first_line.split())
 
 
 def unusable_journal_error(error: Exception, url: str) -> ConfigError:

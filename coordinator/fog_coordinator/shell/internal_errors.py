@@ -78,7 +78,8 @@ class FaultTracker:
         If messages of several users cause faults in one job, the job is blamed. After repeated faults a sender is
         quarantined for a while, and a job fails.
         """
-        (sender, job, text), self._last_fault = self._last_fault, ("", "", "")
+        sender, job, text = self._last_fault
+        self._last_fault = ("", "", "")
         self._senders_by_job = {name: users for name, users in self._senders_by_job.items() if name in core.job_table}
         if sender and job:
             self._senders_by_job.setdefault(job, set()).add(sender)

@@ -125,9 +125,12 @@ class Journal:
         self._writer = ThreadPoolExecutor(1, "journal")
         self._cached_rows: dict[str, dict[tuple[str | int, ...], bytes]] = {}
         """A copy of the rows in PostgreSQL, from which read requests are answered while the server is unreachable."""
-        self._version_copies, self._url, self._display_url = version_copies, url, without_password(url)
+        self._version_copies = version_copies
+        self._url = url
+        self._display_url = without_password(url)
         self._pending_meta: dict[str, str] = {}
-        self._failed_write_bytes, self.clock = 0, 0.0
+        self._failed_write_bytes = 0
+        self.clock = 0.0
         self.problem: str | None = None
         """Set if the disk was too full to record this start. The journal is then read-only until `probe` succeeds."""
         try:
@@ -147,11 +150,10 @@ class Journal:
         except DATABASE_ERRORS as error:
             if lease is not None and isinstance(error, OperationalError):  # the database was there a moment ago
                 raise self._journal_error(error, "opened") from None
-            remedy = (
-                "free some space on its disk"
-                if self.problem
-                else "check state_dir (or `journal`) of the coordinator's configuration"
-            )
+            if self.problem:
+                remedy = "free some space on its disk"
+            else:
+                remedy = "check state_dir (or `journal`) of the coordinator's configuration"
             raise ConfigError(f"journal {self._display_url}: {describe_error(error, url)}; {remedy}") from None
 
     @classmethod
@@ -192,17 +194,24 @@ class Journal:
         except SQLAlchemyError as error:
             self._failed_write_bytes = sum(len(row.body or b"") for row in rows)
             raise self._journal_error(error, "written") from None
-        self.clock, self._pending_meta = max(clock, self.clock), {}
-        for row in rows if self._cached_rows else ():
+        self.clock = max(clock, self.clock)
+        self._pending_meta = {}
+        if self._cached_rows:
+            self._update_cache(rows)
+        if self._version_copies is not None:
+            self._version_copies.write(rows)
+
+    def _update_cache(self, rows: tuple[JournalRow, ...]) -> None:
+        for row in rows:
             cached_table = self._cached_rows[row.table]
             if row.body is not None:
                 cached_table[row.key] = row.body
-            elif cached_table.pop(row.key, None) is None:
+            elif row.key in cached_table:
+                del cached_table[row.key]
+            else:  # the key is a prefix, and deletes every row whose key begins with it
                 self._cached_rows[row.table] = {
                     key: body for key, body in cached_table.items() if key[: len(row.key)] != row.key
                 }
-        if self._version_copies is not None:
-            self._version_copies.write(rows)
 
     def set_term(self, term: int) -> None:
         """Store a higher term together with the next write."""
@@ -210,8 +219,10 @@ class Journal:
 
     def set_clock_offset(self, started_at: float, offset_s: float) -> None:
         """Store with the next write how far the wall clock is ahead of the coordinator's clock from `started_at` on."""
-        if offset_s != self.offsets.get(max(self.offsets, default=started_at), 0.0):
-            self.offsets[started_at], self._pending_meta[f"{_OFFSET_PREFIX}{started_at!r}"] = offset_s, repr(offset_s)
+        latest_offset_s = self.offsets.get(max(self.offsets, default=started_at), 0.0)
+        if offset_s != latest_offset_s:
+            self.offsets[started_at] = offset_s
+            self._pending_meta[f"{_OFFSET_PREFIX}{started_at!r}"] = repr(offset_s)
 
     def probe(self) -> None:
         """Raise JournalError unless the journal has room for more than the last failed write. No row changes."""
@@ -310,9 +321,10 @@ class Journal:
         is_exclusive = bool(self.problem) and self._sqlite_path is not None
         if is_exclusive:
             self._engine.dispose()
-        with (
-            sql.create_engine(self._url, poolclass=sql.NullPool) if is_exclusive else self._engine
-        ).connect() as connection:
+            engine = sql.create_engine(self._url, poolclass=sql.NullPool)
+        else:
+            engine = self._engine
+        with engine.connect() as connection:
             if is_exclusive:
                 connection.exec_driver_sql("PRAGMA locking_mode=EXCLUSIVE")
             yield connection
@@ -345,7 +357,8 @@ def count_rows(url: str) -> dict[str, int]:
     """Return the number of rows in each table, or raise ConfigError. It writes nothing, so a leader may be running."""
     try:
         with create_engine(url, poolclass=sql.NullPool).connect() as connection:
-            existing_tables, count = sql.inspect(connection).get_table_names(), sql.select(sql.func.count())
+            existing_tables = sql.inspect(connection).get_table_names()
+            count = sql.select(sql.func.count())
             return {
                 name: connection.execute(count.select_from(table)).scalar_one() if name in existing_tables else 0
                 for name, table in TABLES.items()
@@ -368,17 +381,17 @@ def copy_journal(url: str, file: Path | str) -> dict[str, int]:
         JournalError: The copy has failed.
         FormatError: The journal has a newer format.
     """
-    counts, target_url = {}, file if isinstance(file, str) else f"sqlite:///{file}"
+    counts = {}
+    target_url = file if isinstance(file, str) else f"sqlite:///{file}"
     try:
-        source, target = (create_engine(each, poolclass=sql.NullPool) for each in (url, target_url))
+        source, target = (create_engine(database, poolclass=sql.NullPool) for database in (url, target_url))
         with source.connect() as source_connection, target.begin() as target_connection:
             if source.dialect.name == "sqlite":
                 source_connection.exec_driver_sql("BEGIN")  # its driver begins no transaction for reading
             else:
                 source_connection.execution_options(isolation_level="REPEATABLE READ")
-            stored_format = source_connection.scalar(sql.select(_META.c.value).where(_META.c.name == "format")) or str(
-                FORMAT
-            )
+            format_query = sql.select(_META.c.value).where(_META.c.name == "format")
+            stored_format = source_connection.scalar(format_query) or str(FORMAT)
             check_format(
                 f"the journal {without_password(url)}",
                 int(stored_format) if stored_format.isdecimal() else stored_format,
@@ -404,12 +417,10 @@ def _load(connection: Connection) -> JournalTables:
     # If the disk is full, the newer tables could not be added to an older journal.
     existing_tables = sql.inspect(connection).get_table_names()
     for name, table in TABLES.items():
-        rows = (
-            connection.execute(sql.select(table))
-            if name not in (LABELS.name, LOOPS.name) or name in existing_tables
-            else ()
-        )
-        tables[name] = sorted((tuple(row[:-1]), bytes(row[-1])) for row in rows)  # a server would sort by its locale
+        is_missing = name in (LABELS.name, LOOPS.name) and name not in existing_tables
+        rows = () if is_missing else connection.execute(sql.select(table))
+        # Each row is its key columns followed by the body. Sort here, because a server would sort by its locale.
+        tables[name] = sorted((tuple(row[:-1]), bytes(row[-1])) for row in rows)
     return tables
 
 
@@ -418,7 +429,8 @@ def _write(connection: Connection, rows: Iterable[JournalRow]) -> None:
     for (name, key_length, is_deletion), group in itertools.groupby(
         rows, key=lambda row: (row.table, len(row.key), row.body is None)
     ):
-        table, group_rows = TABLES[name], list(group)
+        table = TABLES[name]
+        group_rows = list(group)
         keys = list(table.primary_key.columns)[:key_length]
         names = [*(key.name for key in keys), "body"]
         values = [dict(zip(names, (*row.key, row.body), strict=True)) for row in group_rows]

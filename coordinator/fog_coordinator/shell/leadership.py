@@ -68,7 +68,9 @@ class CoordinatorProcess:
 
     def __init__(self, config: CoordinatorConfig, credentials: Credentials, folder: Path) -> None:
         """Set up the stores. `folder` is the state folder, which the caller has locked."""
-        self._config, self._credentials, self._folder = config, credentials, folder
+        self._config = config
+        self._credentials = credentials
+        self._folder = folder
         self._inbox: Inbox[InboxItem] = Inbox()
         self._stopping = False
         self._lease = Lease(config.journal) if is_postgresql(config.journal) else None
@@ -106,10 +108,13 @@ class CoordinatorProcess:
             while True:
                 with contextlib.closing(self._lease):
                     try:
-                        return self._lead() if is_leader or self._stand_by(self._lease) else 0
+                        if not is_leader and not self._stand_by(self._lease):
+                            return 0
+                        return self._lead()
                     except (LeaseLost, JournalError) as error:
                         log.warning("%s; this one no longer leads", error)
-                self._lease, is_leader = Lease(self._config.journal), False
+                self._lease = Lease(self._config.journal)
+                is_leader = False
 
     def _is_leader(self) -> bool:
         return self._lease is None or self._lease.is_held()
@@ -117,14 +122,18 @@ class CoordinatorProcess:
     def _stand_by(self, lease: Lease) -> bool:
         """Wait for the lease. Return True once it is held, or False if the process must stop."""
         notify("READY=1")
-        watchdog, state, due_at = WatchdogNotifier(), "standing by", time.monotonic() + POLL_S
+        watchdog = WatchdogNotifier()
+        state = "standing by"
+        due_at = time.monotonic() + POLL_S
         store_warning = (
             "" if self._shared_files is not None else "; without `store`, this one will lack its results and models"
         )
         while not self._stopping:
-            if isinstance(item := self._inbox.next(due_at - time.monotonic()), ScrapeRequest):
+            item = self._inbox.next(due_at - time.monotonic())
+            if isinstance(item, ScrapeRequest):  # a request for the metrics or health pages
                 item.answer(ScrapeResult({}, (state,)))
-            watchdog.notify_if_due(now := time.monotonic())
+            now = time.monotonic()
+            watchdog.notify_if_due(now)
             if now >= due_at and not self._stopping:
                 try:
                     if lease.acquire():
@@ -135,7 +144,8 @@ class CoordinatorProcess:
                 if new_state != state:
                     log.warning("%s", new_state)
                     notify(f"STATUS={new_state}")
-                state, due_at = new_state, time.monotonic() + POLL_S
+                state = new_state
+                due_at = time.monotonic() + POLL_S
         return False
 
     def _lead(self) -> int:
@@ -148,11 +158,10 @@ class CoordinatorProcess:
         wall_clock = WallClock(clock(), journal.offsets)
         wall_clock.update_offset(clock.offset_s())
         # With this secret the core authenticates the placement tables that it sends to nodes.
-        secret = (
-            credentials.keys.derive_secret("tables").hex()
-            if credentials.keys is not None
-            else read_password(config.broker) or ""
-        )
+        if credentials.keys is not None:
+            secret = credentials.keys.derive_secret("tables").hex()
+        else:
+            secret = read_password(config.broker) or ""
 
         def make_core(tables: JournalTables) -> Core:
             core = Core(

@@ -51,9 +51,12 @@ class Lease:
         """The holder's unique name, which also labels its database sessions."""
         self.leader = ""
         """The machine that held the lease at the last `acquire`."""
-        self._url, self._valid_until, self._lost = url, 0.0, False
+        self._url = url
+        self._valid_until = 0.0
+        self._lost = False
         self._error: str | None = None
-        self._renewal_attempted, self._closed = threading.Condition(), threading.Event()
+        self._renewal_attempted = threading.Condition()
+        self._closed = threading.Event()
         self._thread = threading.Thread(target=self._renew_until_closed, name="lease", daemon=True)
         try:
             self._engine = create_engine(url, self.name, isolation_level="AUTOCOMMIT", pool_pre_ping=True)
@@ -98,19 +101,18 @@ class Lease:
             LeaseLost: Another coordinator has taken over.
         """
         with self._renewal_attempted:
-            if not self._renewal_attempted.wait_for(
+            has_outcome = self._renewal_attempted.wait_for(
                 lambda: self.is_held() or self._lost or self._error, 3 * RENEW_INTERVAL_S
-            ):
+            )
+            if not has_outcome:
                 self._error = "no answer"
         if self._lost:
             raise LeaseLost
+        if self.is_held():
+            return None
         return (
-            None
-            if self.is_held()
-            else (
-                f"the coordinator's journal {without_password(self._url)} is away ({self._error or ''}); "
-                "bring PostgreSQL back"
-            )
+            f"the coordinator's journal {without_password(self._url)} is away ({self._error or ''}); "
+            "bring PostgreSQL back"
         )
 
     def fence(self, connection: sql.Connection) -> None:
@@ -119,9 +121,8 @@ class Lease:
         Raises:
             LeaseLost: Another coordinator has taken over already.
         """
-        if not connection.scalar(
-            sql.select(_LEASE.c.holder).where(_LEASE.c.holder == self.name).with_for_update(read=True, key_share=True)
-        ):
+        held_row = sql.select(_LEASE.c.holder).where(_LEASE.c.holder == self.name)
+        if not connection.scalar(held_row.with_for_update(read=True, key_share=True)):
             self._lost = True
             raise LeaseLost
 
@@ -135,9 +136,8 @@ class Lease:
 
     def _extend(self, connection: sql.Connection, condition: sql.ColumnElement[bool], seconds: float = LEASE_S) -> bool:
         requested_at = time.monotonic()
-        if not connection.execute(
-            sql.update(_LEASE).where(condition).values(holder=self.name, until=_NOW + timedelta(seconds=seconds))
-        ).rowcount:
+        update = sql.update(_LEASE).where(condition).values(holder=self.name, until=_NOW + timedelta(seconds=seconds))
+        if not connection.execute(update).rowcount:
             return False
         self._valid_until = requested_at + seconds
         return True
