@@ -141,8 +141,6 @@ class Dataset:
     input_shape: tuple[int, ...] = field(init=False)
 
     def __post_init__(self) -> None:
-        import numpy as np
-
         object.__setattr__(self, "input_shape", tuple(self.train_x.shape[1:]))
         for part, x, y in (("training", self.train_x, self.train_y), ("test", self.test_x, self.test_y)):
             if len(x) != len(y):
@@ -162,11 +160,7 @@ class Dataset:
                     f"it has {self.classes} classes ({self.origin})",
                     "a label is outside the range of the classes",
                 )
-            if (
-                x.dtype.kind == "f"
-                and isinstance(x, np.ndarray)
-                and (np.isinf(x).any() if self.columns else not np.isfinite(x).all())
-            ):
+            if self._has_invalid_floats(x):
                 raise DataError(
                     f"data set {self.name}: {part} examples hold NaN or infinity ({self.origin})",
                     "an example holds NaN or infinity",
@@ -175,6 +169,15 @@ class Dataset:
             raise DataError(
                 f"data set {self.name} has no training examples ({self.origin})", "it has no training examples"
             )
+
+    def _has_invalid_floats(self, x: Array) -> bool:
+        import numpy as np
+
+        if x.dtype.kind != "f" or not isinstance(x, np.ndarray):
+            return False
+        if self.columns:  # NaN then stands for a missing value
+            return bool(np.isinf(x).any())
+        return not np.isfinite(x).all()
 
     @property
     def has_class_names(self) -> bool:
@@ -192,7 +195,8 @@ class Dataset:
 
     def select_training_rows(self, rows: Array) -> Dataset:
         """Return a copy with only these training rows. Raise `DataError` if there are none."""
-        ids, spans = (None if each is None else each[rows] for each in (self.ids, self.train_spans))
+        ids = None if self.ids is None else self.ids[rows]
+        spans = None if self.train_spans is None else self.train_spans[rows]
         return replace(self, train_x=self.train_x[rows], train_y=self.train_y[rows], ids=ids, train_spans=spans)
 
     def limit_rows(self, train_limit: int | None, test_limit: int | None, seed: int) -> Dataset:
@@ -202,9 +206,8 @@ class Dataset:
         """
         dataset = self
         if train_limit is not None and train_limit < len(self.train_y):
-            dataset = self.select_training_rows(
-                stream("train_limit", seed).permutation(len(self.train_y))[:train_limit]
-            )
+            rows = stream("train_limit", seed).permutation(len(self.train_y))[:train_limit]
+            dataset = self.select_training_rows(rows)
         if test_limit is not None and test_limit < len(self.test_y):
             rows = stream("test_limit", seed).permutation(len(self.test_y))[:test_limit]
             ids = None if self.test_ids is None else self.test_ids[rows]
@@ -228,7 +231,8 @@ def stratified_split(
     """
     import numpy as np
 
-    rng, held_out = stream(*stream_key), []
+    rng = stream(*stream_key)
+    held_out = []
     for label in np.unique(labels):
         rows = np.flatnonzero(labels == label)
         ordered_rows = rng.permutation(rows) if order is None else rows[np.argsort(order[rows], kind="stable")]

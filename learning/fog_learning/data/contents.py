@@ -39,16 +39,14 @@ def describe_dataset(name: str, path: str, headers_only: bool = False) -> Datase
     travel unencrypted. The result is marked `open` if the only error is an ambiguity that a job's settings can resolve.
     """
     try:
-        dataset = load_dataset(
-            name,
-            {name: path},
-            {},
-            LoadOptions(read_mode="headers")
-            if headers_only
-            else with_default_image_size(name, path, LoadOptions(read_mode="lazy")),
-        )
+        if headers_only:
+            options = LoadOptions(read_mode="headers")
+        else:
+            options = with_default_image_size(name, path, LoadOptions(read_mode="lazy"))
+        dataset = load_dataset(name, {name: path}, {}, options)
     except DataError as error:
-        is_ambiguous, problem = isinstance(error, Unclear), problem_of(error).unsealed if headers_only else str(error)
+        is_ambiguous = isinstance(error, Unclear)
+        problem = problem_of(error).unsealed if headers_only else str(error)
         if problem != str(error):
             problem += f"; {RUN_CHECK_HINT}"
         return DatasetContents(
@@ -77,12 +75,10 @@ def with_default_image_size(name: str, path: str, options: LoadOptions) -> LoadO
         dataset = load_image_folders(name, innermost_folder(Path(path).expanduser()), LoadOptions(read_mode="headers"))
     except (DataError, OSError):  # the data set may be of another kind
         return options
-    has_large_images = dataset is not None and prod(dataset.input_shape[1:]) > LARGE_IMAGE_PIXELS
-    return (
-        replace(options, input_shape=(dataset.input_shape[0], *DEFAULT_SIZE))
-        if dataset and has_large_images
-        else options
-    )
+    if dataset is None or prod(dataset.input_shape[1:]) <= LARGE_IMAGE_PIXELS:
+        return options
+    channels = dataset.input_shape[0]
+    return replace(options, input_shape=(channels, *DEFAULT_SIZE))
 
 
 def _describe_table(path: Path, for_announcement: bool) -> tuple[str, ...]:
@@ -95,28 +91,20 @@ def _describe_table(path: Path, for_announcement: bool) -> tuple[str, ...]:
     except (DataError, OSError):
         return ()
     # Unless the names are certain, the header may really be a row of data, which must not be announced.
-    names = (
-        source.names
-        if source.names_certain or not for_announcement
-        else [str(index + 1) for index in range(len(source.names))]
-    )
+    may_show_names = source.names_certain or not for_announcement
+    names = source.names if may_show_names else [str(index + 1) for index in range(len(source.names))]
     non_numeric_columns = [
         f"{names[index][:30]} ({column.kind})" for index, column in table.columns.items() if column.kind != "number"
     ]
-    return (
-        *files.notes,
-        *table.notes,
-        f"{table.rows} rows"
-        + (
-            f", with numbers in all columns but {format_column_names(non_numeric_columns, MAX_NAMES_SHOWN)}"
-            if non_numeric_columns
-            else ""
-        ),
-    )
+    summary = f"{table.rows} rows"
+    if non_numeric_columns:
+        summary += f", with numbers in all columns but {format_column_names(non_numeric_columns, MAX_NAMES_SHOWN)}"
+    return (*files.notes, *table.notes, summary)
 
 
 keep_old_names(__name__)
 
 if __name__ == "__main__":
     os.nice(10)  # the node may be busy with a job
-    sys.stdout.buffer.write(msgspec.json.encode(describe_dataset(sys.argv[1], sys.argv[2], "headers" in sys.argv[3:])))
+    contents = describe_dataset(name=sys.argv[1], path=sys.argv[2], headers_only="headers" in sys.argv[3:])
+    sys.stdout.buffer.write(msgspec.json.encode(contents))

@@ -47,19 +47,22 @@ def measure_v1_inputs(name: str, path: Path) -> tuple[Inputs, int]:
 
 
 def _table_inputs(name: str, train: Path, test: Path | None) -> tuple[Inputs, int]:
-    part, features, label_texts = read_table_by_position(train)
+    train_rows, features, label_texts = read_table_by_position(train)
     if not label_texts:
         raise DataError(
             f"{train} has no label column ({', '.join(LABEL_COLUMNS)}); give the file on which the job was trained"
         )
-    labels = [
-        str(int(text)) if text.isdecimal() else text
-        for text in (*label_texts, *(read_table_by_position(test)[2] if test else ()))
-    ]
-    x = part.x if test else part.x[stratified_split(np.array(labels), HOLDOUT_FRACTION, "split", name)[0]]
+    if test:
+        _, _, test_label_texts = read_table_by_position(test)
+        label_texts += test_label_texts
+    labels = [str(int(text)) if text.isdecimal() else text for text in label_texts]
+    x = train_rows.x
+    if not test:
+        train_indices, _ = stratified_split(np.array(labels), HOLDOUT_FRACTION, "split", name)
+        x = x[train_indices]
     scale = scale_from_moments(compute_moments(x.astype(np.float32), np.zeros(len(x), np.int64)))
-    are_class_indices = all(each.isdecimal() and len(each) <= 4 for each in labels)
+    are_class_indices = all(label.isdecimal() and len(label) <= 4 for label in labels)
     classes = () if are_class_indices else tuple(map(normalise_label, sorted(set(labels))))
-    return Inputs(x.shape[1:], scale.shift, scale.divide, features=features, classes=classes), len(classes) or max(
-        map(int, labels)
-    ) + 1
+    inputs = Inputs(x.shape[1:], scale.shift, scale.divide, features=features, classes=classes)
+    class_count = len(classes) or max(map(int, labels)) + 1
+    return inputs, class_count

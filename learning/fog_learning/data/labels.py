@@ -58,11 +58,14 @@ def _parse_float(text: str) -> float | None:
 
 def natural_sort_key(name: str) -> tuple[Any, ...]:
     """Return a sort key that orders digits by their value, so that t2 comes before t10."""
-    parts = re.split(r"([0-9]+)", name)
-    return (
-        *((part,) if index % 2 == 0 else (len(part.lstrip("0")), part.lstrip("0")) for index, part in enumerate(parts)),
-        name,
-    )
+    key: list[tuple[Any, ...]] = []
+    for index, piece in enumerate(re.split(r"([0-9]+)", name)):
+        if index % 2 == 0:  # the pieces alternate between text and digits
+            key.append((piece,))
+        else:
+            digits = piece.lstrip("0")
+            key.append((len(digits), digits))
+    return (*key, name)
 
 
 def class_names(location: object, label_names: Iterable[str]) -> tuple[tuple[str, ...], int]:
@@ -99,7 +102,8 @@ def class_labels_from_array(location: object, y: Array) -> Labels:
     if y.ndim == 2 and y.shape[1] == 1:
         y = y[:, 0]
     if y.ndim == 2 and y.dtype.kind in "biuf":
-        if not y.shape[1] or not ((y != 0).sum(1) == 1).all() or not (y.max(1, initial=0) == 1).all():
+        is_one_hot = y.shape[1] > 0 and ((y != 0).sum(1) == 1).all() and (y.max(1, initial=0) == 1).all()
+        if not is_one_hot:
             raise Unclear(
                 f"{location} has shape {y.shape}, but not one 1 and otherwise 0 in each row; accepted: "
                 "one class per row, or set `loss: mse` to learn numbers",
@@ -167,8 +171,9 @@ def encode_labels(location: object, parts: Sequence[Labels]) -> tuple[list[Array
     import numpy as np
 
     names, classes = class_names(location, (name for part in parts for name in part.names))
-    position = {name: index for index, name in enumerate(names)}
-    values = [
-        np.array([position[name] if names else int(name) for name in part.names], dtype=np.int64) for part in parts
-    ]
-    return [value[part.index] for value, part in zip(values, parts, strict=True)], classes, names
+    index_by_name = {name: index for index, name in enumerate(names)}
+    class_indices = []
+    for part in parts:
+        lookup = np.array([index_by_name[name] if names else int(name) for name in part.names], dtype=np.int64)
+        class_indices.append(lookup[part.index])
+    return class_indices, classes, names

@@ -81,7 +81,9 @@ class _InMemoryReader:
     augments = False
 
     def __init__(self, x: Array) -> None:
-        self._x, self.row_shape, self.dtype = x, tuple[int, ...](x.shape[1:]), x.dtype
+        self._x = x
+        self.row_shape = tuple[int, ...](x.shape[1:])
+        self.dtype = x.dtype
 
     def read(self, rows: Array, seeds: Array | None = None) -> Array:
         return self._x[rows]
@@ -99,16 +101,15 @@ class _ConcatenatedReader:
         self._first, self._second = (
             x if isinstance(x, LazyRows) else lazy_rows(_InMemoryReader(x), len(x)) for x in (first, second)
         )
-        self.row_shape, self.dtype, self.augments = (
-            first.shape[1:],
-            np.result_type(first.dtype, second.dtype),
-            self._first.reader.augments,
-        )
+        self.row_shape = first.shape[1:]
+        self.dtype = np.result_type(first.dtype, second.dtype)
+        self.augments = self._first.reader.augments
 
     def read(self, rows: Array, seeds: Array | None = None) -> Array:
         import numpy as np
 
-        result, in_first = np.empty((len(rows), *self.row_shape), self.dtype), rows < len(self._first)
+        result = np.empty((len(rows), *self.row_shape), self.dtype)
+        in_first = rows < len(self._first)
         for part, mask, offset in ((self._first, in_first, 0), (self._second, ~in_first, len(self._first))):
             if mask.any():
                 result[mask] = part[rows[mask] - offset].read(None if seeds is None else seeds[mask])

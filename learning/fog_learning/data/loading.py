@@ -44,14 +44,10 @@ _BUILT_IN_LOADERS: Final[dict[str, Callable[[LoadOptions], Dataset]]] = {
 def _known_scale(dataset: Dataset) -> Scale | None:
     """Return the fixed normalisation of a well-known data set, provided that its files have the standard form."""
     entry = find_known_dataset(dataset.name)
-    if (
-        entry is None
-        or entry.scale is None
-        or dataset.train_x.dtype.name != "uint8"
-        or dataset.input_shape != entry.input_shape
-    ):
+    if entry is None or entry.scale is None:
         return None
-    return Scale(*entry.scale)
+    has_standard_form = dataset.train_x.dtype.name == "uint8" and dataset.input_shape == entry.input_shape
+    return Scale(*entry.scale) if has_standard_form else None
 
 
 def load_dataset(
@@ -105,7 +101,8 @@ def load_dataset(
 
 def _with_dataset_name(name: str, error: DataError) -> DataError:
     """Prefix the error's public message, which names no file, with the name of the data set."""
-    problem, title = problem_of(error), f"data set {name}"
+    problem = problem_of(error)
+    title = f"data set {name}"
     return type(error)(
         Problem(
             problem,
@@ -167,31 +164,26 @@ def _name_with_first_file(entry: Path) -> str:
 
 def innermost_folder(path: Path) -> Path:
     """Descend through wrapper folders that an archive or a library created, as in `MNIST/raw` or `animals/animals`."""
-    while (
-        path.is_dir()
-        and len(entries := list_visible(path)) == 1
-        and entries[0].is_dir()
-        and list_visible(entries[0])
-        and not images_in(entries[0])
-    ):
-        path = entries[0]
+    while path.is_dir():
+        entries = list_visible(path)
+        if len(entries) != 1:
+            break
+        child = entries[0]
+        if not child.is_dir() or not list_visible(child) or images_in(child):
+            break
+        path = child
     return path
 
 
 def _add_quality_notes(dataset: Dataset) -> Dataset:
     """Add notes about suspicious labels and constant columns. Label notes go first, since a job reports only a few."""
-    dataset = (
-        replace(dataset, notes=(*label_warnings, *dataset.notes))
-        if (label_warnings := likely_label_mistakes(dataset))
-        else dataset
-    )
+    if label_warnings := likely_label_mistakes(dataset):
+        dataset = replace(dataset, notes=(*label_warnings, *dataset.notes))
     x = dataset.train_x
-    if (
-        isinstance(x, LazyRows)
-        or x.ndim != 2
-        or len(x) < 2
-        or not (constant_columns := (x.min(0) == x.max(0)).nonzero()[0].tolist())
-    ):
+    if isinstance(x, LazyRows) or x.ndim != 2 or len(x) < 2:
+        return dataset
+    constant_columns = (x.min(0) == x.max(0)).nonzero()[0].tolist()
+    if not constant_columns:
         return dataset
     names = ", ".join(dataset.features[index] if dataset.features else str(index) for index in constant_columns[:5])
     more = f" and {len(constant_columns) - 5} more" if len(constant_columns) > 5 else ""

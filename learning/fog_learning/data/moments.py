@@ -29,11 +29,10 @@ def describe_examples(dataset: Dataset, data: Data) -> ExampleSummary:
     needs_moments = known_scale is None and data.scale in ("shared", "per_node")
     if dataset.columns:
         return _describe_raw_examples(dataset, data, needs_moments or data.missing == "mean")
-    data_moments = (
-        compute_moments(dataset.train_x if needs_moments else None, dataset.train_y)
-        if needs_moments or dataset.train_y.dtype.kind == "f"
-        else None
-    )
+    is_regression = dataset.train_y.dtype.kind == "f"
+    data_moments = None
+    if needs_moments or is_regression:
+        data_moments = compute_moments(dataset.train_x if needs_moments else None, dataset.train_y)
     shift, divide = (known_scale.shift, known_scale.divide) if known_scale is not None else ((), ())
     return ExampleSummary(
         dataset.input_shape,
@@ -64,14 +63,14 @@ def _describe_raw_examples(dataset: Dataset, data: Data, needs_moments: bool) ->
         words = tuple(sorted(column.words[code] for code in np.flatnonzero(counts >= MIN_ROWS_PER_WORD)))
         # The mean of a few values would reveal too much about single rows.
         too_few_values = data.local and len(present) < min(len(values), data.min_rows)
-        rows = len(present) if needs_moments and column.kind not in UNSCALED_KINDS and not too_few_values else 0
+        reports_moments = needs_moments and column.kind not in UNSCALED_KINDS and not too_few_values
+        rows = len(present) if reports_moments else 0
         (mean,), (m2,) = _channel_moments(present[:, None]) if rows else ((0.0,), (0.0,))
         columns.append(NodeColumn(column.kind, rows, words))
         means.append(mean)
         m2_values.append(m2)
-    data_moments = (
-        compute_moments(None, dataset.train_y) if needs_moments or dataset.train_y.dtype.kind == "f" else None
-    )
+    is_regression = dataset.train_y.dtype.kind == "f"
+    data_moments = compute_moments(None, dataset.train_y) if needs_moments or is_regression else None
     if data_moments is not None and needs_moments:
         data_moments = replace(data_moments, mean=tuple(means), m2=tuple(m2_values))
     return ExampleSummary(
@@ -94,18 +93,21 @@ def _channel_moments(x: Array) -> tuple[tuple[float, ...], tuple[float, ...]]:
     Values are taken relative to the channel's first value, so that a constant channel has a deviation of exactly 0.
     """
     channels = x.shape[1]
-    origin = np.asarray(x[:1]).reshape(channels, -1)[:, :1].astype(np.float64)
-    mean, m2, count = np.zeros(channels), np.zeros(channels), 0
+    first_values = np.asarray(x[:1]).reshape(channels, -1)[:, :1].astype(np.float64)
+    mean, m2 = np.zeros(channels), np.zeros(channels)
+    count = 0
     for block in iter_row_blocks(x):
-        chunk = block.reshape(len(block), channels, -1).astype(np.float64)
-        chunk -= origin
-        chunk_mean, values = chunk.mean(axis=(0, 2)), chunk.shape[0] * chunk.shape[2]
+        chunk = block.reshape(len(block), channels, -1).astype(np.float64)  # (rows, channels, positions)
+        chunk -= first_values
+        chunk_mean = chunk.mean(axis=(0, 2))
+        chunk_count = chunk.shape[0] * chunk.shape[2]
         chunk -= chunk_mean[:, None]
-        delta, chunk_weight = chunk_mean - mean, values / (count + values)
+        delta = chunk_mean - mean
+        chunk_weight = chunk_count / (count + chunk_count)
         m2 += np.einsum("rcp,rcp->c", chunk, chunk) + delta * delta * count * chunk_weight
         mean += delta * chunk_weight
-        count += values
-    return tuple((mean + origin[:, 0]).tolist()), tuple(m2.tolist())
+        count += chunk_count
+    return tuple((mean + first_values[:, 0]).tolist()), tuple(m2.tolist())
 
 
 keep_old_names(__name__)

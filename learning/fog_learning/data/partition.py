@@ -94,7 +94,7 @@ def _partition_by_labels(labels: Array, slots: int, labels_per_slot: int, rng: n
     import numpy as np
 
     classes = np.unique(labels)
-    min_labels = -(-len(classes) // slots)
+    min_labels = (len(classes) + slots - 1) // slots
     if not min_labels <= labels_per_slot <= len(classes):
         raise ConfigError(
             f"data.partition.labels_per_node: {slots} nodes share {len(classes)} labels; "
@@ -102,9 +102,9 @@ def _partition_by_labels(labels: Array, slots: int, labels_per_slot: int, rng: n
         )
     slots_by_label: list[list[int]] = [[] for _ in classes]
     for slot in range(slots):
-        for index in sorted(rng.permutation(len(classes)).tolist(), key=lambda index: len(slots_by_label[index]))[
-            :labels_per_slot
-        ]:
+        shuffled_labels = rng.permutation(len(classes)).tolist()
+        least_used_first = sorted(shuffled_labels, key=lambda index: len(slots_by_label[index]))
+        for index in least_used_first[:labels_per_slot]:
             slots_by_label[index].append(slot)
     chunks_by_slot: list[list[Array]] = [[] for _ in range(slots)]
     for label, label_slots in zip(classes, slots_by_label, strict=True):
@@ -138,6 +138,6 @@ def _partition_dirichlet(labels: Array, slots: int, alpha: float, rng: np.random
     parts = [np.concatenate(slot_chunks) for slot_chunks in chunks_by_slot]
     for slot in range(slots):
         if not len(parts[slot]):
-            largest = max(range(slots), key=lambda s: len(parts[s]))
+            largest = max(range(slots), key=lambda other: len(parts[other]))
             parts[slot], parts[largest] = parts[largest][-1:], parts[largest][:-1]
     return parts

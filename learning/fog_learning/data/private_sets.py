@@ -50,7 +50,7 @@ def load_in_hash_order(seed: int, read: Callable[..., Dataset], *arguments: Any)
 
 
 def with_declared_classes(dataset: Dataset, classes: Sequence[str | int]) -> Dataset:
-    """Number the labels by the job's list `privacy.dp.classes`, so as not to reveal which classes occur on this node."""
+    """Number the labels by the job's list `privacy.dp.classes`, so as not to reveal which classes this node has."""
     if not classes:
         if dataset.has_class_names:
             raise DataError(
@@ -62,11 +62,11 @@ def with_declared_classes(dataset: Dataset, classes: Sequence[str | int]) -> Dat
         return dataset
     names, count = class_names("privacy.dp.classes", (normalise_label(str(name)) for name in classes))
     index_by_name = {name: index for index, name in enumerate(names or map(str, range(count)))}
-    new_labels = np.array(
-        [index_by_name.get(name, -1) for name in dataset.class_names or map(str, range(dataset.classes))], np.int64
-    )
+    local_names = dataset.class_names or map(str, range(dataset.classes))
+    new_labels = np.array([index_by_name.get(name, -1) for name in local_names], np.int64)
     train_y, test_y = new_labels[dataset.train_y], new_labels[dataset.test_y]
-    if len(unlisted := np.concatenate([dataset.train_y[train_y < 0], dataset.test_y[test_y < 0]])):
+    unlisted = np.concatenate([dataset.train_y[train_y < 0], dataset.test_y[test_y < 0]])
+    if len(unlisted):
         name = dataset.class_names[unlisted[0]] if dataset.has_class_names else str(unlisted[0])
         raise DataError(
             f"data set {dataset.name} has the class {name[:40]!r}, which privacy.dp.classes does not list",

@@ -34,8 +34,9 @@ def derive_model_inputs(data: Data, examples: Iterable[ExampleSummary]) -> Input
     Raises:
         ConfigError: The scale needs moments, but no node has enough rows to be allowed to share them.
     """
-    example_sets = list(examples)
-    first, reported_moments = example_sets[0], [each.moments for each in example_sets if each.moments is not None]
+    summaries = list(examples)
+    first = summaries[0]
+    reported_moments = [summary.moments for summary in summaries if summary.moments is not None]
     total = reduce(merge_moments, reported_moments) if reported_moments else None
     match data.scale:
         case FixedScale(shift, divide):
@@ -56,30 +57,28 @@ def derive_model_inputs(data: Data, examples: Iterable[ExampleSummary]) -> Input
             scale = scale_from_moments(total)
     targets = target_scale(total) if total is not None else Scale((), ())
     # Take the longest list, since a node may lack the highest numbered classes.
-    classes = max((each.classes for each in example_sets), key=len)
+    classes = max((summary.classes for summary in summaries), key=len)
     inputs = Inputs(first.shape, scale.shift, scale.divide, targets.shift, targets.divide, first.features, classes)
     inputs = replace(inputs, windows=first.windows, image=first.image, text=first.text)
-    return _with_columns(inputs, data, example_sets) if any(each.columns for each in example_sets) else inputs
+    return _with_columns(inputs, data, summaries) if any(summary.columns for summary in summaries) else inputs
 
 
-def _with_columns(inputs: Inputs, data: Data, example_sets: list[ExampleSummary]) -> Inputs:
+def _with_columns(inputs: Inputs, data: Data, summaries: list[ExampleSummary]) -> Inputs:
     """Add the table's columns, each with the value that fills in for a missing one.
 
     Missing values give each column its own count, so the moments are merged column by column. Categorical and time
     columns (`UNSCALED_KINDS`) need no moments.
     """
     width = len(inputs.features)
-    if any(
-        (len(each.columns or ()), *each.shape) != (width, width)
-        or (each.moments and len(each.moments.mean) not in (0, width))
-        for each in example_sets
-    ):
+    if any(_has_other_width(summary, width) for summary in summaries):
         raise ConfigError(
             "the nodes describe their columns in different ways; give all of them the same version of foglearn"
         )
-    columns, shift, divide = [], list[float](), list[float]()
-    for index, (name, kind) in enumerate(zip(inputs.features, column_kinds(example_sets[0]), strict=True)):
-        reported_columns = ((each.columns[index].rows, each.moments) for each in example_sets if each.columns)
+    columns = []
+    shift: list[float] = []
+    divide: list[float] = []
+    for index, (name, kind) in enumerate(zip(inputs.features, column_kinds(summaries[0]), strict=True)):
+        reported_columns = ((summary.columns[index].rows, summary.moments) for summary in summaries if summary.columns)
         parts = [
             (rows, node_moments.mean[index : index + 1], node_moments.m2[index : index + 1])
             for rows, node_moments in reported_columns
@@ -90,23 +89,24 @@ def _with_columns(inputs: Inputs, data: Data, example_sets: list[ExampleSummary]
                 f"column {name[:80]} has no mean, because no node has the {data.min_rows if data.local else 1} values "
                 "of it that it needs to share one; lower data.min_rows, or leave the column out with data.ignore"
             )
-        count, mean, m2 = (
-            reduce(lambda one, other: (one[0] + other[0], *_merge_partial_moments(one, other)), parts)
-            if parts
-            else (1, (0.0,), (0.0,))
-        )
-        fill = (
-            mean[0]
-            if data.missing == "mean"
-            else float(data.missing)
-            if isinstance(data.missing, float | int)
-            else None
-        )
+        count, mean, m2 = reduce(_merge_with_counts, parts) if parts else (1, (0.0,), (0.0,))
+        fill = None
+        if data.missing == "mean":
+            fill = mean[0]
+        elif isinstance(data.missing, float | int):
+            fill = float(data.missing)
         columns.append(InputColumn(name, kind, fill=None if kind in UNSCALED_KINDS else fill))
         shift += mean
         divide += _standardising_scale(mean, m2, count).divide
     inputs = replace(inputs, columns=tuple(columns))
     return replace(inputs, shift=tuple(shift), divide=tuple(divide)) if data.scale == "shared" else inputs
+
+
+def _has_other_width(summary: ExampleSummary, width: int) -> bool:
+    """Whether a node's columns, shape or moments disagree with a table of `width` columns."""
+    if len(summary.columns or ()) != width or tuple(summary.shape) != (width,):
+        return True
+    return summary.moments is not None and len(summary.moments.mean) not in (0, width)
 
 
 def columns_losing_precision(examples: ExampleSummary, inputs: Inputs) -> tuple[str, ...]:
@@ -142,8 +142,8 @@ def target_scale(moments: Moments) -> Scale:
     return _standardising_scale(moments.target_mean, moments.target_m2, moments.rows)
 
 
-def _standardising_scale(means: tuple[float, ...], squares: tuple[float, ...], count: int) -> Scale:
-    return Scale(means, tuple(sqrt(square / count) or 1.0 for square in squares))
+def _standardising_scale(means: tuple[float, ...], m2_values: tuple[float, ...], count: int) -> Scale:
+    return Scale(means, tuple(sqrt(m2 / count) or 1.0 for m2 in m2_values))
 
 
 def merge_moments(one: Moments, other: Moments) -> Moments:
@@ -153,7 +153,9 @@ def merge_moments(one: Moments, other: Moments) -> Moments:
         ConfigError: They have different numbers of columns or targets.
     """
     if (len(one.mean), len(one.target_mean)) != (len(other.mean), len(other.target_mean)):
-        counts = " and ".join(f"{len(each.mean)} columns with {len(each.target_mean)} targets" for each in (one, other))
+        counts = " and ".join(
+            f"{len(moments.mean)} columns with {len(moments.target_mean)} targets" for moments in (one, other)
+        )
         raise ConfigError(
             f"the nodes' rows cannot have one scale: some have {counts}; give every node the same columns"
         )
@@ -168,11 +170,19 @@ _PartialMoments = tuple[int, tuple[float, ...], tuple[float, ...]]
 """The number of values behind each mean, the means, and the sums of squared deviations."""
 
 
+def _merge_with_counts(one: _PartialMoments, other: _PartialMoments) -> _PartialMoments:
+    (count, _, _), (other_count, _, _) = one, other
+    return (count + other_count, *_merge_partial_moments(one, other))
+
+
 def _merge_partial_moments(one: _PartialMoments, other: _PartialMoments) -> tuple[tuple[float, ...], tuple[float, ...]]:
-    (n, means, squares), (m, other_means, other_squares) = one, other
-    share = m / (n + m)
+    count, means, m2_values = one
+    other_count, other_means, other_m2_values = other
+    other_weight = other_count / (count + other_count)
     deltas = [other_mean - mean for mean, other_mean in zip(means, other_means, strict=True)]
-    return (
-        tuple(mean + delta * share for mean, delta in zip(means, deltas, strict=True)),
-        tuple(a + b + delta * delta * n * share for a, b, delta in zip(squares, other_squares, deltas, strict=True)),
+    merged_means = tuple(mean + delta * other_weight for mean, delta in zip(means, deltas, strict=True))
+    merged_m2 = tuple(
+        m2 + other_m2 + delta * delta * count * other_weight
+        for m2, other_m2, delta in zip(m2_values, other_m2_values, deltas, strict=True)
     )
+    return merged_means, merged_m2

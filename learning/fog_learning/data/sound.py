@@ -90,11 +90,8 @@ def decode_sound(content: bytes, sound_input: SoundInput) -> Array:
             f"has {recording.rate} samples a second, over {MAX_RATE_RATIO} times the model's {sound_input.rate}; "
             "resample it"
         )
-    needed_frames = (
-        ceil(sound_input.length * recording.rate / sound_input.rate)
-        + _filter_radius(recording.rate, sound_input.rate)
-        + 1
-    )
+    frames_in_clip = ceil(sound_input.length * recording.rate / sound_input.rate)
+    needed_frames = frames_in_clip + _filter_radius(recording.rate, sound_input.rate) + 1
     samples = _mix_to_mono(recording, min(needed_frames, recording.frames))
     if recording.rate != sound_input.rate:
         samples = _resample(samples, recording.rate, sound_input.rate, sound_input.length)
@@ -105,7 +102,9 @@ def read_wav(content: bytes) -> Recording:
     """Read the header, and find the samples. Raise `BadSound` if the file is not a usable WAV file."""
     if not content.startswith((b"RIFF", b"RF64")) or not b"WAVE".startswith(content[8:12]):
         raise BadSound(_describe_non_wav(content))
-    offset, header, rf64_size = 12, None, None
+    offset = 12  # after the RIFF header
+    header = None
+    rf64_size = None
     for _ in range(MAX_CHUNKS):
         if offset + 8 > len(content):
             raise BadSound("is truncated or damaged before its samples; copy or send all of it")
@@ -124,11 +123,11 @@ def read_wav(content: bytes) -> Recording:
 def _describe_non_wav(content: bytes) -> str:
     if not content:
         return "is empty"
-    kind = (
-        "MP4"
-        if content[4:8] == b"ftyp"
-        else next((name for start, name in _OTHER_FORMATS.items() if content.startswith(start)), None)
-    )
+    kind: str | None
+    if content[4:8] == b"ftyp":
+        kind = "MP4"
+    else:
+        kind = next((name for magic, name in _OTHER_FORMATS.items() if content.startswith(magic)), None)
     return f"is {kind}, not WAV; {_CONVERT_HINT}" if kind else "is not a WAV file"
 
 
@@ -151,11 +150,8 @@ def _parse_recording(header: bytes, data: memoryview) -> Recording:
     if tag not in (PCM, FLOAT):
         raise BadSound(f"is compressed (WAV format {tag}), and only PCM and floats are read; {_CONVERT_HINT}")
     sample_bytes = frame_bytes // channels if channels and frame_bytes % channels == 0 else 0
-    if (
-        sample_bytes not in ((1, 2, 3, 4) if tag == PCM else (4, 8))
-        or not 0 < bits <= 8 * sample_bytes
-        or not 0 < rate <= MAX_SAMPLE_RATE
-    ):
+    supported_sizes = (1, 2, 3, 4) if tag == PCM else (4, 8)
+    if sample_bytes not in supported_sizes or not 0 < bits <= 8 * sample_bytes or not 0 < rate <= MAX_SAMPLE_RATE:
         raise BadSound(
             f"has an unusable header (channels: {channels}, bits: {bits}, rate: {rate}); save it again with 16 bits"
         )
@@ -166,7 +162,8 @@ def _parse_recording(header: bytes, data: memoryview) -> Recording:
 
 def _mix_to_mono(recording: Recording, frames: int) -> Array:
     """Return the mean over the channels for the first `frames` frames, as float32."""
-    width, count = recording.sample_bytes, frames * recording.channels
+    width = recording.sample_bytes
+    count = frames * recording.channels
     if recording.is_float:
         values = np.frombuffer(recording.data, f"<f{width}", count)
         if not np.abs(values).max() <= MAX_PEAK:  # negated, so that NaN is refused too
@@ -185,14 +182,17 @@ def _mix_to_mono(recording: Recording, frames: int) -> Array:
 
 def _resample(samples: Array, rate: int, new_rate: int, max_length: int) -> Array:
     """Resample by weighting the neighbouring samples with a windowed sinc, which also acts as the low-pass filter."""
-    filters, radius = _polyphase_filters(rate, new_rate), _filter_radius(rate, new_rate)
+    filters = _polyphase_filters(rate, new_rate)
+    radius = _filter_radius(rate, new_rate)
     phases = len(filters)
     windows = sliding_window_view(np.pad(samples, (radius, radius + 1)), 2 * radius + 1)
     result = np.empty(min(max_length, ceil(len(samples) * new_rate / rate)), np.float32)
     step = max(1, BLOCK_VALUES // filters.shape[1])
     for first in range(0, len(result), step):
         output_indices = np.arange(first, min(first + step, len(result)), dtype=np.int64)
-        input_indices, phase = np.divmod((output_indices * (rate * phases) + new_rate // 2) // new_rate, phases)
+        # Where each output sample lies in the input, rounded to a multiple of 1 / phases of a sample.
+        fine_positions = (output_indices * (rate * phases) + new_rate // 2) // new_rate
+        input_indices, phase = np.divmod(fine_positions, phases)
         result[output_indices] = np.einsum("ij,ij->i", windows[input_indices], filters[phase])
     return result
 
@@ -208,7 +208,8 @@ def _polyphase_filters(rate: int, new_rate: int) -> Array:
 
     The lower the cutoff is, the fewer positions are needed.
     """
-    radius, cutoff = _filter_radius(rate, new_rate), ROLLOFF * min(1.0, new_rate / rate)
+    radius = _filter_radius(rate, new_rate)
+    cutoff = ROLLOFF * min(1.0, new_rate / rate)
     phases = min(new_rate // gcd(rate, new_rate), MAX_PHASES // max(1, rate // new_rate))
     distances = np.arange(-radius, radius + 1) - np.arange(phases)[:, None] / phases
     window = np.i0(KAISER_BETA * np.sqrt(np.maximum(0, 1 - (distances / radius) ** 2)))

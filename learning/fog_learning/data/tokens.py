@@ -53,9 +53,8 @@ class TextTokenizer:
         rows = np.full((len(texts), self.max_tokens), PADDING_TOKEN, np.int32)
         for row, text in zip(rows, texts, strict=True):
             try:
-                ids = self._tokenizer.encode(
-                    normalize("NFC", text.strip()[: CHARACTERS_PER_TOKEN * self.max_tokens])
-                ).ids[: self.max_tokens]
+                clean_text = normalize("NFC", text.strip()[: CHARACTERS_PER_TOKEN * self.max_tokens])
+                ids = self._tokenizer.encode(clean_text).ids[: self.max_tokens]
             except Exception:  # its message may quote the text
                 raise DataError(
                     public("the model's tokenizer fails on a text; check that it is valid Unicode")

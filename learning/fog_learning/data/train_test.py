@@ -59,16 +59,14 @@ def group_by_train_test(entries: list[Path]) -> tuple[list[Path], list[Path], li
     word_counts = [
         Counter(map(str.lower, re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", entry.stem))) for entry in entries
     ]
-    common = reduce(and_, word_counts) if len(word_counts) > 1 else Counter[str]()
-    parts: dict[str, list[Path]] = {"train": [], "test": [], "": []}
+    common_words = reduce(and_, word_counts) if len(word_counts) > 1 else Counter[str]()
+    parts: dict[str, list[Path]] = {"train": [], "test": [], "other": []}
     for entry, entry_words in zip(entries, word_counts, strict=True):
-        named_parts = {
-            match[1]
-            for each in entry_words - common
-            if (match := re.fullmatch(r"(train|test)(ing)?(s|set|data)?", each))
-        }
-        parts[named_parts.pop() if len(named_parts) == 1 else ""].append(entry)
-    return parts["train"], parts["test"], parts[""]
+        matches = (re.fullmatch(r"(train|test)(ing)?(s|set|data)?", word) for word in entry_words - common_words)
+        named_parts = {match[1] for match in matches if match}
+        part_name = named_parts.pop() if len(named_parts) == 1 else "other"
+        parts[part_name].append(entry)
+    return parts["train"], parts["test"], parts["other"]
 
 
 def find_train_test_files(path: Path, suffix: str) -> tuple[Path, Path | None] | None:
@@ -80,11 +78,8 @@ def find_train_test_files(path: Path, suffix: str) -> tuple[Path, Path | None] |
     Raises:
         DataError: There are several files, and they are not one training and one test file.
     """
-    files = [
-        file
-        for file in ([path] if path.is_file() else list_visible(path))
-        if file.suffix.lower() == suffix and file.is_file()
-    ]
+    candidates = [path] if path.is_file() else list_visible(path)
+    files = [file for file in candidates if file.suffix.lower() == suffix and file.is_file()]
     if not files:
         return None
     if len(files) == 1:
@@ -135,10 +130,11 @@ class LabelledRows:
                 f"{self.location} has rows of shape {self.x.shape[1:]}, which hold no features",
                 "its rows hold no features",
             )
-        labels = len(self.x) if self.y is None else len(self.y.index if isinstance(self.y, Labels) else self.y)
-        if len(self.x) != labels:
+        labels = self.y.index if isinstance(self.y, Labels) else self.y
+        label_count = len(self.x) if labels is None else len(labels)
+        if len(self.x) != label_count:
             raise DataError(
-                f"{self.location} has {len(self.x)} rows, but {labels} labels",
+                f"{self.location} has {len(self.x)} rows, but {label_count} labels",
                 "the numbers of rows and of labels differ",
             )
         if not self.columns and not isinstance(self.x, LazyRows):
@@ -163,23 +159,23 @@ def assemble_dataset(
     """
     part_labels = [part.y for part in (train, test) if part is not None and part.y is not None]
     if not part_labels:
-        labels, outputs, names = (
-            [placeholder_labels(len(part.x)) for part in (train, test) if part is not None],
-            1,
-            tuple[str, ...](),
-        )
+        labels = [placeholder_labels(len(part.x)) for part in (train, test) if part is not None]
+        outputs = 1
+        names: tuple[str, ...] = ()
     elif classes := [y for y in part_labels if isinstance(y, Labels)]:
         labels, outputs, names = encode_labels(train.location, classes)
     else:
-        labels, names = [y for y in part_labels if not isinstance(y, Labels)], ()
+        labels = [y for y in part_labels if not isinstance(y, Labels)]
+        names = ()
         outputs = labels[0].shape[1] if labels[0].ndim == 2 else 1
-    train_x, train_y, ids, test_ids = train.x, labels[0], train.ids, None if test is None else test.ids
+    train_x, train_y = train.x, labels[0]
+    ids = train.ids
+    test_ids = None if test is None else test.ids
     if test is None:
-        rows, held_out = (
-            _split_train_test(name, train_y, train.groups, ids)
-            if hold_out_test
-            else stratified_split(placeholder_labels(len(train_y)), 0.0, "split")
-        )
+        if hold_out_test:
+            rows, held_out = _split_train_test(name, train_y, train.groups, ids)
+        else:
+            rows, held_out = stratified_split(placeholder_labels(len(train_y)), 0.0, "split")
         train_x, test_x = split_rows_in_place(train_x, rows, held_out)
         train_y, test_y = train_y[rows], train_y[held_out]
         ids, test_ids = (None, None) if ids is None else (ids[rows], ids[held_out])
@@ -211,8 +207,10 @@ def placeholder_labels(rows: int) -> Array:
 def _split_train_test(name: str, y: Array, groups: Array | None, ids: Array | None) -> tuple[Array, Array]:
     """Return the sorted indices of the training rows and of the test rows."""
     if groups is not None and len(group_ids := np.unique(groups)) > 1:
-        held_out = np.array(UCI_HAR_TEST_SUBJECTS)
-        if "har" not in name or group_ids.tolist() != list(range(1, 31)):
+        is_uci_har = "har" in name and group_ids.tolist() == list(range(1, 31))
+        if is_uci_har:
+            held_out = np.array(UCI_HAR_TEST_SUBJECTS)
+        else:
             held_out = stream("split", name).permutation(group_ids)[: max(1, len(group_ids) // 5)]
         is_test = np.isin(groups, held_out)
         return np.flatnonzero(~is_test), np.flatnonzero(is_test)

@@ -47,9 +47,13 @@ class DiskRowReader:
     def __init__(
         self, location: str, shape: tuple[int, ...], dtype: np.dtype[Any], convert: Callable[[Array], Array]
     ) -> None:
-        self._location, self._shape, self._stored_dtype, self._convert = location, shape, dtype, convert
+        self._location = location
+        self._shape = shape
+        self._stored_dtype = dtype
+        self._convert = convert
         empty_batch = convert(np.empty((0, *shape[1:]), dtype))
-        self.row_shape, self.dtype = tuple[int, ...](empty_batch.shape[1:]), empty_batch.dtype
+        self.row_shape = tuple[int, ...](empty_batch.shape[1:])
+        self.dtype = empty_batch.dtype
 
     def open(self, archive: zipfile.ZipFile, member: zipfile.ZipInfo, header_bytes: int) -> None:
         """Verify the member's checksum and values. A compressed member is unpacked into an anonymous temporary file.
@@ -79,24 +83,30 @@ class DiskRowReader:
                     )
                 with tempfile.TemporaryFile(dir=folder) as unpacked_file:
                     shutil.copyfileobj(content, unpacked_file, CHUNK_BYTES)
-                    self._fd, self._data_offset = os.dup(unpacked_file.fileno()), header_bytes
+                    self._fd = os.dup(unpacked_file.fileno())
+                    self._data_offset = header_bytes
         weakref.finalize(self, os.close, self._fd)
-        self._mtime_ns, checked_rows = os.fstat(self._fd).st_mtime_ns, 0
-        for block in iter_row_blocks(lazy_rows(self, self._shape[0])) if self.dtype.kind == "f" else ():
-            check_fits_float32(self._location, block, checked_rows)
-            checked_rows += len(block)
+        self._mtime_ns = os.fstat(self._fd).st_mtime_ns
+        if self.dtype.kind == "f":
+            checked_rows = 0
+            for block in iter_row_blocks(lazy_rows(self, self._shape[0])):
+                check_fits_float32(self._location, block, checked_rows)
+                checked_rows += len(block)
 
     def read(self, rows: Array, seeds: Array | None = None) -> Array:
         """Read the rows with these indices. `seeds` is ignored, since this reader does not augment."""
         x = np.empty((len(rows), *self._shape[1:]), self._stored_dtype)
-        row_bytes, buffer, bytes_read = x[:1].nbytes, x.reshape(-1).view(np.uint8).data, 0
-        for first, end in pairwise(
-            [*np.flatnonzero(np.diff(rows, prepend=-2) != 1).tolist(), len(rows)]
-        ):  # runs of consecutive rows
+        row_bytes = x[:1].nbytes
+        buffer = x.reshape(-1).view(np.uint8).data
+        bytes_read = 0
+        # Read each run of consecutive rows at once.
+        run_starts = np.flatnonzero(np.diff(rows, prepend=-2) != 1).tolist()
+        for first, end in pairwise([*run_starts, len(rows)]):
             offset = self._data_offset + (int(rows[first]) - first) * row_bytes
-            while bytes_read < end * row_bytes and (
-                count := os.preadv(self._fd, [buffer[bytes_read : end * row_bytes]], offset + bytes_read)
-            ):
+            while bytes_read < end * row_bytes:
+                count = os.preadv(self._fd, [buffer[bytes_read : end * row_bytes]], offset + bytes_read)
+                if not count:
+                    break
                 bytes_read += count
         if bytes_read != x.nbytes or os.fstat(self._fd).st_mtime_ns != self._mtime_ns:
             raise DataError(

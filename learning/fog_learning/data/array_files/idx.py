@@ -49,7 +49,8 @@ def read_idx(path: Path, axes: int) -> Array:
                     ),
                 )
             shape = struct.unpack(f">{axes}I", header[4:])
-            size, bytes_read = prod(shape), 0
+            size = prod(shape)
+            bytes_read = 0
             check_fits_in_memory(path, size)
             content = np.empty(size, np.uint8)
             while chunk := file.read(min(CHUNK_BYTES, size - bytes_read)):
@@ -83,7 +84,7 @@ def load_idx(name: str, path: Path, options: LoadOptions) -> Dataset | None:
         return None
     refuse_column_keys(path, options)
     if len(files) > 1 and name.lower() not in files:
-        file_names = ", ".join(sorted(each["train", "images"].name for each in files.values()))
+        file_names = ", ".join(sorted(file_set["train", "images"].name for file_set in files.values()))
         raise DataError(
             f"{path} holds several data sets ({file_names}); put each into its own folder",
             "its folder holds several data sets; put each into its own folder",
@@ -93,9 +94,8 @@ def load_idx(name: str, path: Path, options: LoadOptions) -> Dataset | None:
     parts = [
         _read_part(set_files, part, transposed, options) for part in ("train", "test") if (part, "images") in set_files
     ]
-    return assemble_dataset(
-        name, path, parts[0], parts[1] if len(parts) > 1 else None, hold_out_test=options.hold_out_test
-    )
+    test = parts[1] if len(parts) > 1 else None
+    return assemble_dataset(name, path, parts[0], test, hold_out_test=options.hold_out_test)
 
 
 def _find_file_sets(path: Path) -> dict[str, dict[tuple[str, str], Path]]:

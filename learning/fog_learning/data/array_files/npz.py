@@ -42,24 +42,27 @@ def load_npz(name: str, path: Path, options: LoadOptions) -> Dataset | None:
     if files is None:
         return None
     refuse_column_keys(path, replace(options, label=None, id=None))
-    train, test = _read_part(files[0], "train", options), None
+    train_file, test_file = files
+    train = _read_part(train_file, "train", options)
     if train is None:
-        y = options.label or "y"
+        label = options.label or "y"
         required_arrays = (
-            f"the arrays x and {y}, or x_train and {y}_train" if options.labelled else "the array x or x_train"
+            f"the arrays x and {label}, or x_train and {label}_train" if options.labelled else "the array x or x_train"
         )
         raise DataError(
-            f"{files[0]} needs {required_arrays}; it has {', '.join(_array_names(files[0])[:8]) or 'none'}",
+            f"{train_file} needs {required_arrays}; it has {', '.join(_array_names(train_file)[:8]) or 'none'}",
             f"the npz file needs {required_arrays}",
         )
-    if files[1] is None:
-        test = _read_part(files[0], "test", options)
-    elif (test := _read_part(files[1], "test", options) or _read_part(files[1], "", options)) is None:
-        required_arrays = f"the arrays x and {options.label or 'y'}" if options.labelled else "the array x"
-        raise DataError(
-            f"{files[1]} needs {required_arrays}; it has {', '.join(_array_names(files[1])[:8]) or 'none'}",
-            f"the npz file of the test part needs {required_arrays}",
-        )
+    if test_file is None:
+        test = _read_part(train_file, "test", options)
+    else:
+        test = _read_part(test_file, "test", options) or _read_part(test_file, "", options)
+        if test is None:
+            required_arrays = f"the arrays x and {options.label or 'y'}" if options.labelled else "the array x"
+            raise DataError(
+                f"{test_file} needs {required_arrays}; it has {', '.join(_array_names(test_file)[:8]) or 'none'}",
+                f"the npz file of the test part needs {required_arrays}",
+            )
     return assemble_dataset(name, path, train, test, hold_out_test=options.hold_out_test)
 
 
@@ -75,17 +78,16 @@ def read_prediction_arrays(file: Path, options: LoadOptions) -> tuple[LabelledRo
     for part_name in ("", "test", "train"):
         if (part := _read_part(file, part_name, options)) is not None:
             return part, _read_id_texts(file, names, f"id_{part_name}" if part_name else DEFAULT_ID_COLUMN, len(part.x))
-    x = next((name for name in names if name.lower() in ("x", "x_test")), names[0] if len(names) == 1 else None)
-    if x is None:
+    only_name = names[0] if len(names) == 1 else None
+    x_name = next((name for name in names if name.lower() in ("x", "x_test")), only_name)
+    if x_name is None:
         raise DataError(
             f"{file} needs the array x; it has {', '.join(names[:8]) or 'none'}", "the npz file needs the array x"
         )
-    part = LabelledRows(
-        file,
-        channels_first(to_torch_compatible(f"{file}, array {x}", _read_array(file, x, require_numeric=True))),
-        None,
-    )
-    return part, _read_id_texts(file, names, DEFAULT_ID_COLUMN + x.lower().removeprefix("x"), len(part.x))
+    x = to_torch_compatible(f"{file}, array {x_name}", _read_array(file, x_name, require_numeric=True))
+    part = LabelledRows(file, channels_first(x), None)
+    ids_name = DEFAULT_ID_COLUMN + x_name.lower().removeprefix("x")
+    return part, _read_id_texts(file, names, ids_name, len(part.x))
 
 
 def _read_id_texts(file: Path, names: Sequence[str], array_name: str, rows: int) -> tuple[str, ...]:
@@ -99,44 +101,43 @@ def _read_id_texts(file: Path, names: Sequence[str], array_name: str, rows: int)
 
 def _read_part(file: Path, part_name: str, options: LoadOptions) -> LabelledRows | None:
     """Read `x_{part_name}` and `y_{part_name}`, or return None. The training part falls back to `x` and `y`."""
-    label, names = options.label or "y", _array_names(file)
+    label = options.label or "y"
+    names = _array_names(file)
     stored_names = {name.lower(): name for name in names} | {name: name for name in names}
-    for suffix in (f"_{part_name}", "") if part_name == "train" else (f"_{part_name}" if part_name else "",):
-        x, y = stored_names.get(f"x{suffix}"), stored_names.get(f"{label}{suffix}") if options.labelled else None
-        if x is not None and (y is not None or not options.labelled):
-            inputs, labels = (
-                _read_array(file, x, require_numeric=True, read_mode=options.read_mode),
-                None if y is None else _read_array(file, y),
+    suffixes = [f"_{part_name}" if part_name else ""]
+    if part_name == "train":
+        suffixes.append("")
+    for suffix in suffixes:
+        x_name = stored_names.get(f"x{suffix}")
+        y_name = stored_names.get(f"{label}{suffix}") if options.labelled else None
+        if x_name is None or (y_name is None and options.labelled):
+            continue
+        inputs = _read_array(file, x_name, require_numeric=True, read_mode=options.read_mode)
+        labels = None if y_name is None else _read_array(file, y_name)
+        if labels is None and not inputs.shape:
+            raise DataError(
+                f"{file}: {x_name} is a single number; it needs a row for each example",
+                "an array is a single number; it needs a row for each example",
             )
-            if labels is None and not inputs.shape:
-                raise DataError(
-                    f"{file}: {x} is a single number; it needs a row for each example",
-                    "an array is a single number; it needs a row for each example",
-                )
-            if labels is not None and (not inputs.shape or labels.shape[:1] != inputs.shape[:1]):
-                raise DataError(
-                    f"{file}: {x} has shape {inputs.shape} and {y} {labels.shape}; they need the same number of rows",
-                    "the inputs and the labels need the same number of rows",
-                )
-            groups = (
-                next((_read_array(file, key) for key in GROUP_KEYS if key in names), None)
-                if part_name == "train"
-                else None
+        if labels is not None and (not inputs.shape or labels.shape[:1] != inputs.shape[:1]):
+            raise DataError(
+                f"{file}: {x_name} has shape {inputs.shape} and {y_name} {labels.shape}; "
+                "they need the same number of rows",
+                "the inputs and the labels need the same number of rows",
             )
-            if groups is not None and groups.shape != inputs.shape[:1]:
-                groups = None
-            inputs = (
-                inputs
-                if isinstance(inputs, LazyRows)
-                else channels_first(to_torch_compatible(f"{file}, array {x}", inputs))
-            )
-            ids, no_ids_reason = (
-                _read_ids(file, stored_names.get(f"{options.id or DEFAULT_ID_COLUMN}{suffix}"), len(inputs), options)
-                if options.with_ids
-                else (None, None)
-            )
-            targets = None if labels is None else labels_from_array(f"{file}, array {y}", labels, options.regression)
-            return LabelledRows(file, inputs, targets, groups, ids, no_ids_reason)
+        groups = None
+        if part_name == "train":
+            groups = next((_read_array(file, key) for key in GROUP_KEYS if key in names), None)
+        if groups is not None and groups.shape != inputs.shape[:1]:
+            groups = None
+        if not isinstance(inputs, LazyRows):
+            inputs = channels_first(to_torch_compatible(f"{file}, array {x_name}", inputs))
+        ids, no_ids_reason = None, None
+        if options.with_ids:
+            ids_name = stored_names.get(f"{options.id or DEFAULT_ID_COLUMN}{suffix}")
+            ids, no_ids_reason = _read_ids(file, ids_name, len(inputs), options)
+        targets = None if labels is None else labels_from_array(f"{file}, array {y_name}", labels, options.regression)
+        return LabelledRows(file, inputs, targets, groups, ids, no_ids_reason)
     return None
 
 
@@ -196,7 +197,8 @@ def _read_array(file: Path, name: str, require_numeric: bool = False, read_mode:
             read_header = (
                 np.lib.format.read_array_header_1_0 if version == (1, 0) else np.lib.format.read_array_header_2_0
             )
-            (shape, fortran_order, dtype), header_bytes = read_header(content), content.tell()
+            shape, fortran_order, dtype = read_header(content)
+            header_bytes = content.tell()
         if require_numeric or dtype.hasobject:
             check_numeric_dtype(location, dtype)
         size = prod(shape) * dtype.itemsize

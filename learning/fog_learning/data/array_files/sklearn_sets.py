@@ -38,12 +38,11 @@ def load_digits(options: LoadOptions = LoadOptions()) -> Dataset:
     """
     refuse_column_keys(ORIGIN, options)
     table = _load_table("digits", ("digits.csv.gz",), b",")
-    x, y = table[:, :-1].astype(np.uint8).reshape(-1, 1, 8, 8), table[:, -1].astype(np.int64)
+    x = table[:, :-1].astype(np.uint8).reshape(-1, 1, 8, 8)
+    y = labels_from_array(ORIGIN, table[:, -1].astype(np.int64), options.regression)
     scale = DATASETS["digits"].scale
-    dataset = assemble_dataset(
-        "digits", ORIGIN, LabelledRows(ORIGIN, x, labels_from_array(ORIGIN, y, options.regression)), None
-    )
-    return replace(dataset.with_row_ids(), scale=scale and Scale(*scale))
+    dataset = assemble_dataset("digits", ORIGIN, LabelledRows(ORIGIN, x, y), None)
+    return replace(dataset.with_row_ids(), scale=None if scale is None else Scale(*scale))
 
 
 def load_diabetes(options: LoadOptions) -> Dataset:
@@ -56,13 +55,10 @@ def load_diabetes(options: LoadOptions) -> Dataset:
     """
     refuse_column_keys(ORIGIN, options)
     table = _load_table("diabetes", ("diabetes_data_raw.csv.gz", "diabetes_target.csv.gz"), None, scaled=False)
-    x, y = (
-        table[:, :-1].astype(np.float32),
-        labels_from_array(ORIGIN, table[:, -1], options.regression or not options.labelled),
-    )
-    return assemble_dataset(
-        "diabetes", ORIGIN, LabelledRows(ORIGIN, x, y), None, features=DIABETES_FEATURES
-    ).with_row_ids()
+    x = table[:, :-1].astype(np.float32)
+    y = labels_from_array(ORIGIN, table[:, -1], options.regression or not options.labelled)
+    dataset = assemble_dataset("diabetes", ORIGIN, LabelledRows(ORIGIN, x, y), None, features=DIABETES_FEATURES)
+    return dataset.with_row_ids()
 
 
 def _load_table(name: str, files: tuple[str, ...], separator: bytes | None, **loader_options: Any) -> Array:

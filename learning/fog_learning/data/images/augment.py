@@ -22,11 +22,13 @@ def augment_image(pixels: Array, kinds: Collection[str], seed: int) -> Array:
     """
     from PIL import Image
 
-    uniform, x = Random(seed).random, pixels.astype(np.float32)
+    uniform = Random(seed).random
+    x = pixels.astype(np.float32)
     if "flip" in kinds and uniform() < 0.5:
         x = x[..., ::-1]
     if "crop" in kinds:
-        (height, width), cropped_fraction = x.shape[1:], (1 - MIN_CROP_FRACTION) * uniform()
+        height, width = x.shape[1:]
+        cropped_fraction = (1 - MIN_CROP_FRACTION) * uniform()
         left, top = cropped_fraction * uniform(), cropped_fraction * uniform()
         box = (left * width, top * height, (1 - cropped_fraction + left) * width, (1 - cropped_fraction + top) * height)
         x = np.stack(

@@ -55,37 +55,31 @@ def load_image_folders(name: str, path: Path, options: LoadOptions) -> Dataset |
     if not path.is_dir():
         return None
     roots = _find_part_roots(path)
-    classes = [_images_by_class(root) for root in roots]
-    files = [[file for images in images_by_class.values() for file in images] for images_by_class in classes]
-    if not (all_files := [file for part in files for file in part]):
+    classes_by_part = [_images_by_class(root) for root in roots]
+    files_by_part = [
+        [file for images in images_by_class.values() for file in images] for images_by_class in classes_by_part
+    ]
+    all_files = [file for part in files_by_part for file in part]
+    if not all_files:
         return None
     refuse_column_keys(path, options)
-    reader, parts = ImageRowReader(path, all_files, options), []
-    rows = {file: row for row, file in enumerate(all_files) if row not in reader.broken_rows}
-    for root, images_by_class, part_files in zip(roots, classes, files, strict=True):
-        images, labels = [file for file in part_files if file in rows], _folder_labels(root, images_by_class, rows)
-        ids, no_ids_reason = (
-            try_parse_ids(f"{root}, names of the images", [file.stem for file in images], required=False)
-            if options.with_ids
-            else (None, None)
-        )
-        pixels = reader.select_rows([rows[file] for file in images])
-        parts.append(
-            LabelledRows(
-                root,
-                pixels,
-                labels_as_targets(root, labels) if options.regression else labels,
-                ids=ids,
-                no_ids_reason=no_ids_reason,
-            )
-        )
+    reader = ImageRowReader(path, all_files, options)
+    parts = []
+    row_by_file = {file: row for row, file in enumerate(all_files) if row not in reader.broken_rows}
+    for root, images_by_class, part_files in zip(roots, classes_by_part, files_by_part, strict=True):
+        images = [file for file in part_files if file in row_by_file]
+        labels = _folder_labels(root, images_by_class, row_by_file)
+        ids, no_ids_reason = None, None
+        if options.with_ids:
+            stems = [file.stem for file in images]
+            ids, no_ids_reason = try_parse_ids(f"{root}, names of the images", stems, required=False)
+        pixels = reader.select_rows([row_by_file[file] for file in images])
+        y = labels_as_targets(root, labels) if options.regression else labels
+        parts.append(LabelledRows(root, pixels, y, ids=ids, no_ids_reason=no_ids_reason))
     notes = (*reader.notes, *_skipped_file_notes(path, all_files))
-    return replace(
-        assemble_dataset(
-            name, path, parts[0], parts[1] if len(parts) > 1 else None, notes=notes, hold_out_test=options.hold_out_test
-        ),
-        image=reader.image,
-    )
+    test = parts[1] if len(parts) > 1 else None
+    dataset = assemble_dataset(name, path, parts[0], test, notes=notes, hold_out_test=options.hold_out_test)
+    return replace(dataset, image=reader.image)
 
 
 def read_prediction_images(
@@ -99,25 +93,27 @@ def read_prediction_images(
         The images, their file names, and notes for the user.
     """
     classes = _images_by_class(path) if path.is_dir() and not images_in(path) else {}
-    files = [file for images in classes.values() for file in images] or (images_in(path) if path.is_dir() else [path])
+    files = [file for images in classes.values() for file in images]
+    if not files:
+        files = images_in(path) if path.is_dir() else [path]
     if not files:
         raise DataError(
             f"{path} holds no image ({', '.join(IMAGE_SUFFIXES)}); if it has a CSV or npz file, name that file",
             "its folders hold no image",
         )
     reader = ImageRowReader(path, files, options, colour)
-    rows = {file: row for row, file in enumerate(files) if row not in reader.broken_rows}
-    labels = _folder_labels(path, classes, rows) if classes else None
-    notes = (
-        *reader.notes,
-        *(_skipped_file_notes(path, files, "in a folder that is not read") if path.is_dir() else ()),
-    )
+    row_by_file = {file: row for row, file in enumerate(files) if row not in reader.broken_rows}
+    labels = _folder_labels(path, classes, row_by_file) if classes else None
+    notes = tuple(reader.notes)
+    if path.is_dir():
+        notes += tuple(_skipped_file_notes(path, files, "in a folder that is not read"))
     part = LabelledRows(
         path,
-        reader.select_rows([*rows.values()]),
+        reader.select_rows([*row_by_file.values()]),
         labels_as_targets(path, labels) if labels is not None and options.regression else labels,
     )
-    return part, tuple(str(file.relative_to(path)) if path.is_dir() else file.name for file in rows), notes
+    names = tuple(str(file.relative_to(path)) if path.is_dir() else file.name for file in row_by_file)
+    return part, names, notes
 
 
 def images_in(folder: Path) -> list[Path]:
@@ -134,12 +130,10 @@ def _walk_files(folder: Path, max_depth: int = MAX_FOLDER_DEPTH) -> Iterator[Pat
     for entry in list_visible(folder):
         if not entry.is_dir():
             yield entry
-        elif (
-            max_depth
-            and os.access(entry, os.R_OK)
-            and not (entry.is_symlink() and folder.resolve().is_relative_to(entry.resolve()))
-        ):
-            yield from _walk_files(entry, max_depth - 1)
+        elif max_depth and os.access(entry, os.R_OK):
+            links_to_parent = entry.is_symlink() and folder.resolve().is_relative_to(entry.resolve())
+            if not links_to_parent:
+                yield from _walk_files(entry, max_depth - 1)
 
 
 def _find_part_roots(path: Path) -> list[Path]:
@@ -148,8 +142,9 @@ def _find_part_roots(path: Path) -> list[Path]:
     Exact names such as `train` win over names such as `seg_train`. The latter are ignored if a sibling folder holds
     images directly and is not named for training or testing, since all of these folders are then classes.
     """
-    folders = [(set(re.findall("[a-z]+", entry.name.lower())), entry) for entry in list_visible(path) if entry.is_dir()]
-    folders.sort(key=lambda each: len(each[1].name))
+    subfolders = [entry for entry in list_visible(path) if entry.is_dir()]
+    subfolders.sort(key=lambda entry: len(entry.name))
+    folders = [(set(re.findall("[a-z]+", entry.name.lower())), entry) for entry in subfolders]
     has_class_folder = any(
         images_in(entry)
         for name_words, entry in folders
@@ -167,8 +162,12 @@ def _find_part_roots(path: Path) -> list[Path]:
             if not images_in(entry) and any(map(_is_image, _walk_files(entry)))
         ]
 
-    train = folders_named(TRAIN_FOLDERS)
-    return [train[0], *(entry for entry in folders_named(TEST_FOLDERS) if entry != train[0])][:2] if train else [path]
+    train_folders = folders_named(TRAIN_FOLDERS)
+    if not train_folders:
+        return [path]
+    train = train_folders[0]
+    test_folders = [entry for entry in folders_named(TEST_FOLDERS) if entry != train]
+    return [train, *test_folders[:1]]
 
 
 def _images_by_class(root: Path) -> dict[str, list[Path]]:
@@ -177,21 +176,20 @@ def _images_by_class(root: Path) -> dict[str, list[Path]]:
     Raise `DataError` if the classes could equally be the folders one level down.
     """
     folders = [folder for folder in list_visible(root) if folder.is_dir()]
-    classes = {
-        folder.name: images
-        for folder in folders
-        if (images := [*filter(_is_image, _walk_files(folder))]) or not list_visible(folder)
-    }
+    classes = {}
+    for folder in folders:
+        images = [*filter(_is_image, _walk_files(folder))]
+        if images or not list_visible(folder):
+            classes[folder.name] = images
+    # For each class, the subfolders in which its images lie. "" stands for the class folder itself.
     subfolder_names = [
         {file.relative_to(root).parts[1] if file.parent.parent != root else "" for file in images}
         for images in classes.values()
         if images
     ]
-    if (
-        subfolder_names
-        and not any("" in names for names in subfolder_names)
-        and (common_subfolders := sorted(set.intersection(*subfolder_names)))
-    ):
+    all_in_subfolders = bool(subfolder_names) and not any("" in names for names in subfolder_names)
+    common_subfolders = sorted(set.intersection(*subfolder_names)) if all_in_subfolders else []
+    if common_subfolders:
         raise DataError(
             f"{root}: the classes may be {', '.join([*classes][:3])} or the folders inside them, "
             f"{', '.join(common_subfolders[:3])}; put the images into CLASS/, or into train/CLASS/ and test/CLASS/",
@@ -230,7 +228,5 @@ def _folder_labels(root: Path, classes: dict[str, list[Path]], readable: Contain
                 f"{root / folder}: the name of the folder, which is a class, is not readable text; rename it",
                 "the name of a folder, which is a class, is not readable text; rename it",
             )
-    return Labels(
-        np.repeat(np.arange(len(classes)), [sum(file in readable for file in images) for images in classes.values()]),
-        tuple(map(normalise_label, classes)),
-    )
+    images_per_class = [sum(file in readable for file in images) for images in classes.values()]
+    return Labels(np.repeat(np.arange(len(classes)), images_per_class), tuple(map(normalise_label, classes)))

@@ -38,6 +38,7 @@ MAX_EXACT_PIXELS: Final = 4_000_000
 """Up to this size, JPEGs are fully decoded for a model with a `DeclaredImage`, as they were in its training."""
 GREY_MODES: Final = ("1", "L", "I", "F", "I;16", "I;16B", "I;16L", "I;16N")
 """Pillow's modes of images with one channel."""
+_JPEG_SCAN_MARKER: Final = b"\xff\xda"
 _HEIF_BRANDS: Final = (b"heic", b"heix", b"hevc", b"heim", b"heis", b"mif1", b"msf1")
 
 
@@ -53,9 +54,11 @@ def decode_image(
     `formats` lists Pillow's names of the accepted formats. Raise `BadImage` if the image cannot be used.
     """
     with open_image(source, formats) as image:
-        if isinstance(source, bytes) and image.info.get("progressive") and source.count(b"\xff\xda") > MAX_JPEG_SCANS:
+        is_progressive = image.info.get("progressive")
+        if isinstance(source, bytes) and is_progressive and source.count(_JPEG_SCAN_MARKER) > MAX_JPEG_SCANS:
             raise BadImage(f"has more than {MAX_JPEG_SCANS} progressive scans; save it again")
-        return fit_image(orient_and_flatten(request_reduced_decode(image, image_input, max_pixels))[0], image_input)
+        upright, _ = orient_and_flatten(request_reduced_decode(image, image_input, max_pixels))
+        return fit_image(upright, image_input)
 
 
 def request_reduced_decode(image: Image, image_input: ImageInput, max_pixels: int = MAX_PIXELS) -> Image:
@@ -124,7 +127,9 @@ def _describe_unknown_format(file: BinaryIO, formats: Sequence[str] | None) -> s
             return "is HEIC, which needs another package; pip install pillow-heif, or convert it to JPEG"
     if header.startswith((b"\xff\xd8\xff", b"\x89PNG")):
         return "is truncated or damaged in its header; copy or send all of it"
-    return "is empty" if not header else f"is not a {' or '.join(formats)} image" if formats else "is not an image"
+    if not header:
+        return "is empty"
+    return f"is not a {' or '.join(formats)} image" if formats else "is not an image"
 
 
 @contextmanager
@@ -151,11 +156,15 @@ def orient_and_flatten(image: Image) -> tuple[Image, bool]:
     if image.mode in GREY_MODES or not image.has_transparency_data:
         return image, False
     image = image.convert("RGBA")
-    if (alpha := image.getchannel("A")).getextrema()[0] == 255:
+    alpha = image.getchannel("A")
+    min_alpha, _ = alpha.getextrema()
+    if min_alpha == 255:
         return image, False
     on_white = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image)
     is_all_white = on_white.getextrema() == ((255, 255),) * 4 and alpha.getbbox()
-    return Image.alpha_composite(Image.new("RGBA", image.size, "black"), image) if is_all_white else on_white, True
+    if is_all_white:
+        return Image.alpha_composite(Image.new("RGBA", image.size, "black"), image), True
+    return on_white, True
 
 
 def fit_image(image: Image, image_input: ImageInput, high_bit_depth: bool = False) -> Array:
@@ -172,19 +181,25 @@ def fit_image(image: Image, image_input: ImageInput, high_bit_depth: bool = Fals
         raise BadImage("holds floats, whose range is unknown; save it with 8 or 16 bits")
     elif image.mode.startswith("I"):  # Pillow would clip 16 bits at 255
         image = Image.fromarray((np.asarray(image).clip(0, 65_535) >> 8).astype(np.uint8))
-    if image.mode != (mode := "F" if high_bit_depth else "RGB" if image_input.channels == 3 else "L"):
+    mode = "RGB" if image_input.channels == 3 else "L"
+    if high_bit_depth:
+        mode = "F"
+    if image.mode != mode:
         image = image.convert(mode)
-    (height, width), (resized_height, resized_width) = image_input.size, image_input.resize or image_input.size
+    height, width = image_input.size
+    resized_height, resized_width = image_input.resize or image_input.size
     resample = get_args(Resample).index(image_input.resample)
     if image_input.fit != "stretch":
-        by_height = (image.width * resized_height > image.height * resized_width) == (image_input.fit == "crop")
-        resized_height, resized_width = (
-            (resized_height, max(1, resized_height * image.width // image.height))
-            if by_height
-            else (max(1, resized_width * image.height // image.width), resized_width)
-        )
+        # Keep the aspect ratio. To crop, the image must cover the target, and to pad, it must fit inside.
+        is_wider_than_target = image.width * resized_height > image.height * resized_width
+        keeps_height = is_wider_than_target if image_input.fit == "crop" else not is_wider_than_target
+        if keeps_height:
+            resized_width = max(1, resized_height * image.width // image.height)
+        else:
+            resized_height = max(1, resized_width * image.height // image.width)
     if image_input.fit == "pad":
-        resized, image = image.resize((resized_width, resized_height), resample), Image.new(mode, (width, height))
+        resized = image.resize((resized_width, resized_height), resample)
+        image = Image.new(mode, (width, height))
         image.paste(resized, ((width - resized_width) // 2, (height - resized_height) // 2))
     else:
         # A model with a `DeclaredImage` is cropped as by torchvision's CenterCrop, which rounds the offset. Others are

@@ -54,17 +54,19 @@ class ImageRowReader:
     """
 
     def __init__(self, folder: Path, files: Sequence[Path], options: LoadOptions, colour: bool = False) -> None:
-        self._folder, self._files, self._options = folder, files, options
+        self._folder = folder
+        self._files = files
+        self._options = options
         self.augments = bool(options.image.augment)
         self.broken_rows: dict[int, str] = {}
         """Maps the row of each broken file to what is wrong with it."""
         self._notes: list[str] = []
         self._transparent_files: set[Path] = set()
         headers = {header for row in range(len(files)) if (header := self._read_header(row))}
-        sizes, modes = {size for size, _ in headers}, {mode for _, mode in headers}
-        self._image_input = options.image_input or self._choose_image_input(
-            sizes, 3 if colour or modes - {*GREY_MODES} else 1
-        )
+        sizes = {size for size, _ in headers}
+        modes = {mode for _, mode in headers}
+        channels = 3 if colour or modes - {*GREY_MODES} else 1
+        self._image_input = options.image_input or self._choose_image_input(sizes, channels)
         high_bit_depth = (
             modes <= HIGH_BIT_DEPTH_MODES and options.image_input is None and self._image_input.channels == 1
         )
@@ -73,9 +75,9 @@ class ImageRowReader:
         self.image = None if high_bit_depth else self._image_input
         """The size, channels and cropping with which files become rows, or None for rows of more than 8 bits."""
         self.row_shape: tuple[int, ...] = self._image_input.shape
-        self.dtype: np.dtype[Any] = np.dtype(
-            np.uint8 if not high_bit_depth else np.float32 if "F" in modes else np.int32
-        )
+        self.dtype: np.dtype[Any] = np.dtype(np.uint8)
+        if high_bit_depth:
+            self.dtype = np.dtype(np.float32 if "F" in modes else np.int32)
         if options.read_mode != "headers":
             self._decode_all()
 
@@ -92,18 +94,13 @@ class ImageRowReader:
             f"{'which' if len(rows) == 1 else 'of which the first'} {self.broken_rows[rows[0]]}"
             for rows in rows_by_problem.values()
         ]
-        transparent_files = sorted(self._transparent_files)
-        transparent = (
-            [
-                (
-                    "transparent parts are read as white, or as black if the rest is all white: "
-                    f"{format_file_count(transparent_files)}"
-                )
-            ]
-            if transparent_files
-            else []
-        )
-        return [*broken, *self._notes, *transparent]
+        notes = [*broken, *self._notes]
+        if transparent_files := sorted(self._transparent_files):
+            notes.append(
+                "transparent parts are read as white, or as black if the rest is all white: "
+                f"{format_file_count(transparent_files)}"
+            )
+        return notes
 
     def select_rows(self, row_indices: Sequence[int]) -> Any:
         """Return these rows as the x of a `Dataset`. The indices must be ascending and may skip only broken rows."""
@@ -116,10 +113,12 @@ class ImageRowReader:
         """Return these rows as a batch. With `seeds`, one for each row, the images are augmented."""
         x = np.empty((len(rows), *self.row_shape), self.dtype)
         for index, row in enumerate(rows.tolist()):
-            pixels = self._substitute_pixels(row) if (loaded := self._load_pixels(row)) is None else loaded
-            x[index] = (
-                pixels if seeds is None else augment_image(pixels, self._options.image.augment, int(seeds[index]))
-            )
+            pixels = self._load_pixels(row)
+            if pixels is None:
+                pixels = self._substitute_pixels(row)
+            if seeds is not None:
+                pixels = augment_image(pixels, self._options.image.augment, int(seeds[index]))
+            x[index] = pixels
         return x
 
     def _read_header(self, row: int) -> tuple[tuple[int, int], str] | None:
@@ -143,11 +142,13 @@ class ImageRowReader:
             return None
 
     def _choose_image_input(self, sizes: set[tuple[int, int]], channels: int) -> ImageInput:
-        """Choose the size and channels of the rows from the job's settings, the model's shape, or the files' `sizes`."""
-        section, shape = self._options.image, self._options.input_shape
-        size = section.height_and_width
+        """Choose the size and channels of the rows from the job's settings, the model's shape or the files' sizes."""
+        settings = self._options.image
+        shape = self._options.input_shape
+        size = settings.height_and_width
         if len(shape) == 3 and shape[0] in (1, 3):
-            channels, size = shape[0], size or (shape[1], shape[2])
+            channels = shape[0]
+            size = size or (shape[1], shape[2])
         if size is None and len(sizes) > 1:
             size = DEFAULT_SIZE
             self._notes.append(
@@ -165,14 +166,12 @@ class ImageRowReader:
             ):
                 raise Unclear(advice, "the images are large; set data.image.size to what the model needs")
             self._notes.append(advice)
-        return ImageInput(size or min(sizes), 1 if channels == 1 else 3, section.fit or "crop")
+        return ImageInput(size or min(sizes), 1 if channels == 1 else 3, settings.fit or "crop")
 
     def _decode_all(self) -> None:
-        count, row_bytes, budget_bytes = (
-            len(self._files),
-            prod(self.row_shape) * self.dtype.itemsize,
-            self._options.image.cache_mb * 10**6,
-        )
+        count = len(self._files)
+        row_bytes = prod(self.row_shape) * self.dtype.itemsize
+        budget_bytes = self._options.image.cache_mb * 10**6
         self._all_in_memory = self._options.read_mode == "whole" or (
             count * row_bytes <= min(budget_bytes, LARGE_BYTES) and not self.augments
         )
@@ -204,31 +203,34 @@ class ImageRowReader:
             self._record_broken(row, error)
             return None
         if capacity := len(self._cache):
-            slot = (
-                len(self._cache_slot_by_row)
-                if len(self._cache_slot_by_row) < capacity
-                else self._cache_slot_by_row.pop(self._row_by_cache_slot[self._rng.randrange(capacity)])
-            )
-            self._cache[slot], self._cache_slot_by_row[row], self._row_by_cache_slot[slot] = pixels, slot, row
+            if len(self._cache_slot_by_row) < capacity:
+                slot = len(self._cache_slot_by_row)
+            else:
+                evicted_row = self._row_by_cache_slot[self._rng.randrange(capacity)]
+                slot = self._cache_slot_by_row.pop(evicted_row)
+            self._cache[slot] = pixels
+            self._cache_slot_by_row[row] = slot
+            self._row_by_cache_slot[slot] = row
         return pixels
 
     def _decode_file(self, file: Path) -> Array:
         with open_image(file) as raw_image:
             image, transparent = orient_and_flatten(request_reduced_decode(raw_image, self._image_input))
-            self._transparent_files.update([file] * transparent)
+            if transparent:
+                self._transparent_files.add(file)
             if self.image is not None:
                 return fit_image(image, self._image_input)
-            pixels = (
-                np.asarray(image)[None]
-                if image.size[::-1] == self._image_input.size
-                else fit_image(image, self._image_input, high_bit_depth=True)
-            )
+            if (image.height, image.width) == self._image_input.size:
+                pixels = np.asarray(image)[None]
+            else:
+                pixels = fit_image(image, self._image_input, high_bit_depth=True)
         if not fits_float32(pixels):
             raise BadImage("holds NaN or infinity; correct it")
         return pixels.astype(self.dtype)
 
     def _record_broken(self, row: int, error: BadImage) -> None:
-        self.broken_rows[row], count = str(error), len(self._files)
+        self.broken_rows[row] = str(error)
+        count = len(self._files)
         if self._options.image.broken == "refuse" or count == 1:
             raise DataError(f"{self._files[row]} {error}", "an image cannot be read; correct or remove it")
         if len(self.broken_rows) == count:
@@ -240,10 +242,8 @@ class ImageRowReader:
     def _substitute_pixels(self, row: int) -> Array:
         """Replace a file that vanished or broke during the job by the nearest one in its folder (same label)."""
         file = self._files[row]
-        for other in sorted(
-            (index for index, each in enumerate(self._files) if each.parent == file.parent),
-            key=lambda index: abs(index - row),
-        ):
+        rows_in_folder = (index for index, path in enumerate(self._files) if path.parent == file.parent)
+        for other in sorted(rows_in_folder, key=lambda index: abs(index - row)):
             if (pixels := self._load_pixels(other)) is not None:
                 log.warning("%s stands in for %s, which %s", self._files[other].name, file, self.broken_rows[row])
                 return pixels
@@ -255,8 +255,7 @@ class ImageRowReader:
 
 
 def format_file_count(files: list[Path]) -> str:
-    return (
-        f"1 file ({files[0]})"
-        if len(files) == 1
-        else f"{len(files)} files ({', '.join(map(str, files[:3]))}{', …' if len(files) > 3 else ''})"
-    )
+    if len(files) == 1:
+        return f"1 file ({files[0]})"
+    ellipsis = ", …" if len(files) > 3 else ""
+    return f"{len(files)} files ({', '.join(map(str, files[:3]))}{ellipsis})"

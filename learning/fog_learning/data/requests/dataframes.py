@@ -33,17 +33,13 @@ def encode_dataframe(inputs: Sequence[InputColumn], frame: Any) -> Array:
     if missing := [input_column.name for input_column in inputs if input_column.name not in frame]:
         raise ValueError(f"the rows have no column {', '.join(missing[:8])}, on which the model was trained")
     columns = [_convert_column(input_column, frame[input_column.name]) for input_column in inputs]
-    if (
-        len(
-            lengths := {
-                len(column.values): input_column.name for input_column, column in zip(inputs, columns, strict=True)
-            }
-        )
-        > 1
-    ):
+    name_by_length = {
+        len(column.values): input_column.name for input_column, column in zip(inputs, columns, strict=True)
+    }
+    if len(name_by_length) > 1:
         raise ValueError(
             "the columns need the same number of rows "
-            f"({', '.join(f'{name}: {rows}' for rows, name in lengths.items())})"
+            f"({', '.join(f'{name}: {rows}' for rows, name in name_by_length.items())})"
         )
     return encode_columns(inputs, columns)
 
@@ -63,14 +59,13 @@ def _convert_column(input_column: InputColumn, raw_values: Any) -> Column:
         codes = [code_by_word.setdefault(str(text), len(code_by_word)) if text else -1 for text in texts]
         return Column("word", np.array(codes, np.int32), tuple(code_by_word))
     is_numeric = values.dtype.kind in "biuf" and input_column.kind != "boolean"
-    numbers = (
-        values.astype(np.float64)
-        if is_numeric
-        else np.array(
-            [_parse_number(input_column, row, value) for row, value in enumerate(values.tolist())], np.float64
-        )
-    )
-    if (invalid := np.isinf(numbers) if input_column.fill is not None else ~np.isfinite(numbers)).any():
+    if is_numeric:
+        numbers = values.astype(np.float64)
+    else:
+        parsed = [_parse_number(input_column, row, value) for row, value in enumerate(values.tolist())]
+        numbers = np.array(parsed, np.float64)
+    invalid = np.isinf(numbers) if input_column.fill is not None else ~np.isfinite(numbers)
+    if invalid.any():
         row = int(invalid.argmax())
         reason = (
             "infinite" if np.isinf(numbers[row]) else "missing, and the model has nothing to fill in (data.missing)"
@@ -85,7 +80,9 @@ def _convert_column(input_column: InputColumn, raw_values: Any) -> Column:
 
 def _is_missing(value: Any) -> bool:
     try:
-        return value is None or bool(value != value) or (isinstance(value, str) and not value.strip())  # noqa: PLR0124 (NaN, NaT)
+        if value is None or value != value:  # noqa: PLR0124 (NaN, NaT)
+            return True
+        return isinstance(value, str) and not value.strip()
     except TypeError:  # pandas.NA is neither true nor false
         return True
 
@@ -98,7 +95,8 @@ def _parse_number(input_column: InputColumn, row: int, value: Any) -> float:
             return _parse_timestamp(value)
         if input_column.kind == "number":
             return float(value)
-        number = BOOLEANS[text] if (text := str(value).strip().lower()) in BOOLEANS else float(value)
+        text = str(value).strip().lower()
+        number = BOOLEANS[text] if text in BOOLEANS else float(value)
         if number in (0.0, 1.0):
             return number
     except (TypeError, ValueError, OverflowError):
@@ -116,10 +114,9 @@ def _parse_timestamp(value: Any) -> float:
     if isinstance(value, str):
         if value.strip().isdecimal() and len(value.strip()) == len("YYYYMMDD"):  # ambiguous: a date, or seconds
             raise ValueError
-        (unambiguous_seconds,) = {parse_timestamp(value.strip(), day_first) for day_first in (True, False)} - {
-            None
-        } or {float(value)}  # ValueError for 03/04/2024
-        value = unambiguous_seconds
+        readings = {parse_timestamp(value.strip(), day_first) for day_first in (True, False)} - {None}
+        # Unpacking raises ValueError for a date with two readings, such as 03/04/2024.
+        (value,) = readings or {float(value)}
     if not isinstance(value, date):
         return float(value)
     timestamp = value if isinstance(value, datetime) else datetime.combine(value, time())

@@ -112,15 +112,13 @@ def reshape_to_rows(file: Path, values: Any, shape: tuple[int, ...]) -> Array:
     except ValueError as error:
         raise _no_rows_error(file, error) from None
     if x.dtype == object and None in x.flat:
-        raise DataError(
-            f"{file}, row {np.argwhere(np.equal(np.atleast_2d(x), np.array(None)))[0][0] + 1}: a value is missing; "
-            "correct or remove the row"
-        )
+        first_incomplete_row = np.argwhere(np.equal(np.atleast_2d(x), np.array(None)))[0][0]
+        raise DataError(f"{file}, row {first_incomplete_row + 1}: a value is missing; correct or remove the row")
     check_numeric_dtype(file, x.dtype)
     if not x.size:
         raise DataError(f"{file} has no rows")
     x = np.atleast_1d(x)
-    for rows in (x, x[None], x[:, None], x[None, None]):
+    for rows in (x, x[None], x[:, None], x[None, None]):  # the row axis, the channel axis or both may be absent
         if shape_matches(rows.shape[1:], shape):
             return rows
     if x.ndim <= 2 and -1 not in shape and x.shape[-1] == prod(shape):
@@ -186,7 +184,9 @@ def inputs_from_values(
         return PredictionInputs(
             to_torch_compatible(path, reshape_to_rows(path, rows, shape)), (), assumed_column_order=order
         )
-    rows = rows if isinstance(rows, list) and rows and isinstance(rows[0], list) else [rows]
+    is_list_of_rows = isinstance(rows, list) and rows and isinstance(rows[0], list)
+    if not is_list_of_rows:
+        rows = [rows]
     if not all(isinstance(row, list) and len(row) == len(inputs) for row in rows):
         raise DataError(f"{path}: each row needs {len(inputs)} values ({format_column_names(options.features)})")
     # Go through a temporary file, since the table reader knows the spellings of times, booleans and missing values.
@@ -255,15 +255,19 @@ def align_sources(files: Mapping[str, PredictionInputs]) -> tuple[PredictionInpu
     position_by_id = {
         example_id: index for index, example_id in enumerate(dict.fromkeys(chain.from_iterable(ids_by_file)))
     }
-    names, labels, targets, rows_by_file = [""] * len(position_by_id), [""] * len(position_by_id), None, []
+    names = [""] * len(position_by_id)
+    labels = [""] * len(position_by_id)
+    targets = None
+    rows_by_file = []
     for (file, file_inputs), file_ids in zip(files.items(), ids_by_file, strict=True):
         positions = np.array([position_by_id[example_id] for example_id in file_ids])
         rows = np.full(len(position_by_id), -1)
         rows[positions] = np.arange(len(positions))
         rows_by_file.append(rows)
-        for row, (index, name, label) in enumerate(
-            zip(positions.tolist(), file_inputs.names or repeat(""), file_inputs.labels or repeat(""), strict=False), 1
-        ):
+        examples = zip(
+            positions.tolist(), file_inputs.names or repeat(""), file_inputs.labels or repeat(""), strict=False
+        )
+        for row, (index, name, label) in enumerate(examples, 1):
             names[index] = names[index] or name or str(row)
             if label and labels[index] and label != labels[index]:
                 raise DataError(
@@ -273,7 +277,8 @@ def align_sources(files: Mapping[str, PredictionInputs]) -> tuple[PredictionInpu
             labels[index] = labels[index] or label
         if file_inputs.targets is not None:
             file_targets = file_inputs.targets.reshape(len(positions), -1)
-            targets = np.full((len(position_by_id), file_targets.shape[1]), np.nan) if targets is None else targets
+            if targets is None:
+                targets = np.full((len(position_by_id), file_targets.shape[1]), np.nan)
             if file_targets.shape[1] != targets.shape[1]:
                 raise DataError(
                     f"{file} has {file_targets.shape[1]} numbers to learn per row, another file {targets.shape[1]}"
@@ -281,9 +286,10 @@ def align_sources(files: Mapping[str, PredictionInputs]) -> tuple[PredictionInpu
             targets[positions] = file_targets
     notes = tuple(note for file_inputs in files.values() for note in file_inputs.notes)
     column_order = tuple(column for file_inputs in files.values() for column in file_inputs.assumed_column_order)
-    return PredictionInputs(
+    merged = PredictionInputs(
         np.empty(0), tuple(names), tuple(labels), targets, notes=notes, assumed_column_order=column_order
-    ), rows_by_file
+    )
+    return merged, rows_by_file
 
 
 def _check_rows_align(files: Mapping[str, PredictionInputs]) -> None:

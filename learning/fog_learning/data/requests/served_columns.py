@@ -46,13 +46,11 @@ def column_inputs(signature: Signature) -> list[tuple[TensorSpec, tuple[ServedCo
     """Pair each input with the named columns along its second axis. Return [] if the model names no columns."""
     if not signature.columns:
         kind: ColumnKind = "word" if signature.inputs[0].datatype == "BYTES" else "number"
-        return (
-            [(signature.inputs[0], tuple(ServedColumn(name, kind) for name in signature.features))]
-            if signature.features
-            else []
-        )
+        if not signature.features:
+            return []
+        return [(signature.inputs[0], tuple(ServedColumn(name, kind) for name in signature.features))]
     return [
-        (spec, tuple(each for each in signature.columns if (each.kind == "word") == (spec.datatype == "BYTES")))
+        (spec, tuple(column for column in signature.columns if (column.kind == "word") == (spec.datatype == "BYTES")))
         for spec in signature.inputs
     ]
 
@@ -78,11 +76,9 @@ def missing_columns_problem(provided_names: Collection[object], signature: Signa
     """Return why these names do not cover the model's columns, as the end of a sentence, or None if they do."""
     if missing := [name for name in signature.features if name not in provided_names]:
         return f"has no column {format_names(missing)}, which the model takes"
-    return (
-        "cannot name the model's columns, since two have the same name"
-        if len(set(signature.features)) < len(signature.features)
-        else None
-    )
+    if len(set(signature.features)) < len(signature.features):
+        return "cannot name the model's columns, since two have the same name"
+    return None
 
 
 def describe_column_order(signature: Signature) -> str:
@@ -98,11 +94,12 @@ def describe_column_order(signature: Signature) -> str:
 def format_names(names: Sequence[str]) -> str:
     """Format names as 'a, b, c', or as 'a, b and 559 more' if there are too many."""
     listed_names = list(names[:MAX_LISTED_NAMES])
-    while len(text := ", ".join(listed_names)) > MAX_NAME_LIST_CHARS and len(listed_names) > 1:
+    text = ", ".join(listed_names)
+    while len(text) > MAX_NAME_LIST_CHARS and len(listed_names) > 1:
         del listed_names[len(listed_names) * 3 // 4 :]
-    return printable(text, MAX_NAME_LIST_CHARS) + (
-        f" and {len(names) - len(listed_names)} more" if len(listed_names) < len(names) else ""
-    )
+        text = ", ".join(listed_names)
+    more = f" and {len(names) - len(listed_names)} more" if len(listed_names) < len(names) else ""
+    return printable(text, MAX_NAME_LIST_CHARS) + more
 
 
 def convert_cells(values: Sequence[object], column: ServedColumn) -> list[float] | list[str]:
@@ -112,15 +109,8 @@ def convert_cells(values: Sequence[object], column: ServedColumn) -> list[float]
         ValueError: A value is of the wrong kind. The message gives the column and the position, but not the value.
     """
     converted: list[float] | list[str] = []
-    convert = (
-        _to_word
-        if column.kind == "word"
-        else _to_timestamp
-        if column.kind == "time"
-        else _to_boolean
-        if column.kind == "boolean"
-        else _to_number
-    )
+    converters = {"word": _to_word, "time": _to_timestamp, "boolean": _to_boolean}
+    convert = converters.get(column.kind, _to_number)
     try:
         for value in values:
             converted.append(convert(value))  # type: ignore[arg-type]
@@ -139,7 +129,9 @@ def _to_word(value: object) -> str:
     if isinstance(value, bool):  # its spelling in the training table is unknown
         raise TypeError
     number = _to_number(value)
-    return "" if isnan(number) else str(value) if isinstance(value, int) else repr(number).removesuffix(".0")
+    if isnan(number):
+        return ""
+    return str(value) if isinstance(value, int) else repr(number).removesuffix(".0")
 
 
 def _to_number(value: object) -> float:
@@ -172,19 +164,17 @@ def _parse_iso_8601(text: str) -> float:
     if not (match := _ISO_8601_PATTERN.fullmatch(text)):
         raise ValueError
     year, month, day, hour, minute, zone_hour, zone_minute = (int(match[index] or 0) for index in (1, 2, 3, 4, 5, 8, 9))
-    second, leap = float((match[6] or "0").replace(",", ".")), year % 4 == 0 and (year % 100 != 0 or year % 400 == 0)
-    month_lengths = (31, 28 + leap, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31)
-    if not (
-        1 <= month <= 12
-        and 1 <= day <= month_lengths[month - 1]
-        and max(hour, zone_hour) < 24
-        and max(minute, second, zone_minute) < 60
-    ):
+    second = float((match[6] or "0").replace(",", "."))
+    is_leap_year = year % 4 == 0 and (year % 100 != 0 or year % 400 == 0)
+    month_lengths = (31, 29 if is_leap_year else 28, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31)
+    is_valid_date = 1 <= month <= 12 and 1 <= day <= month_lengths[month - 1]
+    is_valid_time = max(hour, zone_hour) < 24 and max(minute, second, zone_minute) < 60
+    if not (is_valid_date and is_valid_time):
         raise ValueError
     leap_days = (year - 1) // 4 - (year - 1) // 100 + (year - 1) // 400 - 477  # 477 leap days precede 1970
     days = (year - 1970) * 365 + leap_days + sum(month_lengths[: month - 1]) + day - 1
-    offset = (zone_hour * 60 + zone_minute) * (-1 if match[7] == "-" else 1)
-    return ((days * 24 + hour) * 60 + minute - offset) * 60 + second
+    zone_offset_minutes = (zone_hour * 60 + zone_minute) * (-1 if match[7] == "-" else 1)
+    return ((days * 24 + hour) * 60 + minute - zone_offset_minutes) * 60 + second
 
 
 def shape_matches(shape: Sequence[int], expected_shape: Sequence[int]) -> bool:

@@ -36,23 +36,25 @@ def split_by_time(spans: Array, y: Array, fraction: float) -> tuple[Array, Array
     groups, first, end = spans.T
     classes = y if y.dtype.kind == "i" else np.zeros(len(y), np.int64)
     order = np.lexsort((first, groups, classes))
-    held_out, short_groups_by_class = np.zeros(len(y), bool), defaultdict(list)
-    for group_windows in np.split(
-        order, np.flatnonzero((np.diff(groups[order]) != 0) | (np.diff(classes[order]) != 0)) + 1
-    ):
+    held_out = np.zeros(len(y), bool)
+    short_groups_by_class = defaultdict(list)
+    group_or_class_changes = (np.diff(groups[order]) != 0) | (np.diff(classes[order]) != 0)
+    for group_windows in np.split(order, np.flatnonzero(group_or_class_changes) + 1):
         count = round(fraction * len(group_windows))
         if count and end[group_windows[0]] <= first[group_windows[-count]]:
             held_out[group_windows[-count:]] = True
         else:
             short_groups_by_class[classes[group_windows[0]]].append(group_windows)
     for short_groups in short_groups_by_class.values():
-        for group_windows in short_groups[
-            len(short_groups) - min(len(short_groups) - 1, round(fraction * len(short_groups))) :
-        ]:
+        held_out_count = min(len(short_groups) - 1, round(fraction * len(short_groups)))
+        for group_windows in short_groups[len(short_groups) - held_out_count :]:
             held_out[group_windows] = True
     # If that holds out nothing, or leaves nothing to train on, hold out only the very last window.
     for candidate_mask in (held_out, first == first.max()):
-        if candidate_mask.any() and len(train := _non_overlapping_windows(first, end, candidate_mask)):
+        if not candidate_mask.any():
+            continue
+        train = _non_overlapping_windows(first, end, candidate_mask)
+        if len(train):
             return train, np.flatnonzero(candidate_mask)
     return np.arange(len(y)), np.arange(0)
 
@@ -84,8 +86,6 @@ def _non_overlapping_windows(first: Array, end: Array, held_out: Array) -> Array
 
     That is so if all held-out windows that start before a window's end have also ended by its first row.
     """
-    started_count, ended_count = (
-        np.searchsorted(np.sort(first[held_out]), end),
-        np.searchsorted(np.sort(end[held_out]), first, "right"),
-    )
+    started_count = np.searchsorted(np.sort(first[held_out]), end)
+    ended_count = np.searchsorted(np.sort(end[held_out]), first, "right")
     return np.flatnonzero(started_count == ended_count)

@@ -25,6 +25,8 @@ Array = np.ndarray[Any, Any]
 GAP_PERIODS: Final = 1.5
 """A step longer than this many periods is a gap, so that one missing row counts and jitter does not."""
 HOUR_S: Final = 3600
+_CLOCK_CHANGE_MONTHS: Final = (4, 9, 10, 11)
+"""The months in which summer time may end, in either hemisphere."""
 DOCS_HINT: Final = "see `fogctl docs time-series`"
 
 
@@ -52,7 +54,8 @@ class Series:
         """
         first, end = self.runs[self.runs[:, 1] - self.runs[:, 0] >= width].T
         spare_rows = end - first - width
-        counts = (-(-spare_rows // step) if include_last else spare_rows // step) + 1
+        steps_per_run = (spare_rows + step - 1) // step if include_last else spare_rows // step
+        counts = steps_per_run + 1
         window_index = np.arange(counts.sum()) - np.repeat(counts.cumsum() - counts, counts)
         ends = np.repeat(end, counts)
         return np.minimum(np.repeat(first, counts) + window_index * step, ends - width), ends
@@ -77,17 +80,21 @@ def build_series(
     has_time_and_group = np.ones(table.rows, bool)
     for column in filter(None, (time, group)):
         has_time_and_group &= ~column.missing
-    rows, notes = np.flatnonzero(has_time_and_group), []
+    rows = np.flatnonzero(has_time_and_group)
+    notes = []
     groups = np.zeros(table.rows, np.int64) if group is None else _group_ranks(group.words)[group.values]
-    rows, original_time = rows[np.argsort(groups[rows], kind="stable")], time
+    rows = rows[np.argsort(groups[rows], kind="stable")]
+    original_time = time
     if time is not None and original_time is not None:
         time, clock_changes = _without_summer_time(table, rows, groups, time)
-        notes += [
-            f"{table.locate_row(row)}: the clock goes back by an hour, as summer time ends; the rows keep their order"
-            for row in clock_changes[:1]
-        ]
+        if clock_changes:
+            notes.append(
+                f"{table.locate_row(clock_changes[0])}: "
+                "the clock goes back by an hour, as summer time ends; the rows keep their order"
+            )
         rows = rows[np.lexsort((time.values[rows], groups[rows]))]
-        if (out_of_order := (np.diff(rows) < 0) & (np.diff(groups[rows]) == 0)).any():
+        out_of_order = (np.diff(rows) < 0) & (np.diff(groups[rows]) == 0)
+        if out_of_order.any():
             notes.append(
                 f"{table.locate_row(int(rows[out_of_order.argmax()]))} is out of order; "
                 f"the rows are sorted by {windowing.time}"
@@ -98,7 +105,8 @@ def build_series(
                 f"{location}: {len(rows) - len(unique_rows)} of {len(rows)} rows repeat another row and are left out"
             )
         rows = unique_rows
-    contiguous, period = np.diff(groups[rows]) == 0, 0.0
+    contiguous = np.diff(groups[rows]) == 0  # for each pair of neighbouring rows, whether they are in one run
+    period = 0.0
     if time is not None:
         steps = np.diff(time.values[rows])
         measured_period = 0.0 if windowing.gap else _measure_period(steps[contiguous])
@@ -109,16 +117,20 @@ def build_series(
                 f"give it rows at that rate, with {windowing.time} in the same unit"
             )
         period = windowing.period or measured_period
-        contiguous &= steps <= (windowing.gap * (1 + 1e-4) or GAP_PERIODS * period)  # a timestamp in float64 is rounded
+        max_step = windowing.gap * (1 + 1e-4) or GAP_PERIODS * period  # the margin allows for rounded timestamps
+        contiguous &= steps <= max_step
     else:
         contiguous &= np.diff(np.cumsum(~has_time_and_group)[rows]) == 0  # a row without a group might belong to any
     contiguous &= usable[rows[1:]] & usable[rows[:-1]]
     edges = np.concatenate([[0], np.flatnonzero(~contiguous) + 1, [len(rows)]])
-    runs = (
-        np.stack([edges[:-1], edges[1:]], axis=1)[usable[rows[edges[:-1]]]] if len(rows) else np.empty((0, 2), np.int64)
-    )
+    if len(rows):
+        run_starts, run_ends = edges[:-1], edges[1:]
+        runs = np.stack([run_starts, run_ends], axis=1)[usable[rows[run_starts]]]
+    else:
+        runs = np.empty((0, 2), np.int64)
     if time is not None and period:
-        _check_rate(table, rows, runs[runs[:, 1] - runs[:, 0] >= max(windowing.length, 10)], time, period)
+        long_runs = runs[runs[:, 1] - runs[:, 0] >= max(windowing.length, 10)]
+        _check_rate(table, rows, long_runs, time, period)
     return Series(rows, groups[rows], runs, period, tuple(notes))
 
 
@@ -144,20 +156,25 @@ def _without_summer_time(table: Table, rows: Array, groups: Array, time: Column)
 
     Return the corrected times, and the first row after each step.
     """
-    steps, contiguous = np.diff(time.values[rows]), np.diff(groups[rows]) == 0
+    steps = np.diff(time.values[rows])
+    contiguous = np.diff(groups[rows]) == 0
     if time.kind != "time" or not contiguous.any():
         return time, []
-    if (median_step := float(np.median(steps[contiguous]))) < 0:
-        rows, steps, contiguous, median_step = rows[::-1], -steps[::-1], contiguous[::-1], -median_step
-    times, shifts = time.values[rows], np.zeros(len(rows))
-    is_clock_change = (
-        contiguous & (steps > -HOUR_S) & ((steps < 0) | (abs(steps + HOUR_S - median_step) <= HOUR_S / 12))
-    )
+    median_step = float(np.median(steps[contiguous]))
+    if median_step < 0:  # the file lists the newest row first
+        rows = rows[::-1]
+        steps = -steps[::-1]
+        contiguous = contiguous[::-1]
+        median_step = -median_step
+    times = time.values[rows]
+    shifts = np.zeros(len(rows))
+    is_an_hour_short = abs(steps + HOUR_S - median_step) <= HOUR_S / 12
+    is_clock_change = contiguous & (steps > -HOUR_S) & ((steps < 0) | is_an_hour_short)
     # Clocks go back on a Sunday before 04:00, and only in certain months. 1970 began on a Thursday.
-    is_clock_change &= (times[1:] - 3 * 24 * HOUR_S) % (7 * 24 * HOUR_S) < 4 * HOUR_S
-    is_clock_change[is_clock_change] = np.isin(
-        times[1:][is_clock_change].astype("datetime64[s]").astype("datetime64[M]").astype(int) % 12 + 1, (4, 9, 10, 11)
-    )
+    seconds_since_sunday = (times[1:] - 3 * 24 * HOUR_S) % (7 * 24 * HOUR_S)
+    is_clock_change &= seconds_since_sunday < 4 * HOUR_S
+    months = times[1:][is_clock_change].astype("datetime64[s]").astype("datetime64[M]").astype(int) % 12 + 1
+    is_clock_change[is_clock_change] = np.isin(months, _CLOCK_CHANGE_MONTHS)
     if (contiguous & (steps < 0) & ~is_clock_change).any():
         return time, []
     for index in (np.flatnonzero(is_clock_change) + 1).tolist():
@@ -192,14 +209,14 @@ def _drop_duplicate_rows(
     """
     repeated = np.flatnonzero((np.diff(time.values[rows]) == 0) & (np.diff(groups) == 0))
     one, other = rows[repeated], rows[repeated + 1]
-    if (differ := _rows_differ(table, one, other)).any():
+    differ = _rows_differ(table, one, other)
+    if differ.any():
         first, second = int(one[differ.argmax()]), int(other[differ.argmax()])
-        hint = (
-            "" if windowing.group else "if the table holds several series, name their column with data.windows.group; "
-        )
-        hint += (
-            "if the clock was put back, write the times in UTC or with their offset; " if time.kind == "time" else ""
-        )
+        hint = ""
+        if not windowing.group:
+            hint += "if the table holds several series, name their column with data.windows.group; "
+        if time.kind == "time":
+            hint += "if the clock was put back, write the times in UTC or with their offset; "
         raise DataError(
             Problem(
                 f"{table.locate_row(second)}: {windowing.time} is {format_time(original_time, second)} as in "
@@ -224,7 +241,8 @@ def _check_rate(table: Table, rows: Array, runs: Array, time: Column, period: fl
     """Raise DataError for a run whose windows would be much shorter or longer in time than the others."""
     first, last = rows[runs[:, 0]], rows[runs[:, 1] - 1]
     run_periods = (time.values[last] - time.values[first]) / (runs[:, 1] - 1 - runs[:, 0])
-    if (is_off_rate := (run_periods * MAX_PERIOD_RATIO < period) | (run_periods > period * MAX_PERIOD_RATIO)).any():
+    is_off_rate = (run_periods * MAX_PERIOD_RATIO < period) | (run_periods > period * MAX_PERIOD_RATIO)
+    if is_off_rate.any():
         raise DataError(
             f"{table.locate_row(int(first[is_off_rate.argmax()]))}: "
             f"from here on there is a row every {_format_duration(run_periods[is_off_rate.argmax()], time)}, "

@@ -70,7 +70,8 @@ def load_windows(name: str, path: Path, options: LoadOptions) -> Dataset:
     Raises:
         DataError: The path holds no table, the table does not suit `options.windows`, or it gives too few windows.
     """
-    files, windowing = find_table_files(path), options.windows
+    files = find_table_files(path)
+    windowing = options.windows
     assert windowing is not None
     if files is None:
         raise DataError(
@@ -82,34 +83,26 @@ def load_windows(name: str, path: Path, options: LoadOptions) -> Dataset:
     windowing = msgspec.structs.replace(windowing, label=label, skips_missing=options.missing == "drop")
     series_columns = _read_series_columns(source, features, options, windowing)
     windowing = msgspec.structs.replace(windowing, period=series_columns.series.period)
+    ordered_rows = series_columns.series.rows
     dtype = max(
-        smallest_float_dtype(
-            column.values[series_columns.series.rows][~column.missing[series_columns.series.rows], None]
-        )
+        smallest_float_dtype(column.values[ordered_rows][~column.missing[ordered_rows], None])
         for column in series_columns.features.values()
     )
-    parts = [
-        series_columns,
-        *(
-            [_read_series_columns(_open_series_table(files.test, options, windowing), features, options, windowing)]
-            if files.test
-            else []
-        ),
-    ]
-    starts = [part.series.window_starts(windowing.length + windowing.forecast, windowing.step)[0] for part in parts]
+    parts = [series_columns]
+    if files.test:
+        parts.append(
+            _read_series_columns(_open_series_table(files.test, options, windowing), features, options, windowing)
+        )
+    width = windowing.length + windowing.forecast
+    starts = [part.series.window_starts(width, windowing.step)[0] for part in parts]
     for part, part_starts in zip(parts, starts, strict=True):
-        notes += [
-            *part.table.notes,
-            *part.series.notes,
-            _summarise_windows(part, len(part_starts), windowing.length + windowing.forecast),
-        ]
+        notes += [*part.table.notes, *part.series.notes, _summarise_windows(part, len(part_starts), width)]
     part_targets = [
-        _window_targets(part, part_starts, part_starts + windowing.length + windowing.forecast, windowing)
+        _window_targets(part, part_starts, part_starts + width, windowing)
         for part, part_starts in zip(parts, starts, strict=True)
     ]
-    y, outputs, names = _encode_targets(
-        series_columns.location, part_targets, [len(part_starts) for part_starts in starts], windowing
-    )
+    window_counts = [len(part_starts) for part_starts in starts]
+    y, outputs, names = _encode_targets(series_columns.location, part_targets, window_counts, windowing)
     spans = _window_spans(series_columns.series, starts[0], windowing)
     if not files.test:
         train, test = split_by_time(spans, y[0], HOLDOUT_FRACTION)
@@ -119,22 +112,14 @@ def load_windows(name: str, path: Path, options: LoadOptions) -> Dataset:
                 "lower data.windows.length",
                 "all windows overlap, so none can be held out; lower data.windows.length",
             )
-        parts, starts, y, spans = (
-            parts * 2,
-            [starts[0][train], starts[0][test]],
-            [y[0][train], y[0][test]],
-            spans[train],
-        )
+        parts = [series_columns, series_columns]
+        starts = [starts[0][train], starts[0][test]]
+        y = [y[0][train], y[0][test]]
+        spans = spans[train]
     train_x, test_x = (
         _cut_windows(part, part_starts, windowing.length, dtype)
         for part, part_starts in zip(parts, starts, strict=True)
     )
-    dataset_fields: dict[str, Any] = {
-        "origin": str(path),
-        "features": features,
-        "notes": (*files.notes, *notes),
-        "no_ids_reason": NO_IDS_REASON,
-    }
     return Dataset(
         name,
         train_x,
@@ -145,7 +130,10 @@ def load_windows(name: str, path: Path, options: LoadOptions) -> Dataset:
         class_names=names,
         windows=windowing,
         train_spans=spans,
-        **dataset_fields,
+        origin=str(path),
+        features=features,
+        notes=(*files.notes, *notes),
+        no_ids_reason=NO_IDS_REASON,
     )
 
 
@@ -186,17 +174,18 @@ def read_prediction_windows(files: Sequence[Path], options: LoadOptions, shape: 
         *series_columns.series.notes,
         _summarise_windows(series_columns, len(starts), windowing.length),
     )
-    last = series_columns.series.rows[starts + windowing.length - 1].tolist()
-    names = [f"row {row + 1}" if series_columns.time is None else format_time(series_columns.time, row) for row in last]
+    last_rows = series_columns.series.rows[starts + windowing.length - 1].tolist()
+    names = [
+        f"row {row + 1}" if series_columns.time is None else format_time(series_columns.time, row) for row in last_rows
+    ]
     if series_columns.group is not None:
         names = [
             f"{series_columns.group.words[series_columns.group.values[row]]} {name}"
-            for row, name in zip(last, names, strict=True)
+            for row, name in zip(last_rows, names, strict=True)
         ]
-    inputs, y = (
-        PredictionInputs(_cut_windows(series_columns, starts, windowing.length, "float64"), tuple(names), notes=notes),
-        _window_targets(series_columns, starts, ends, windowing),
-    )
+    x = _cut_windows(series_columns, starts, windowing.length, "float64")
+    inputs = PredictionInputs(x, tuple(names), notes=notes)
+    y = _window_targets(series_columns, starts, ends, windowing)
     if isinstance(y, Labels):
         return replace(inputs, labels=tuple(y.names[index] for index in y.index.tolist()))
     return inputs if y is None or np.isnan(y).all() else replace(inputs, targets=y)
@@ -206,11 +195,8 @@ def read_prediction_windows(files: Sequence[Path], options: LoadOptions, shape: 
 
 
 def _open_series_table(files: Sequence[Path], options: LoadOptions, windowing: Windowing) -> TableFiles:
-    source = open_table(
-        files,
-        options.format,
-        (*options.features, *filter(None, (options.label, windowing.label, windowing.time, windowing.group))),
-    )
+    other_names = filter(None, (options.label, windowing.label, windowing.time, windowing.group))
+    source = open_table(files, options.format, (*options.features, *other_names))
     if not any(source.names):
         raise DataError(
             f"{files[0]} has no header; windows are made of named columns, so its first line must be their names",
@@ -223,15 +209,16 @@ def _select_columns(
     source: TableFiles, options: LoadOptions, windowing: Windowing
 ) -> tuple[tuple[str, ...], str, list[str]]:
     """Return the features in the model's order, the label's name (empty if there is none), and notes."""
-    file, notes = source.files[0], []
+    file = source.files[0]
+    notes = []
     positions = named_column_positions(file, source.names)
     if unknown := [name for name in options.ignore if name not in positions]:
         notes.append(f"{file} has no column {format_column_names(unknown)} to ignore")
     usable = [name for name in positions if name not in (windowing.time, windowing.group, *options.ignore)]
-    label = _find_label(
-        file, list(positions) if windowing.forecast or options.label == windowing.group else usable, options
-    )
-    usable = usable if options.labelled else drop_label_columns(file, usable, options, notes)
+    any_column_may_be_label = windowing.forecast or options.label == windowing.group
+    label = _find_label(file, list(positions) if any_column_may_be_label else usable, options)
+    if not options.labelled:
+        usable = drop_label_columns(file, usable, options, notes)
     if not windowing.forecast:
         if label in options.features:
             raise DataError(
@@ -241,13 +228,15 @@ def _select_columns(
                 )
             )
         usable = [name for name in usable if name != label]
-    if not options.features and (ids := find_id_column(file, positions, label, options)) in usable:
+    id_name = None if options.features else find_id_column(file, positions, label, options)
+    if id_name in usable:
         notes.append(
-            f"{file}: column {ids} is not used as a feature; "
+            f"{file}: column {id_name} is not used as a feature; "
             "list it in data.features if it is one, or name it in data.windows.group"
         )
-        usable = [name for name in usable if name != ids]
-    if not (features := options.features or tuple(sorted(usable, key=natural_sort_key))):
+        usable = [name for name in usable if name != id_name]
+    features = options.features or tuple(sorted(usable, key=natural_sort_key))
+    if not features:
         raise DataError(
             f"{file} has no feature columns (found: {format_column_names(positions)})",
             "the table has no feature columns",
@@ -275,19 +264,23 @@ def _read_series_columns(
     positions = named_column_positions(source.files[0], source.names)
     if for_prediction:  # as for a model of single rows, the letter case of a name does not matter
         required_names = [name for name in (windowing.time, windowing.group, windowing.label, *features) if name]
-        others = {name.casefold(): index for name, index in positions.items() if name not in required_names}
-        folded = [name.casefold() for name in positions]
+        position_by_folded_name = {
+            name.casefold(): index for name, index in positions.items() if name not in required_names
+        }
+        folded_names = [name.casefold() for name in positions]
         positions |= {
-            name: others[name.casefold()]
+            name: position_by_folded_name[name.casefold()]
             for name in required_names
-            if name.casefold() in others and folded.count(name.casefold()) == 1
+            if name.casefold() in position_by_folded_name and folded_names.count(name.casefold()) == 1
         }
     names_by_key = {
         "data.windows.time": (windowing.time,),
         "data.windows.group": (windowing.group,),
         "data.features": features,
     }
-    for key, names in (names_by_key if for_prediction else {**names_by_key, "data.label": (windowing.label,)}).items():
+    if not for_prediction:
+        names_by_key["data.label"] = (windowing.label,)
+    for key, names in names_by_key.items():
         if missing := [name for name in names if name and name not in positions]:
             reason = f"on which the model was trained ({key})" if for_prediction else f"which the job needs ({key})"
             raise DataError(
@@ -309,12 +302,15 @@ def _read_series_columns(
     for name, column in columns_by_name.items():
         is_missing = column.missing
         if name == windowing.label and column.kind == "word":
-            is_missing = np.array([*(not normalise_label(each) for each in column.words), True])[column.values]
-        if not (for_prediction and name == windowing.label and name not in features):
+            # The last entry is for the index -1 of a missing word.
+            word_is_missing = np.array([*(not normalise_label(word) for word in column.words), True])
+            is_missing = word_is_missing[column.values]
+        is_optional = for_prediction and name == windowing.label and name not in features
+        if not is_optional:
             if is_missing.any() and not windowing.skips_missing:
-                remedy = "complete or remove the row" + (
-                    "" if for_prediction else ", or set data.missing: drop, with which it leaves a gap"
-                )
+                remedy = "complete or remove the row"
+                if not for_prediction:
+                    remedy += ", or set data.missing: drop, with which it leaves a gap"
                 raise DataError(
                     f"{table.locate_row(int(is_missing.argmax()))}, column {name}: the value is missing; {remedy}",
                     f"in column {name}, a value is missing; {remedy}",
@@ -345,7 +341,8 @@ def _check_kinds(
     table: Table, columns_by_name: dict[str, Column], features: tuple[str, ...], windowing: Windowing
 ) -> None:
     for name in features:
-        if (kind := columns_by_name[name].kind) in ("word", "time") and not columns_by_name[name].missing.all():
+        kind = columns_by_name[name].kind
+        if kind in ("word", "time") and not columns_by_name[name].missing.all():
             key = "group" if kind == "word" else "time"
             hint = "" if getattr(windowing, key) else f"name the column in data.windows.{key}, or "
             raise Unclear(
@@ -354,11 +351,10 @@ def _check_kinds(
                 f"column {name} holds {kind}s, but windows hold numbers and booleans; "
                 f"{hint}leave it out with data.ignore",
             )
-    if (
-        windowing.time
-        and (time := columns_by_name[windowing.time]).kind not in ("time", "number")
-        and not time.missing.all()
-    ):
+    if not windowing.time:
+        return
+    time = columns_by_name[windowing.time]
+    if time.kind not in ("time", "number") and not time.missing.all():
         raise DataError(
             f"{table.locate_row(0)}, column {windowing.time}: it holds {time.kind}s, "
             "but data.windows.time needs timestamps or numbers; data.format.time_format gives an unusual spelling",
@@ -372,7 +368,9 @@ def _check_kinds(
 def _summarise_windows(series_columns: _SeriesColumns, windows: int, width: int) -> str:
     """Return a note on how many windows the rows gave. Raise `DataError` if they gave none."""
     series = series_columns.series
-    lengths, groups = series.runs[:, 1] - series.runs[:, 0], len(set(series.groups[series.runs[:, 0]].tolist()))
+    run_starts, run_ends = series.runs.T
+    lengths = run_ends - run_starts
+    groups = len(set(series.groups[run_starts].tolist()))
     gaps = f"{len(lengths) - groups} gaps" + (f", at a period of {series.period:.4g}" if series.period else "")
     if not windows:
         raise DataError(
@@ -387,7 +385,7 @@ def _summarise_windows(series_columns: _SeriesColumns, windows: int, width: int)
         f"; {skipped_rows} rows are in no stretch of {width} complete rows and are left out" if skipped_rows else ""
     )
     if (group := series_columns.group) is not None:
-        used = set(group.values[series.rows[series.runs[lengths >= width, 0]]].tolist())
+        used = set(group.values[series.rows[run_starts[lengths >= width]]].tolist())
         if unused_groups := [name for code, name in enumerate(group.words) if code not in used]:
             skipped_text += f"; no window comes from {format_column_names(unused_groups)}"
     return (
@@ -406,9 +404,8 @@ def _cut_windows(series_columns: _SeriesColumns, starts: Array, length: int, dty
         )
     x = np.empty((len(starts), len(series_columns.features), length), dtype)
     for index, column in enumerate(series_columns.features.values()):
-        x[:, index] = np.lib.stride_tricks.sliding_window_view(
-            column.values[series_columns.series.rows].astype(dtype), length
-        )[starts]
+        values = column.values[series_columns.series.rows].astype(dtype)
+        x[:, index] = np.lib.stride_tricks.sliding_window_view(values, length)[starts]
     return x
 
 
@@ -422,7 +419,8 @@ def _window_targets(
     """
     if series_columns.label is None:
         return None
-    values, last = series_columns.label.values[series_columns.series.rows], starts + windowing.length - 1
+    values = series_columns.label.values[series_columns.series.rows]
+    last = starts + windowing.length - 1
     if windowing.forecast:
         positions = last[:, None] + np.arange(1, windowing.forecast + 1)
         future = np.where(positions < ends[:, None], values[np.minimum(positions, len(values) - 1)], np.nan)
@@ -431,31 +429,31 @@ def _window_targets(
         return values[last]
     label_names, codes = np.unique([*map(normalise_label, series_columns.label.words), ""], return_inverse=True)
     values = codes[values]
-    changes = np.concatenate([[0], np.cumsum(np.diff(values) != 0)])
+    changes_so_far = np.concatenate([[0], np.cumsum(np.diff(values) != 0)])
     window_labels = values[last]
-    for index in np.flatnonzero(changes[starts] != changes[last]).tolist():
+    for index in np.flatnonzero(changes_so_far[starts] != changes_so_far[last]).tolist():
         # The label changes within this window. Take the most frequent one, and the latest on a tie.
         latest_first = values[starts[index] : last[index] + 1][::-1]
         window_labels[index] = latest_first[np.bincount(latest_first)[latest_first].argmax()]
-    present = np.unique(values)
-    present = present[label_names[present] != ""] if (label_names[window_labels] != "").all() else present
-    return Labels(np.searchsorted(present, window_labels).astype(np.int64), tuple(label_names[present].tolist()))
+    present_codes = np.unique(values)
+    if (label_names[window_labels] != "").all():  # no window lacks a label, so the empty name is not a class
+        present_codes = present_codes[label_names[present_codes] != ""]
+    return Labels(
+        np.searchsorted(present_codes, window_labels).astype(np.int64), tuple(label_names[present_codes].tolist())
+    )
 
 
 def _encode_targets(
     location: Path, part_targets: list[Labels | Array | None], counts: list[int], windowing: Windowing
 ) -> tuple[list[Array], int, tuple[str, ...]]:
     """Return the y of each part, the number of model outputs, and the class names. Unlabelled windows get class 0."""
-    if classes := [each for each in part_targets if isinstance(each, Labels)]:
+    if classes := [targets for targets in part_targets if isinstance(targets, Labels)]:
         return encode_labels(location, classes)
-    return (
-        [
-            each if isinstance(each, np.ndarray) else np.zeros(count, np.int64)
-            for each, count in zip(part_targets, counts, strict=True)
-        ],
-        windowing.forecast or 1,
-        (),
-    )
+    y = [
+        targets if isinstance(targets, np.ndarray) else np.zeros(count, np.int64)
+        for targets, count in zip(part_targets, counts, strict=True)
+    ]
+    return y, windowing.forecast or 1, ()
 
 
 def _window_spans(series: Series, starts: Array, windowing: Windowing) -> Array:

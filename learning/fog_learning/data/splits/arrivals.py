@@ -19,7 +19,8 @@ Rows = np.ndarray[Any, Any]
 
 def arrival_counts(rows: int, arrivals: Arrivals, seed: int, slot: int) -> Rows:
     """Return how many of the slot's rows arrive in each interval. Rows arrive only once, so they may run out early."""
-    rng, mean = stream("arrivals", seed, slot), rows * arrivals.part / arrivals.intervals
+    rng = stream("arrivals", seed, slot)
+    mean = rows * arrivals.part / arrivals.intervals
     if arrivals.rate == "uniform":
         counts = np.floor(rng.random_sample(arrivals.intervals) * (2.0 * mean + 1.0))
     elif arrivals.rate == "poisson":
@@ -34,9 +35,11 @@ def arriving_rows(rows: int, arrivals: Arrivals, seed: int, slot: int, first: in
 
     Intervals are counted from 1, and `last` is included.
     """
-    ends = np.concatenate([[0], np.cumsum(arrival_counts(rows, arrivals, seed, slot))])
+    arrived_so_far = np.concatenate([[0], np.cumsum(arrival_counts(rows, arrivals, seed, slot))])
     last = min(last, arrivals.intervals)
     if first > last:
         return np.empty(0, np.int64), np.empty(0, np.int64)
-    order = stream("arriving rows", seed, slot).permutation(rows)[ends[first - 1] : ends[last]]
-    return order.astype(np.int64), np.repeat(np.arange(first, last + 1), np.diff(ends[first - 1 : last + 1]))
+    arrival_order = stream("arriving rows", seed, slot).permutation(rows)
+    row_indices = arrival_order[arrived_so_far[first - 1] : arrived_so_far[last]]
+    interval_of_row = np.repeat(np.arange(first, last + 1), np.diff(arrived_so_far[first - 1 : last + 1]))
+    return row_indices.astype(np.int64), interval_of_row

@@ -40,7 +40,8 @@ def set_aside_public_rows(dataset: Dataset, rows: int, train_limit: int | None, 
             f"so {rows} leave none for the nodes; lower it"
         )
     public = dataset.train_x[stream("train_limit", seed).permutation(count)[-rows:]]
-    return replace(dataset.limit_rows(min(train_limit or count, count - rows), None, seed), public_x=public)
+    kept_count = min(train_limit or count, count - rows)
+    return replace(dataset.limit_rows(kept_count, None, seed), public_x=public)
 
 
 def with_public_dataset(
@@ -85,6 +86,5 @@ def _read_public_rows(dataset: Dataset, name: str, paths: Mapping[str, str], env
             path = entries[0]
     except OSError as error:
         raise DataError(f"{error.filename or name} cannot be read: {error.strerror or error}") from None
-    return load_prediction_inputs(
-        path, LoadOptions(features=dataset.features, image_input=dataset.image), dataset.input_shape
-    ).x
+    options = LoadOptions(features=dataset.features, image_input=dataset.image)
+    return load_prediction_inputs(path, options, dataset.input_shape).x

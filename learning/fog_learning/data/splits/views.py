@@ -54,10 +54,10 @@ def apply_view(x: Array, ids: Array, view: View, *stream_key: int | str) -> Arra
         return x
     if view.transform in ("horizontal_flip", "vertical_flip"):
         return np.ascontiguousarray(x[..., ::-1] if view.transform == "horizontal_flip" else x[..., ::-1, :])
-    transform = {"gaussian_blur": _gaussian_blur, "random_erasure": _random_erase, "random_crop": _random_crop}[
-        view.transform
-    ]
-    draws, result = _uniform_per_id(ids, 4, *stream_key), np.empty_like(x)
+    transforms = {"gaussian_blur": _gaussian_blur, "random_erasure": _random_erase, "random_crop": _random_crop}
+    transform = transforms[view.transform]
+    draws = _uniform_per_id(ids, 4, *stream_key)
+    result = np.empty_like(x)
     for first in range(0, len(x), BLOCK_IMAGES):
         block = slice(first, first + BLOCK_IMAGES)
         result[block] = transform(x[block], draws[:, block])
@@ -71,10 +71,12 @@ def _uniform_per_id(ids: Array, count: int, *stream_key: int | str) -> Array:
     rows.
     """
     low, high = stream(*stream_key).randint(0, 2**32, 2, dtype=np.uint64)
-    step = np.uint64(0x9E3779B97F4A7C15)
-    state = splitmix64(ids.astype(np.uint64) * step ^ (low | high << np.uint64(32)))
+    step = np.uint64(0x9E3779B97F4A7C15)  # the increment of SplitMix64
+    seed = low | high << np.uint64(32)
+    state = splitmix64(ids.astype(np.uint64) * step ^ seed)
     increments = np.arange(1, count + 1, dtype=np.uint64)[:, None] * step
-    return (splitmix64(state + increments) >> np.uint64(11)) * 2.0**-53
+    upper_53_bits = splitmix64(state + increments) >> np.uint64(11)
+    return upper_53_bits * 2.0**-53
 
 
 def _round_for_dtype(values: Array, dtype: np.dtype[Any]) -> Array:
@@ -93,32 +95,34 @@ def _gaussian_blur(x: Array, draws: Array) -> Array:
     values = _to_float(x)
     for axis in (2, 3):
         size = x.shape[axis]
-        padded = np.pad(
-            values, [(BLUR_RADIUS, BLUR_RADIUS) if each == axis else (0, 0) for each in range(4)], mode="reflect"
-        )
+        padding = [(BLUR_RADIUS, BLUR_RADIUS) if index == axis else (0, 0) for index in range(4)]
+        padded = np.pad(values, padding, mode="reflect")
         values = np.zeros_like(values)
         for offset, weight in enumerate(weights.tolist()):
-            values += weight * (
-                padded[:, :, offset : offset + size] if axis == 2 else padded[..., offset : offset + size]
-            )
+            shifted = padded[:, :, offset : offset + size] if axis == 2 else padded[..., offset : offset + size]
+            values += weight * shifted
     return _round_for_dtype(values, x.dtype)
 
 
 def _random_erase(x: Array, draws: Array) -> Array:
     """Set a rectangle of random area, aspect ratio and position to 0."""
     height, width = x.shape[2:]
-    area = (ERASE_AREA_RANGE[0] + draws[0] * (ERASE_AREA_RANGE[1] - ERASE_AREA_RANGE[0])) * height * width
-    ratio = np.exp(np.log(ERASE_ASPECT_RANGE[0]) + draws[1] * np.log(ERASE_ASPECT_RANGE[1] / ERASE_ASPECT_RANGE[0]))
+    area_draw, aspect_draw, top_draw, left_draw = draws
+    min_area, max_area = ERASE_AREA_RANGE
+    min_aspect, max_aspect = ERASE_ASPECT_RANGE
+    area = (min_area + area_draw * (max_area - min_area)) * height * width
+    ratio = np.exp(np.log(min_aspect) + aspect_draw * np.log(max_aspect / min_aspect))
     axis_masks = []
     for size, target_length, draw in (
-        (height, np.sqrt(area * ratio), draws[2]),
-        (width, np.sqrt(area / ratio), draws[3]),
+        (height, np.sqrt(area * ratio), top_draw),
+        (width, np.sqrt(area / ratio), left_draw),
     ):
         length = np.clip(target_length.round(), 1, size)
         first = np.floor(draw * (size - length + 1))
         positions = np.arange(size)
         axis_masks.append((positions >= first[:, None]) & (positions < (first + length)[:, None]))
-    return np.where(axis_masks[0][:, None, :, None] & axis_masks[1][:, None, None, :], x.dtype.type(0), x)
+    in_height, in_width = axis_masks
+    return np.where(in_height[:, None, :, None] & in_width[:, None, None, :], x.dtype.type(0), x)
 
 
 def _random_crop(x: Array, draws: Array) -> Array:
@@ -134,6 +138,6 @@ def _random_crop(x: Array, draws: Array) -> Array:
         source_positions = np.clip((np.arange(size) + 0.5) * crop_length / size - 0.5, 0, crop_length - 1)
         low = source_positions.astype(np.int64)
         weight = (source_positions - low).astype(values.dtype).reshape(-1, *(1,) * (3 - axis))
-        one, other = values.take(low, axis), values.take(np.minimum(low + 1, crop_length - 1), axis)
-        values = one + (other - one) * weight
+        before, after = values.take(low, axis), values.take(np.minimum(low + 1, crop_length - 1), axis)
+        values = before + (after - before) * weight
     return _round_for_dtype(values, x.dtype)

@@ -1,8 +1,8 @@
 """The child process in which an agent answers a query for statistics.
 
-It runs as `python -m fog_learning.data.stats.answer`, reads a `StatsWorkItem` from standard input and writes a
-`StatsAnswer`, both as msgpack. The operator is the person who asked, with `fogctl data stats`. The statistics are sealed
-(encrypted for the operator) here, before the agent's main process sees them.
+It runs as `python -m fog_learning.data.stats.answer`, reads a `StatsWorkItem` (the `order`) from standard input and
+writes a `StatsAnswer`, both as msgpack. The operator is the person who asked, with `fogctl data stats`. The statistics
+are sealed (encrypted for the operator) here, before the agent's main process sees them.
 
 A request has a random id, its `ticket`. The operator's first request asks for counts and moments. The second adds
 `limits`, the range of each column's histogram.
@@ -37,7 +37,8 @@ from fog_learning.job.table_format import TableFormat
 
 def answer_stats_query(order: StatsWorkItem, keys: IdentityKeys | None) -> StatsAnswer:
     """Measure the data set. The answer is encrypted if the node has keys and the operator has a certificate."""
-    user, request = order.query.user, order.query.request
+    user = order.query.user
+    request = order.query.request
     try:
         operator = keys.verify_certificate(request.certificate) if keys is not None and request.certificate else None
         if operator is not None and (operator.name, operator.kind) != (user, "operator"):
@@ -50,13 +51,10 @@ def answer_stats_query(order: StatsWorkItem, keys: IdentityKeys | None) -> Stats
         content = msgspec.msgpack.encode(
             DatasetSummary(problem=f"its columns and words take more than the {MAX_STATS_BYTES} B of an answer")
         )
-    return StatsAnswer(
-        order.node,
-        request.ticket,
-        content
-        if keys is None or operator is None
-        else seal_envelope(keys, operator, request.associated_data("figures"), content),
-    )
+    if keys is None or operator is None:
+        return StatsAnswer(order.node, request.ticket, content)
+    envelope = seal_envelope(keys, operator, request.associated_data("figures"), content)
+    return StatsAnswer(order.node, request.ticket, envelope)
 
 
 def _decode_bin_limits(request: StatsRequest, user: str, keys: IdentityKeys | None) -> dict[str, tuple[float, float]]:
@@ -99,7 +97,8 @@ def _without_values(text: str) -> str:
 
 def main() -> None:
     os.nice(10)  # the node may be busy with a job
-    order, keys = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=StatsWorkItem), None
+    order = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=StatsWorkItem)
+    keys = None
     if order.identity:
         from fog_common.identity.keyring import Keyring
 

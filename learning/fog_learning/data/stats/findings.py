@@ -41,11 +41,9 @@ class MeanAndDeviation(NamedTuple):
     deviation: float
 
     def __str__(self) -> str:
-        return (
-            f"{self.mean:.6g} ± {self.deviation:.3g}"
-            if abs(self.mean) >= 1000
-            else f"{self.mean:.4g} ± {self.deviation:.3g}"
-        )
+        if abs(self.mean) >= 1000:
+            return f"{self.mean:.6g} ± {self.deviation:.3g}"
+        return f"{self.mean:.4g} ± {self.deviation:.3g}"
 
 
 def build_stats_report(
@@ -78,11 +76,10 @@ def build_stats_report(
             *_constant_findings(column, summaries),
             *_unit_findings(column),
         ]
-        node_findings += (
-            _class_findings(column, summaries, min_rows)
-            if column.overall.name == label
-            else _rare_word_findings(column, summaries)
-        )
+        if column.overall.name == label:
+            node_findings += _class_findings(column, summaries, min_rows)
+        else:
+            node_findings += _rare_word_findings(column, summaries)
     names = sorted({*answers, *(finding.node for finding in unanswered)})
     return DataStats(
         data=dataset_name,
@@ -96,34 +93,29 @@ def build_stats_report(
 
 def _node_stats(name: str, summary: DatasetSummary, columns: Sequence[PooledColumn]) -> NodeStats:
     node_columns = tuple(column.nodes[name] for column in columns if name in column.nodes)
-    distance, farthest = max(
-        ((each.distance, each.name) for each in node_columns if each.distance is not None), default=(None, "")
-    )
+    distances = [(stats.distance, stats.name) for stats in node_columns if stats.distance is not None]
+    distance, farthest_column = max(distances, default=(None, ""))
     return NodeStats(
         node=name,
         rows=summary.rows,
         distance=distance,
-        farthest=farthest,
+        farthest=farthest_column,
         columns=node_columns,
         notes=tuple(map(printable, summary.notes)),
     )
 
 
-def _group_findings(node_findings: Sequence[NodeFinding], nodes: int) -> tuple[DataFinding, ...]:
+def _group_findings(node_findings: Sequence[NodeFinding], node_count: int) -> tuple[DataFinding, ...]:
+    """Merge identical findings about several nodes, and order them by kind."""
+    kind_order = get_args(FindingKind)
     grouped: dict[tuple[FindingKind, str, str], list[str]] = {}
-    for kind, node, column, text in sorted(
-        node_findings, key=lambda finding: get_args(FindingKind).index(finding.kind)
-    ):
+    for kind, node, column, text in sorted(node_findings, key=lambda finding: kind_order.index(finding.kind)):
         grouped.setdefault((kind, column, text), []).append(node)
-    return tuple(
-        DataFinding(
-            kind=kind,
-            nodes=tuple(names),
-            column=column,
-            text=printable(f"{'all nodes' if len(names) == nodes > 1 else format_list(names)}: {text}"),
-        )
-        for (kind, column, text), names in grouped.items()
-    )
+    findings = []
+    for (kind, column, text), names in grouped.items():
+        subject = "all nodes" if node_count > 1 and len(names) == node_count else format_list(names)
+        findings.append(DataFinding(kind=kind, nodes=tuple(names), column=column, text=printable(f"{subject}: {text}")))
+    return tuple(findings)
 
 
 def _node_findings(answers: SummariesByNode, min_rows: int) -> Iterator[NodeFinding]:
@@ -142,26 +134,28 @@ def _node_findings(answers: SummariesByNode, min_rows: int) -> Iterator[NodeFind
 
 
 def _shape_findings(summaries: SummariesByNode) -> Iterator[NodeFinding]:
-    for typical, _ in Counter(summary.shape for summary in summaries.values()).most_common(1):
-        for node, summary in summaries.items():
-            if summary.shape != typical:
-                node_text, typical_text = (
-                    f"arrays of shape {list(shape)}" if shape else "rows of a table"
-                    for shape in (summary.shape, typical)
-                )
-                yield NodeFinding("shape", node, "", f"the examples are {node_text}, but {typical_text} on other nodes")
+    if not summaries:
+        return
+    typical, _ = Counter(summary.shape for summary in summaries.values()).most_common(1)[0]
+    for node, summary in summaries.items():
+        if summary.shape != typical:
+            node_text, typical_text = (
+                f"arrays of shape {list(shape)}" if shape else "rows of a table" for shape in (summary.shape, typical)
+            )
+            yield NodeFinding("shape", node, "", f"the examples are {node_text}, but {typical_text} on other nodes")
 
 
 def _schema_findings(column: PooledColumn, summaries: SummariesByNode) -> Iterator[NodeFinding]:
     """Find the nodes on which the column is absent, unusual, empty, of another kind or incomplete."""
     name, kind = column.overall.name, column.overall.kind
+    is_common_column = 2 * len(column.nodes) >= len(summaries)
     for node, summary in summaries.items():
         node_column = column.nodes.get(node)
         if node_column is None:
-            if 2 * len(column.nodes) >= len(summaries):
+            if is_common_column:
                 yield NodeFinding("missing_column", node, name, f"no column {name}")
             continue
-        if 2 * len(column.nodes) < len(summaries):
+        if not is_common_column:
             yield NodeFinding("missing_column", node, name, f"a column {name} that the other nodes lack")
         if not summary.value_count(name):
             yield NodeFinding(
@@ -188,20 +182,16 @@ def _constant_findings(column: PooledColumn, summaries: SummariesByNode) -> Iter
     name = column.overall.name
     for node, node_column in column.nodes.items():
         if node_column.deviation == 0:
-            yield NodeFinding(
-                "constant",
-                node,
-                name,
-                f"{name} is constant" + (f" ({node_column.mean:g})" if node_column.kind == "number" else ""),
-            )
+            value_text = f" ({node_column.mean:g})" if node_column.kind == "number" else ""
+            yield NodeFinding("constant", node, name, f"{name} is constant{value_text}")
         elif list(node_column.counts.values()) == [summaries[node].value_count(name)]:
             yield NodeFinding("constant", node, name, f"{name} is constant ({next(iter(node_column.counts))})")
 
 
 def _class_findings(label: PooledColumn, summaries: SummariesByNode, min_rows: int) -> Iterator[NodeFinding]:
     for node, node_column in label.nodes.items():
-        values = summaries[node].value_count(node_column.name)
-        if node_column.kind != "word" or values < min_rows or summaries[node].columns[node_column.name].withheld:
+        value_count = summaries[node].value_count(node_column.name)
+        if node_column.kind != "word" or value_count < min_rows or summaries[node].columns[node_column.name].withheld:
             continue
         if rare := [name for name in label.overall.counts if name not in node_column.counts]:
             classes = f"class {rare[0]} is" if len(rare) == 1 else f"classes {format_list(rare)} are"
@@ -211,7 +201,7 @@ def _class_findings(label: PooledColumn, summaries: SummariesByNode, min_rows: i
                 node_column.name,
                 f"{classes} missing, or in fewer than {MIN_REPORTED_COUNT} rows",
             )
-        elif not node_column.few_missing and sum(node_column.counts.values()) < values:
+        elif not node_column.few_missing and sum(node_column.counts.values()) < value_count:
             yield NodeFinding(
                 "missing_class",
                 node,
@@ -223,12 +213,10 @@ def _class_findings(label: PooledColumn, summaries: SummariesByNode, min_rows: i
 def _rare_word_findings(column: PooledColumn, summaries: SummariesByNode) -> Iterator[NodeFinding]:
     """Find a few rare words among frequent ones. A column of names or ids has many, and is not reported."""
     for node, node_column in column.nodes.items():
-        values, reported_count = summaries[node].value_count(node_column.name), sum(node_column.counts.values())
-        if (
-            not node_column.few_missing
-            and 0.9 * values <= reported_count < values
-            and len(node_column.counts) < MAX_CATEGORIES
-        ):
+        value_count = summaries[node].value_count(node_column.name)
+        reported_count = sum(node_column.counts.values())
+        few_values_unreported = 0.9 * value_count <= reported_count < value_count
+        if few_values_unreported and not node_column.few_missing and len(node_column.counts) < MAX_CATEGORIES:
             yield NodeFinding(
                 "rare_words",
                 node,
@@ -241,53 +229,51 @@ def _unit_findings(column: PooledColumn) -> Iterator[NodeFinding]:
     """Find outliers and different units by comparing each node with the median, which a few outliers do not move."""
     spreads = {
         node: spread
-        for node, node_spread in column.nodes.items()
-        if (spread := _mean_and_deviation(node_spread)) is not None
+        for node, node_column in column.nodes.items()
+        if (spread := _mean_and_deviation(node_column)) is not None
     }
     if len(spreads) < 2:
         return
     name = column.overall.name
     if len(spreads) == 2:  # either may be the odd one
         (other, typical), *rest = spreads.items()
-        spreads, reference_text = dict(rest), f"on {other}"
+        spreads = dict(rest)
+        reference_text = f"on {other}"
     else:
-        typical, reference_text = (
-            MeanAndDeviation(*map(median_low, zip(*spreads.values(), strict=True))),
-            "on a typical node",
-        )
+        means, deviations = zip(*spreads.values(), strict=True)
+        typical = MeanAndDeviation(median_low(means), median_low(deviations))
+        reference_text = "on a typical node"
     for node, node_spread in spreads.items():
         ratio = node_spread.deviation / typical.deviation
-        is_far, deviation_differs = (
-            abs(node_spread.mean - typical.mean) > OUTLIER_DEVIATIONS * max(node_spread.deviation, typical.deviation),
-            max(ratio, 1 / max(ratio, 1e-300)) >= OUTLIER_DEVIATION_RATIO,
-        )
+        larger_deviation = max(node_spread.deviation, typical.deviation)
+        is_far = abs(node_spread.mean - typical.mean) > OUTLIER_DEVIATIONS * larger_deviation
+        deviation_differs = max(ratio, 1 / max(ratio, 1e-300)) >= OUTLIER_DEVIATION_RATIO
+        if not (is_far or deviation_differs):
+            continue
         comparison = f"{node_spread}, but {typical} {reference_text}"
-        if (is_far or deviation_differs) and (
-            _is_unit_conversion(node_spread, typical) or _is_unit_conversion(typical, node_spread)
-        ):
+        if _is_unit_conversion(node_spread, typical) or _is_unit_conversion(typical, node_spread):
             yield NodeFinding("unit", node, name, f"{name} looks like another unit ({comparison})")
-        elif is_far or deviation_differs:
-            description = (
-                "lies far from the other nodes' values"
-                if is_far
-                else f"varies much {'more' if ratio > 1 else 'less'} than on other nodes"
-            )
-            yield NodeFinding("outlier", node, name, f"{name} {description} ({comparison})")
+            continue
+        if is_far:
+            description = "lies far from the other nodes' values"
+        else:
+            description = f"varies much {'more' if ratio > 1 else 'less'} than on other nodes"
+        yield NodeFinding("outlier", node, name, f"{name} {description} ({comparison})")
 
 
 def _mean_and_deviation(column: ColumnStats) -> MeanAndDeviation | None:
     """Return a column's mean and standard deviation, or None if they cannot reveal its unit."""
-    return (
-        MeanAndDeviation(column.mean, column.deviation)
-        if column.mean is not None and column.deviation and is_comparable(column)
-        else None
-    )
+    if column.mean is None or not column.deviation or not is_comparable(column):
+        return None
+    return MeanAndDeviation(column.mean, column.deviation)
 
 
 def _is_unit_conversion(small: MeanAndDeviation, large: MeanAndDeviation) -> bool:
     """Whether a constant factor, or converting Celsius to Fahrenheit or Kelvin, roughly maps `small` to `large`."""
     ratio = large.deviation / small.deviation
-    conversions = [(1.8, 32.0), (1.0, 273.15), (ratio, 0.0)]
+    celsius_to_fahrenheit = (1.8, 32.0)  # (factor, offset)
+    celsius_to_kelvin = (1.0, 273.15)
+    conversions = [celsius_to_fahrenheit, celsius_to_kelvin, (ratio, 0.0)]
     if small.mean and large.mean / small.mean >= 2:
         conversions.append((large.mean / small.mean, 0.0))
     return any(

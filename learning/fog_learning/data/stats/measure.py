@@ -71,9 +71,9 @@ def measure_dataset(
         elif summary.kind in ("word", "boolean"):
             columns[name] = replace(summary, category_counts=_count_words(column, values, is_label))
         else:
-            columns[name] = replace(
-                summary, moments=_moments(values), bin_runs=_histogram(values, *limits[name]) if name in limits else ()
-            )
+            moments = _moments(values)
+            bin_runs = _histogram(values, *limits[name]) if name in limits else ()
+            columns[name] = replace(summary, moments=moments, bin_runs=bin_runs)
     return DatasetSummary(source.rows, source.shape, source.label, columns, source.notes[:20])
 
 
@@ -83,9 +83,14 @@ def merge_small_bins(counts: Sequence[int], min_count: int) -> tuple[BinRun, ...
     A run is returned as (first bin, exclusive end, count). It begins where the previous run ended, even if that bin is
     empty, so that it does not reveal where the smallest value lies.
     """
-    runs, first, run_count = [], 0, 0
+    runs = []
+    first = 0
+    run_count = 0
     for index, count in enumerate(counts):
-        first, run_count = (index, count) if count >= min_count else (first, run_count + count)
+        if count >= min_count:  # this bin is a run by itself, and the unfinished run before it is dropped
+            first, run_count = index, count
+        else:
+            run_count += count
         if run_count >= min_count:
             runs.append((first, index + 1, run_count))
             first, run_count = index + 1, 0
@@ -96,31 +101,32 @@ def _present_values(column: Column) -> Array:
     values = column.values
     if column.kind == "word":
         return np.asarray(values[values >= 0])
-    return (
-        values if values.ndim > 1 else np.asarray(values[np.abs(values.astype(np.float64, copy=False)) < MAX_MAGNITUDE])
-    )
+    if values.ndim > 1:
+        return values
+    return np.asarray(values[np.abs(values.astype(np.float64, copy=False)) < MAX_MAGNITUDE])
 
 
 def _may_be_classes(column: Column, values: Array) -> bool:
     if column.kind != "number" or values.ndim > 1:
         return column.kind in ("word", "boolean")
     distinct = np.unique(values)
-    return bool((distinct % 1 == 0).all()) and len(distinct) <= max(
-        MAX_LIKELY_CLASSES, min(MAX_ITEMS, len(values) // MIN_REPORTED_COUNT)
-    )
+    max_classes = max(MAX_LIKELY_CLASSES, min(MAX_ITEMS, len(values) // MIN_REPORTED_COUNT))
+    return bool((distinct % 1 == 0).all()) and len(distinct) <= max_classes
 
 
 def _count_words(column: Column, values: Array, is_label: bool) -> dict[str, int]:
     counts = Counter[str]()
-    for value, count in zip(*(each.tolist() for each in np.unique(values, return_counts=True)), strict=True):
-        text = (
-            column.words[value]
-            if column.kind == "word"
-            else ("false", "true")[int(value)]
-            if column.kind == "boolean"
-            else str(value)
-        )
-        counts[(normalise_label(text) if is_label else text)[:MAX_NAME_CHARS]] += count
+    distinct_values, value_counts = np.unique(values, return_counts=True)
+    for value, count in zip(distinct_values.tolist(), value_counts.tolist(), strict=True):
+        if column.kind == "word":
+            text = column.words[value]
+        elif column.kind == "boolean":
+            text = ("false", "true")[int(value)]
+        else:
+            text = str(value)
+        if is_label:
+            text = normalise_label(text)
+        counts[text[:MAX_NAME_CHARS]] += count
     return {
         text: count
         for text, count in counts.most_common(MAX_ITEMS if is_label else MAX_CATEGORIES)
@@ -136,14 +142,15 @@ def _chunks(values: Array) -> Iterator[Array]:
 
 def _moments(values: Array) -> tuple[float, float]:
     """Return the mean and the standard deviation."""
-    origin = float(values.flat[0])  # so that a constant column has a deviation of exactly 0
-    mean = origin + sum(float((chunk - origin).sum()) for chunk in _chunks(values)) / values.size
+    first_value = float(values.flat[0])  # so that a constant column has a deviation of exactly 0
+    mean = first_value + sum(float((chunk - first_value).sum()) for chunk in _chunks(values)) / values.size
     return mean, sqrt(sum(float(np.square(chunk - mean).sum()) for chunk in _chunks(values)) / values.size)
 
 
 def _histogram(values: Array, low: float, high: float) -> tuple[BinRun, ...]:
     """Count the values in equal bins from `low` to `high`, with one more bin below and one above."""
-    edges, counts = np.linspace(low, max(low, high), HISTOGRAM_BINS + 1), np.zeros(HISTOGRAM_BINS + 2, np.int64)
+    edges = np.linspace(low, max(low, high), HISTOGRAM_BINS + 1)
+    counts = np.zeros(HISTOGRAM_BINS + 2, np.int64)
     for chunk in _chunks(values):
         counts += np.bincount(np.searchsorted(edges, chunk, side="right"), minlength=HISTOGRAM_BINS + 2)
     # For images the minimum count is in pixels, so that they come from at least MIN_REPORTED_COUNT images.

@@ -43,17 +43,19 @@ class PooledColumn:
 
 def bin_limits(summaries: SummariesByNode) -> dict[str, tuple[float, float]]:
     """Return the range of the equal-width histogram bins for each column whose values vary."""
-    moments_by_column = {
-        name: _pooled_moments(name, _majority_kind(name, summaries)[1]) for name in _column_names(summaries)
-    }
-    return {
-        name: (
-            max(-MAX_BIN_LIMIT, moments[0] - BIN_RANGE_DEVIATIONS * moments[1]),
-            min(MAX_BIN_LIMIT, moments[0] + BIN_RANGE_DEVIATIONS * moments[1]),
-        )
-        for name, moments in moments_by_column.items()
-        if moments and moments[1] > 0
-    }
+    limits = {}
+    for name in _column_names(summaries):
+        _, matching_nodes = _majority_kind(name, summaries)
+        moments = _pooled_moments(name, matching_nodes)
+        if moments is None:
+            continue
+        mean, deviation = moments
+        if deviation > 0:
+            limits[name] = (
+                max(-MAX_BIN_LIMIT, mean - BIN_RANGE_DEVIATIONS * deviation),
+                min(MAX_BIN_LIMIT, mean + BIN_RANGE_DEVIATIONS * deviation),
+            )
+    return limits
 
 
 def pool_columns(summaries: SummariesByNode, limits: Mapping[str, tuple[float, float]]) -> list[PooledColumn]:
@@ -73,11 +75,8 @@ def _column_names(summaries: SummariesByNode) -> list[str]:
 def _majority_kind(name: str, summaries: SummariesByNode) -> tuple[ColumnKind, SummariesByNode]:
     """Return the column's most common kind, and the nodes on which it has that kind or is empty."""
     nodes_with_column = {node: summary for node, summary in summaries.items() if name in summary.columns}
-    kinds = Counter(
-        summary.columns[name].kind
-        for summary in [each for each in nodes_with_column.values() if each.value_count(name)]
-        or nodes_with_column.values()
-    )
+    summaries_with_values = [summary for summary in nodes_with_column.values() if summary.value_count(name)]
+    kinds = Counter(summary.columns[name].kind for summary in summaries_with_values or nodes_with_column.values())
     kind = kinds.most_common(1)[0][0]
     return kind, {
         node: summary
@@ -95,11 +94,11 @@ def _pooled_moments(name: str, summaries: SummariesByNode) -> tuple[float, float
     ]
     if not parts:
         return None
-    total, origin = sum(part[0] for part in parts), parts[0][1]
-    mean = origin + sum(count / total * (node_mean - origin) for count, node_mean, _ in parts)
-    return mean, sqrt(
-        sum(count / total * (deviation**2 + (node_mean - mean) ** 2) for count, node_mean, deviation in parts)
-    )
+    total = sum(count for count, _, _ in parts)
+    _, first_mean, _ = parts[0]  # summing relative to this keeps a constant column's deviation at exactly 0
+    mean = first_mean + sum(count / total * (node_mean - first_mean) for count, node_mean, _ in parts)
+    variance = sum(count / total * (deviation**2 + (node_mean - mean) ** 2) for count, node_mean, deviation in parts)
+    return mean, sqrt(variance)
 
 
 def _pool_column(name: str, summaries: SummariesByNode, limits: tuple[float, float] | None) -> PooledColumn:
@@ -110,13 +109,11 @@ def _pool_column(name: str, summaries: SummariesByNode, limits: tuple[float, flo
         if name in summary.columns
     }
     mean, deviation = _pooled_moments(name, matching_nodes) or (None, None)
-    counts = Counter[str]()
+    word_counts = Counter[str]()
     for node in matching_nodes:
-        counts.update(nodes[node].counts)
-    missing, few_missing = (
-        sum(nodes[node].missing for node in matching_nodes),
-        sum(nodes[node].few_missing for node in matching_nodes),
-    )
+        word_counts.update(nodes[node].counts)
+    missing = sum(nodes[node].missing for node in matching_nodes)
+    few_missing = sum(nodes[node].few_missing for node in matching_nodes)
     overall = ColumnStats(
         name=name,
         kind=kind,
@@ -124,42 +121,42 @@ def _pool_column(name: str, summaries: SummariesByNode, limits: tuple[float, flo
         few_missing=few_missing,
         mean=mean,
         deviation=deviation,
-        counts=dict(counts.most_common()),
+        counts=dict(word_counts.most_common()),
     )
     counts_by_node: dict[str, Sequence[float]] = {}
-    if counts:
+    if word_counts:
         word_counts_by_node = {node: nodes[node].counts for node in matching_nodes if nodes[node].counts}
+        # One count per word, and a last one for the words that the node did not report.
         counts_by_node = {
             node: [
-                *(node_counts.get(word, 0) for word in counts),
+                *(node_counts.get(word, 0) for word in word_counts),
                 matching_nodes[node].value_count(name) - sum(node_counts.values()),
             ]
             for node, node_counts in word_counts_by_node.items()
         }
     elif limits is not None:
-        edges = tuple(
-            limits[0] + (limits[1] - limits[0]) * index / HISTOGRAM_BINS for index in range(HISTOGRAM_BINS + 1)
-        )
+        low, high = limits
+        edges = tuple(low + (high - low) * index / HISTOGRAM_BINS for index in range(HISTOGRAM_BINS + 1))
         counts_by_node = {
-            node: _estimate_bin_counts(each.columns[name], each.value_count(name), edges)
-            for node, each in matching_nodes.items()
-            if each.columns[name].bin_runs
+            node: _estimate_bin_counts(summary.columns[name], summary.value_count(name), edges)
+            for node, summary in matching_nodes.items()
+            if summary.columns[name].bin_runs
         }
         nodes |= {
             node: replace(nodes[node], quartiles=_quartiles(node_counts, edges))
             for node, node_counts in counts_by_node.items()
             if nodes[node].deviation
         }
-    total = [sum(each) for each in zip(*counts_by_node.values(), strict=True)]
-    if counts_by_node and not counts:
+    total_counts = [sum(bin_counts) for bin_counts in zip(*counts_by_node.values(), strict=True)]
+    if counts_by_node and not word_counts:
         overall = replace(
             overall,
-            histogram=Histogram(edges=edges, counts=tuple(map(round, total))),
-            quartiles=_quartiles(total, edges),
+            histogram=Histogram(edges=edges, counts=tuple(map(round, total_counts))),
+            quartiles=_quartiles(total_counts, edges),
         )
     if len(counts_by_node) > 1 and is_comparable(overall):
         nodes |= {
-            node: replace(nodes[node], distance=_distance(node_counts, total, ordered=not counts))
+            node: replace(nodes[node], distance=_distance(node_counts, total_counts, ordered=not word_counts))
             for node, node_counts in counts_by_node.items()
         }
     return PooledColumn(overall, nodes)
@@ -184,40 +181,41 @@ def _estimate_bin_counts(column: ColumnSummary, values: int, edges: Sequence[flo
     width = edges[1] - edges[0]
     mean, deviation = column.moments or (edges[HISTOGRAM_BINS // 2], 0.0)
     scale = max(deviation, width / 2) or 1.0
-    weights = [
-        exp(-(min(abs(edges[0] + (index - 0.5) * width - mean) / scale, 30.0) ** 2) / 2)
-        for index in range(HISTOGRAM_BINS + 2)
-    ]
-    parts: list[tuple[Sequence[int], int]] = [(range(first, end), count) for first, end, count in column.bin_runs]
-    unreported_bins = sorted(set(range(HISTOGRAM_BINS + 2)).difference(*(bins for bins, _ in parts)))
+    bin_centres = [edges[0] + (index - 0.5) * width for index in range(HISTOGRAM_BINS + 2)]
+    # The z-score is capped, so that no weight underflows to 0.
+    weights = [exp(-(min(abs(centre - mean) / scale, 30.0) ** 2) / 2) for centre in bin_centres]
+    runs: list[tuple[Sequence[int], int]] = [(range(first, end), count) for first, end, count in column.bin_runs]
+    unreported_bins = sorted(set(range(HISTOGRAM_BINS + 2)).difference(*(bins for bins, _ in runs)))
     counts = [0.0] * (HISTOGRAM_BINS + 2)
-    for bins, count in (*parts, (unreported_bins, values - sum(count for _, count in parts))):
-        total = sum(weights[index] for index in bins)
+    unreported_count = values - sum(count for _, count in runs)
+    for bins, count in (*runs, (unreported_bins, unreported_count)):
+        total_weight = sum(weights[index] for index in bins)
         for index in bins:
-            counts[index] = count * (weights[index] / total)
+            counts[index] = count * (weights[index] / total_weight)
     return counts
 
 
 def _quartiles(counts: Sequence[float], edges: Sequence[float]) -> tuple[float, ...]:
     """Interpolate the quartiles from a histogram. Return () if one lies outside the edges."""
-    cumulative, quartiles = list(accumulate(counts)), []
+    cumulative = list(accumulate(counts))
+    quartiles = []
     for quantile in (0.25, 0.5, 0.75):
         target_count = quantile * cumulative[-1]
         index = next(index for index, count in enumerate(cumulative) if count >= target_count)
         if not 1 <= index <= HISTOGRAM_BINS:
             return ()
-        quartiles.append(
-            edges[index - 1]
-            + (edges[index] - edges[index - 1]) * (target_count - cumulative[index - 1]) / counts[index]
-        )
+        low, high = edges[index - 1], edges[index]
+        quartiles.append(low + (high - low) * (target_count - cumulative[index - 1]) / counts[index])
     return tuple(quartiles)
 
 
 def _distance(node_counts: Sequence[float], total: Sequence[float], ordered: bool) -> float:
     """Return a node's distance from the others: Kolmogorov-Smirnov for ordered bins, total variation for words."""
-    node_total, others_total = sum(node_counts), max(1.0, sum(total) - sum(node_counts))
+    node_total = sum(node_counts)
+    others_total = max(1.0, sum(total) - node_total)
     differences = [
         count / node_total - (total_count - count) / others_total
         for count, total_count in zip(node_counts, total, strict=True)
     ]
-    return round(min(1.0, max(map(abs, accumulate(differences))) if ordered else sum(map(abs, differences)) / 2), 4)
+    distance = max(map(abs, accumulate(differences))) if ordered else sum(map(abs, differences)) / 2
+    return round(min(1.0, distance), 4)

@@ -61,7 +61,8 @@ def read_dataset_columns(name: str, path: Path, label: str, format: TableFormat)
 def _read_table_columns(parts: TrainTestFiles, label: str, format: TableFormat) -> DatasetColumns:
     # The label is not passed as a hint for finding the header. A query could name a data value as the label, and so
     # make the row that holds it count as the header.
-    table_source, notes = open_table(parts.train, format), parts.notes
+    table_source = open_table(parts.train, format)
+    notes = parts.notes
     if parts.test and {*open_table(parts.test, format).names} == {*table_source.names}:
         table_source = open_table((*parts.train, *parts.test), format)
     elif parts.test:
@@ -70,17 +71,19 @@ def _read_table_columns(parts: TrainTestFiles, label: str, format: TableFormat) 
     for index, raw_name in enumerate(table_source.names):
         name = raw_name[:MAX_NAME_CHARS] or f"column {index + 1}"
         positions[f"{name} (column {index + 1})" if name in positions else name] = index
+    y_may_be_coordinate = "x" in positions or "X" in positions
     label_candidates = [
         name
         for name in positions
-        if name.lower() in LABEL_COLUMNS and not (name.lower() == "y" and {"x", "X"} & positions.keys())
+        if name.lower() in LABEL_COLUMNS and not (name.lower() == "y" and y_may_be_coordinate)
     ]
     label_name = label or (label_candidates[0] if len(label_candidates) == 1 else "")
     kept_names, truncation_notes = _limit_columns(list(positions), label_name)
     table = table_source.read(dict.fromkeys(positions[name] for name in kept_names))
     columns = {name: table.columns[positions[name]] for name in kept_names}
     if _header_may_be_data(columns, format):
-        columns, label_name = {f"column {positions[name] + 1}": column for name, column in columns.items()}, label
+        columns = {f"column {positions[name] + 1}": column for name, column in columns.items()}
+        label_name = label
         notes = (*notes, "the columns are numbered, because the line that is taken as the header may be a row")
     return DatasetColumns(table.rows, columns, label_name, (), (*notes, *truncation_notes, *table.notes))
 
@@ -96,9 +99,9 @@ def _header_may_be_data(columns: dict[str, Column], format: TableFormat) -> bool
     )
     if typed_names:
         return bool(format.skip_rows or format.header) and has_numeric_name
-    return bool(format.skip_rows) or (
-        not format.header and any(name in column.words for name, column in columns.items())
-    )
+    if format.skip_rows:
+        return True
+    return not format.header and any(name in column.words for name, column in columns.items())
 
 
 def _read_array_columns(name: str, path: Path, label: str) -> DatasetColumns:
@@ -108,7 +111,8 @@ def _read_array_columns(name: str, path: Path, label: str) -> DatasetColumns:
         )
     except Unclear:  # the labels may be regression targets instead of classes
         dataset = load_dataset(name, {name: str(path)}, {}, LoadOptions(label or None, regression=True))
-    x, y = np.concatenate([dataset.train_x, dataset.test_x]), np.concatenate([dataset.train_y, dataset.test_y])
+    x = np.concatenate([dataset.train_x, dataset.test_x])
+    y = np.concatenate([dataset.train_y, dataset.test_y])
     columns = {
         f"{'column' if x.ndim == 2 else 'channel'} {index + 1}": Column("number", x[:, index])
         for index in range(min(x.shape[1], MAX_ITEMS + 1))

@@ -67,7 +67,8 @@ def select_columns(file: Path, header: tuple[str, ...], options: LoadOptions) ->
             "the table has no header; "
             "its first line must be the names of the columns (data.format.skip_rows skips a title)",
         )
-    positions, notes = named_column_positions(file, header), []
+    positions = named_column_positions(file, header)
+    notes = []
     if options.use_all_columns:
         return _select_all_columns(file, header, options.label)
     if len(positions) < len(header):
@@ -137,14 +138,8 @@ def _select_all_columns(file: Path, header: tuple[str, ...], requested_label: st
 def find_id_column(file: Path, positions: dict[str, int], label: str, options: LoadOptions) -> str | None:
     """Return the id column's name, or None. Raise `DataError` if the job names one that is missing or in use."""
     if options.id is None:
-        return next(
-            (
-                column
-                for column in positions
-                if column.lower() == DEFAULT_ID_COLUMN and column not in (label, *options.features)
-            ),
-            None,
-        )
+        unused_columns = (column for column in positions if column not in (label, *options.features))
+        return next((column for column in unused_columns if column.lower() == DEFAULT_ID_COLUMN), None)
     if options.id not in positions:
         raise DataError(
             f"{file} has no column {options.id}, which data.id names (found: {format_column_names(positions)})",

@@ -36,7 +36,8 @@ def vocabulary_size_problem(names: Sequence[str], vocabulary: Vocabulary) -> str
     """Return a message for the user if the vocabulary exceeds the limits, or None if it does not."""
     if not (reason := vocabulary_limit_error(vocabulary)):
         return None
-    largest = max(zip(names, vocabulary, strict=True), key=lambda column: sum(map(len, column[1])))[0]
+    characters_by_column = [sum(map(len, words)) for words in vocabulary]
+    largest, _ = max(zip(names, characters_by_column, strict=True), key=lambda name_and_size: name_and_size[1])
     return f"the columns have {reason}; leave out a column such as {largest} with data.ignore"
 
 
@@ -45,11 +46,12 @@ def merge_vocabularies(
 ) -> Vocabulary:
     """Merge the words that the nodes reported. Raise `ConfigError` for too many, or a word column without any."""
     vocabulary = tuple(tuple(sorted(set().union(*column))) for column in zip(*node_vocabularies, strict=True))
-    if empty := [
+    empty = [
         name
         for name, kind, column_words in zip(names, kinds, vocabulary, strict=True)
         if kind == "word" and not column_words
-    ]:
+    ]
+    if empty:
         raise ConfigError(
             f"column {empty[0][:80]} holds words, but none of them stands in {MIN_ROWS_PER_WORD} "
             "training rows of one node, so there is nothing to learn from it; "
@@ -66,7 +68,8 @@ def with_encoded_columns(raw_inputs: Inputs, vocabulary: Vocabulary) -> Inputs:
     columns = inputs.columns or ()
     if not any(column.kind in UNSCALED_KINDS for column in columns):
         return inputs
-    shift, divide = _expand_scale(columns, raw_inputs.shift, 0.0), _expand_scale(columns, raw_inputs.divide, 1.0)
+    shift = _expand_scale(columns, raw_inputs.shift, 0.0)
+    divide = _expand_scale(columns, raw_inputs.divide, 1.0)
     return replace(inputs, shape=(len(shift),), shift=shift, divide=divide)
 
 
@@ -75,9 +78,9 @@ def _expand_scale(columns: Sequence[InputColumn], scale: tuple[float, ...], neut
     if len(scale) not in (1, len(columns)):
         raise ConfigError(f"data.scale does not fit the {len(columns)} columns; set data.scale: shared")
     return tuple(
-        neutral if each.kind in UNSCALED_KINDS else scale[index % len(scale)]
-        for index, each in enumerate(columns)
-        for _ in range(each.width)
+        neutral if column.kind in UNSCALED_KINDS else scale[index % len(scale)]
+        for index, column in enumerate(columns)
+        for _ in range(column.width)
     )
 
 
@@ -88,6 +91,6 @@ def encoding_changes_shape(inputs: Inputs | None) -> bool:
 
 def with_encoded_input_shape(model: dict[str, Any], inputs: Inputs | None) -> dict[str, Any]:
     """Return the job's `model` section with `input_shape` counting encoded values instead of raw columns."""
-    return (
-        model | {"input_shape": list(inputs.shape)} if inputs is not None and encoding_changes_shape(inputs) else model
-    )
+    if inputs is None or not encoding_changes_shape(inputs):
+        return model
+    return model | {"input_shape": list(inputs.shape)}

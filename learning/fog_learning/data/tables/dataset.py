@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
-from msgspec.structs import replace as changed
+from msgspec.structs import replace as replace_in_struct
 
 from fog_common.disclosure import Problem, problem_of
 from fog_common.wire.data.inputs import ColumnKind, InputColumn
@@ -47,7 +47,8 @@ Array = np.ndarray[Any, Any]
 
 def check_no_missing(table: Table, position: int, name: str) -> None:
     """Raise `Unclear` with the line of the column's first missing value, if it has one."""
-    if (missing := table.columns[position].missing).any():
+    missing = table.columns[position].missing
+    if missing.any():
         remedies = (
             "drop (nothing can stand in for a time)"
             if table.columns[position].kind == "time"
@@ -66,7 +67,8 @@ def drop_incomplete_rows(file: object, table: Table, positions: Collection[int])
     incomplete = np.logical_or.reduce([table.columns[position].missing for position in positions])
     if not incomplete.any():
         return table
-    kept_rows, locate_row = np.flatnonzero(~incomplete), table.locate_row
+    kept_rows = np.flatnonzero(~incomplete)
+    locate_row = table.locate_row
     if not len(kept_rows):
         raise DataError(
             f"{file}: every row lacks a value, so data.missing: drop leaves none; "
@@ -112,23 +114,23 @@ def raw_matrix(
     dtypes = [_checked_dtype(table, position, name, options.missing == "keep") for name, position in features.items()]
     x = np.empty((table.rows, len(raw_columns)), dtype or max(dtypes))
     for target_index, (position, raw_column) in enumerate(zip(features.values(), raw_columns, strict=True)):
-        column, code_by_word = table.columns.pop(position), {word: code for code, word in enumerate(raw_column.words)}
-        x[:, target_index] = (
-            np.array([*map(code_by_word.__getitem__, column.words), np.nan])[column.values]
-            if column.kind == "word"
-            else column.values
-        )
+        column = table.columns.pop(position)
+        if column.kind == "word":
+            code_by_word = {word: code for code, word in enumerate(raw_column.words)}
+            # The last entry is for the index -1 of a missing word.
+            new_codes = np.array([*(code_by_word[word] for word in column.words), np.nan])
+            x[:, target_index] = new_codes[column.values]
+        else:
+            x[:, target_index] = column.values
     return x
 
 
 def kinds_note(raw_columns: Sequence[InputColumn]) -> list[str]:
     """Return a note that lists the non-numeric columns, or no note if there are none."""
     descriptions = [f"{column.name} ({column.kind}s)" for column in raw_columns if column.kind != "number"]
-    return (
-        [f"features other than numbers: {', '.join(descriptions)}; data.kinds and data.ignore change that"]
-        if descriptions
-        else []
-    )
+    if not descriptions:
+        return []
+    return [f"features other than numbers: {', '.join(descriptions)}; data.kinds and data.ignore change that"]
 
 
 def _checked_dtype(table: Table, position: int, name: str, allow_missing: bool) -> str:
@@ -139,8 +141,10 @@ def _checked_dtype(table: Table, position: int, name: str, allow_missing: bool) 
     if column.kind != "number":
         # float32 is too coarse for timestamps, and for the indices of very many words.
         return "float64" if column.kind == "time" or len(column.words) > 1 << 23 else "float32"
-    if (too_large := abs(column.values) > FLOAT32_MAX).any():
-        value = column.values[row := int(too_large.argmax())]
+    too_large = abs(column.values) > FLOAT32_MAX
+    if too_large.any():
+        row = int(too_large.argmax())
+        value = column.values[row]
         raise DataError(
             f"{table.locate_row(row)}, column {name}: {value:g} is {float32_problem(value)}; correct or remove the row",
             f"in column {name}, a number is infinite or too large; correct or remove the row",
@@ -170,16 +174,15 @@ def load_table_dataset(name: str, path: Path, options: LoadOptions) -> Dataset |
             f"{format_column_names(selection.features)})",
             f"the table has no feature {format_column_names(unknown)}, which data.kinds names",
         )
-    (train, read_notes), test = _read_part(source, selection, options), None
+    train, read_notes = _read_part(source, selection, options)
+    test = None
     notes = [*files.notes, *header_notes, *read_notes, *kinds_note(train.columns), *selection.notes]
     if files.test:
         source, _ = _open_with_header(files.test, options)
         test_selection = _select_columns_redacted(source, options)
         if list(test_selection.features) != list(selection.features):
-            train_features, test_features = (
-                format_column_names(selection.features),
-                format_column_names(test_selection.features),
-            )
+            train_features = format_column_names(selection.features)
+            test_features = format_column_names(test_selection.features)
             raise DataError(
                 f"{files.test[0]} has the features {test_features}, but {files.train[0].name} {train_features}; "
                 "set data.features or data.ignore",
@@ -208,14 +211,15 @@ def _open_with_header(files: Sequence[Path], options: LoadOptions) -> tuple[Tabl
     source = open_table_part(files, options)
     if not source.has_header and options.format.header is None:
         with suppress(DataError):  # on failure, the caller reports the missing header instead
-            source_with_header = open_table_part(files, replace(options, format=changed(options.format, header=True)))
+            source_with_header = open_table_part(
+                files, replace(options, format=replace_in_struct(options.format, header=True))
+            )
             if "y" in map(str.lower, source_with_header.names):
-                return source_with_header, (
-                    (
-                        f"{files[0]}: the first row is taken as the header, though it may be one of values; "
-                        "if it is, put names above it"
-                    ),
+                note = (
+                    f"{files[0]}: the first row is taken as the header, though it may be one of values; "
+                    "if it is, put names above it"
                 )
+                return source_with_header, (note,)
     return source, ()
 
 
@@ -225,26 +229,19 @@ def _read_part(
     """Return the rows and notes of the training part, or of the test part if `train` is given."""
     table = read_selected_columns(source, selection, options)
     if options.missing == "drop":
-        table = drop_incomplete_rows(
-            source.files[0],
-            table,
-            [position for position in (*selection.features.values(), selection.label) if position is not None],
-        )
+        positions = [position for position in (*selection.features.values(), selection.label) if position is not None]
+        table = drop_incomplete_rows(source.files[0], table, positions)
     raw_columns = describe_raw_columns(table, selection.features, options, train.columns if train else ())
-    return to_labelled_rows(
-        source, table, selection, options, train.x.dtype.name if train else "", raw_columns
-    ), table.notes
+    dtype = train.x.dtype.name if train else ""
+    return to_labelled_rows(source, table, selection, options, dtype, raw_columns), table.notes
 
 
 def open_table_part(files: Sequence[Path], options: LoadOptions) -> TableFiles:
     """Open the files of one part and find their columns. For private data, refuse a header that may be a data row."""
     source = open_table(files, options.format, (*options.features, *filter(None, (options.label, options.id))))
-    if (
-        options.private
-        and source.has_header
-        and not source.names_certain
-        and (options.use_all_columns or not options.features)
-    ):
+    header_may_be_row = source.has_header and not source.names_certain
+    reports_header_names = options.use_all_columns or not options.features
+    if options.private and header_may_be_row and reports_header_names:
         remedy = (
             "put the names of the columns above the rows and call the label's column `label`, "
             "or list the names in data.features"
@@ -301,17 +298,16 @@ def to_labelled_rows(
     """
     location = source.files[0] if len(source.files) == 1 else source.files[0].parent
     y = None if selection.label is None else labels_from_column(table, selection.label, source.names[selection.label])
-    no_ids_reason: str | None
-    ids, no_ids_reason = None, f"{location} has no column id; set data.id if it has another name"
+    ids = None
+    no_ids_reason: str | None = f"{location} has no column id; set data.id if it has another name"
     if selection.id is not None:
         ids, no_ids_reason = try_parse_ids(
             location, column_texts(table.columns[selection.id]), required=options.id is not None
         )
-    x = (
-        raw_matrix(table, selection.features, raw_columns, options, dtype)
-        if raw_columns
-        else feature_matrix(table, selection.features, dtype)
-    )
+    if raw_columns:
+        x = raw_matrix(table, selection.features, raw_columns, options, dtype)
+    else:
+        x = feature_matrix(table, selection.features, dtype)
     return LabelledRows(location, x, y, ids=ids, no_ids_reason=no_ids_reason, columns=raw_columns)
 
 
@@ -351,11 +347,8 @@ def check_numeric_column(
     values = table.columns[position].values
     if not fits_float32(values):
         row = int((abs(values) <= FLOAT32_MAX).argmin())
-        reason = (
-            "the value is missing"
-            if values[row] != values[row]
-            else f"{values[row]:g} is {float32_problem(values[row])}"
-        )
+        value = values[row]
+        reason = "the value is missing" if np.isnan(value) else f"{value:g} is {float32_problem(value)}"
         raise DataError(
             f"{table.locate_row(row)}, column {name}: {reason}; {remedy}",
             f"in column {name}, a number is missing, infinite or too large; {remedy}",
@@ -366,18 +359,16 @@ def labels_from_column(table: Table, position: int, name: str) -> Labels | Array
     """Return class labels from a word column, or regression targets otherwise. Raise `DataError` if one is missing."""
     column = table.columns[position]
     label_names = tuple(map(normalise_label, column.words))
-    missing = (
-        np.array([*(not each for each in label_names), True])[column.values]
-        if column.kind == "word"
-        else column.missing
-    )
+    if column.kind == "word":
+        # The last entry is for the index -1 of a missing word.
+        missing = np.array([*(not label for label in label_names), True])[column.values]
+    else:
+        missing = column.missing
     if missing.any():
         more = f" ({missing.sum()} rows have no label)" if missing.sum() > 1 else ""
-        hint = (
-            f"; if {column.missing_markers[0]!r} is a class, add it to data.format.not_missing"
-            if column.missing_markers
-            else ""
-        )
+        hint = ""
+        if column.missing_markers:
+            hint = f"; if {column.missing_markers[0]!r} is a class, add it to data.format.not_missing"
         raise DataError(
             f"{table.locate_row(int(missing.argmax()))}: the label is empty or marked as missing; "
             f"complete or remove the row{more}{hint}",

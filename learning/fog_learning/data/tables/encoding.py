@@ -37,13 +37,13 @@ def encode_columns(inputs: Sequence[InputColumn], columns: Sequence[Column]) -> 
 def _encode_column(input_column: InputColumn, column: Column) -> Array:
     if input_column.kind == "word":
         code_by_word = {word: index for index, word in enumerate(input_column.words)}
+        # Unknown words get -1, and so no 1 in their one-hot row. The last entry does the same for a missing word.
         codes = np.array([*(code_by_word.get(word, -1) for word in column.words), -1])[column.values]
         return (codes[:, None] == np.arange(input_column.width)).astype(np.float64)
-    values = (
-        column.values[:, None]
-        if input_column.fill is None
-        else np.where(column.missing, input_column.fill, column.values)[:, None]
-    )
+    if input_column.fill is None:
+        values = column.values[:, None]
+    else:
+        values = np.where(column.missing, input_column.fill, column.values)[:, None]
     if input_column.kind != "time":
         return values
     return np.concatenate(
@@ -56,16 +56,15 @@ def encode_raw_rows(
 ) -> Array:
     """Encode the raw rows `x` of a data set. `raw_columns` is its `Dataset.columns`, or () if all are numeric."""
 
-    def column(rows: Array, index: int) -> Column:
+    def to_column(rows: Array, index: int) -> Column:
         if raw_columns and raw_columns[index].kind == "word":
             return Column("word", np.nan_to_num(rows[:, index], nan=-1).astype(np.int32), raw_columns[index].words)
         return Column(inputs[index].kind, rows[:, index].astype(np.float64))
 
     encoded_values = np.empty((len(x), sum(input_column.width for input_column in inputs)), dtype)
     for first in range(0, len(x), BLOCK_ROWS):
-        encoded_values[first : first + BLOCK_ROWS] = encode_columns(
-            inputs, [column(x[first : first + BLOCK_ROWS], index) for index in range(len(inputs))]
-        )
+        block = slice(first, first + BLOCK_ROWS)
+        encoded_values[block] = encode_columns(inputs, [to_column(x[block], index) for index in range(len(inputs))])
     return encoded_values
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import re
 from dataclasses import dataclass
+from itertools import islice
 from pathlib import Path
 from typing import Final
 
@@ -49,14 +50,19 @@ def find_table_files(path: Path, options: LoadOptions = LoadOptions()) -> TrainT
     files = _list_tables(path)
     folders = [entry for entry in list_visible(path) if entry.is_dir() and os.access(entry, os.R_OK)]
     if _has_image_classes(folders):
-        files, folders = [file for file in files if not _describes_images(file, options)], []
-    entries = _keep_preferred_format(files)
+        files = [file for file in files if not _describes_images(file, options)]
+        folders = []
+    direct_files = _keep_preferred_format(files)
     tables_by_folder = {folder: found for folder in folders if (found := _keep_preferred_format(_list_tables(folder)))}
-    train, test, others = group_by_train_test([*entries, *tables_by_folder])
-    if test and not (train or {*others} & {*entries}):
+    train, test, others = group_by_train_test([*direct_files, *tables_by_folder])
+    has_unassigned_files = not set(others).isdisjoint(direct_files)
+    names_only_folders = bool(direct_files) and set(direct_files).isdisjoint([*train, *test])
+    if test and not train and not has_unassigned_files:
+        # Only the test part is named, so the other subfolders hold the training part.
         train, others = others, []
-    elif not (train and test) or _has_train_and_test(entries) or (entries and not {*entries} & {*train, *test}):
-        train, test, others = group_by_train_test(entries)
+    elif not (train and test) or _has_train_and_test(direct_files) or names_only_folders:
+        # Ignore the subfolders, and use the files that lie directly in `path`.
+        train, test, others = group_by_train_test(direct_files)
     others = [entry for entry in others if entry not in tables_by_folder]
     if train and others:
         raise DataError(
@@ -76,11 +82,12 @@ def find_table_files(path: Path, options: LoadOptions = LoadOptions()) -> TrainT
     notes = [
         f"{path}: {len(part)} files are read as one table ({format_column_names((file.name for file in part), 3)})"
         for part in (train_files, test_files)
-        if part[1:]
+        if len(part) > 1
     ]
-    if skipped_names := [file.name for file in files if file not in entries]:
+    if skipped_names := [file.name for file in files if file not in direct_files]:
         notes.append(
-            f"{path}: only the {table_suffix(entries[0])} files are read, not {format_column_names(skipped_names, 3)}"
+            f"{path}: only the {table_suffix(direct_files[0])} files are read, "
+            f"not {format_column_names(skipped_names, 3)}"
         )
     return TrainTestFiles(train_files, test_files, tuple(notes))
 
@@ -97,14 +104,10 @@ def _list_tables(folder: Path) -> list[Path]:
         for file in list_visible(folder)
         if table_suffix(file) and not file.name.startswith("~$") and file.is_file()
     ]
-    return sorted(
-        (
-            file
-            for file in files
-            if table_suffix(file) != ".txt" or not _DOCUMENTATION_NAME_PATTERN.fullmatch(file.name)
-        ),
-        key=lambda file: natural_sort_key(file.name),
-    )
+    tables = [
+        file for file in files if table_suffix(file) != ".txt" or not _DOCUMENTATION_NAME_PATTERN.fullmatch(file.name)
+    ]
+    return sorted(tables, key=lambda file: natural_sort_key(file.name))
 
 
 def _keep_preferred_format(files: list[Path]) -> list[Path]:
@@ -117,12 +120,18 @@ def _keep_preferred_format(files: list[Path]) -> list[Path]:
         for file in files
         if not (file.suffix.lower() == ".gz" and file.with_suffix("") in files)
     }
-    preferred_format = min(formats.values(), key=lambda each: (each != ".csv", each == ".txt", each), default="")
+    preferred_format = min(formats.values(), key=_format_rank, default="")
     return [file for file, format in formats.items() if format == preferred_format]
 
 
+def _format_rank(suffix: str) -> tuple[bool, bool, str]:
+    """Sort CSV first, plain text last, and the others by name."""
+    return suffix != ".csv", suffix == ".txt", suffix
+
+
 def _has_train_and_test(files: list[Path]) -> bool:
-    return all(group_by_train_test(files)[:2])
+    train, test, _ = group_by_train_test(files)
+    return bool(train and test)
 
 
 def _describes_images(file: Path, options: LoadOptions) -> bool:
@@ -130,12 +139,12 @@ def _describes_images(file: Path, options: LoadOptions) -> bool:
     if options.label or options.features or options.ignore:
         return False
     with file.open("rb") as content:
-        head = content.read(1 << 16).replace(b"\0", b"").decode("latin-1").lower()
+        first_text = content.read(1 << 16).replace(b"\0", b"").decode("latin-1").lower()
     has_metadata_name = re.search(r"meta|label|annotation|class|index|manifest", file.stem.lower())
     return (
         bool(has_metadata_name)
-        or any(suffix in head for suffix in IMAGE_SUFFIXES)
-        or not {*re.findall(r"\w+", head)} & {*LABEL_COLUMNS}
+        or any(suffix in first_text for suffix in IMAGE_SUFFIXES)
+        or not {*re.findall(r"\w+", first_text)} & {*LABEL_COLUMNS}
     )
 
 
@@ -147,4 +156,4 @@ def _has_image_classes(folders: list[Path]) -> bool:
         for entry in (folder, *list_visible(folder))
         if entry.is_dir() and os.access(entry, os.R_OK) and images_in(entry)
     )
-    return next(image_folders, None) is not None and next(image_folders, None) is not None
+    return len(list(islice(image_folders, 2))) == 2

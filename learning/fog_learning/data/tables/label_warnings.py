@@ -18,7 +18,8 @@ def likely_label_mistakes(dataset: Dataset) -> tuple[str, ...]:
     """Return notes about classes that are spelled nearly alike, and about classes that only the test part has."""
     if dataset.train_y.dtype.kind == "f":
         return ()
-    names, location = dataset.class_names, dataset.origin
+    names = dataset.class_names
+    location = dataset.origin
     train_classes, test_classes = (
         {names[index] if names else str(index) for index in np.unique(y).tolist()}
         for y in (dataset.train_y, dataset.test_y)
@@ -27,7 +28,7 @@ def likely_label_mistakes(dataset: Dataset) -> tuple[str, ...]:
     for name in sorted(train_classes | test_classes):
         spellings.setdefault(_simplify_spelling(name), []).append(name)
     notes = []
-    if pairs := [" and ".join(names) for names in spellings.values() if len(names) > 1]:
+    if pairs := [" and ".join(variants) for variants in spellings.values() if len(variants) > 1]:
         notes.append(
             f"{location}: labels that differ only in case, accents or punctuation are separate classes "
             f"({format_column_names(pairs, 4)}); if they mean the same, spell them alike"
@@ -42,9 +43,9 @@ def likely_label_mistakes(dataset: Dataset) -> tuple[str, ...]:
 
 def _simplify_spelling(name: str) -> str:
     """Strip case, accents and punctuation from a label. Signs and decimal points are kept, as in -1 and 1.5."""
-    messages = "".join(
+    unaccented = "".join(
         character
         for character in unicodedata.normalize("NFKD", name.casefold())
         if not unicodedata.combining(character)
     )
-    return re.sub(r"""[\s_*'"]|(?<=\w)-(?=\w)|[.,;:!](?!\d)""", "", messages)
+    return re.sub(r"""[\s_*'"]|(?<=\w)-(?=\w)|[.,;:!](?!\d)""", "", unaccented)

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from msgspec.structs import replace as changed
+from msgspec.structs import replace as replace_in_struct
 
 from fog_common.wire.data.inputs import ColumnKind, InputColumn
 from fog_learning.data.base import DataError, LoadOptions
@@ -74,13 +74,13 @@ def read_prediction_table(file: Path, options: LoadOptions, inputs: Sequence[Inp
     # A word that the model knows, such as `NA`, must not be read as a missing value.
     not_missing = (
         *options.format.not_missing,
-        *(each for column in inputs for each in column.words if is_missing_word(each)),
+        *(word for column in inputs for word in column.words if is_missing_word(word)),
     )
     source, selection, by_name = _open_and_select(
-        file, replace(options, format=changed(options.format, not_missing=not_missing))
+        file, replace(options, format=replace_in_struct(options.format, not_missing=not_missing))
     )
     kinds: dict[int, ColumnKind | None] = {
-        position: each.kind for position, each in zip(selection.features.values(), inputs, strict=False)
+        position: column.kind for position, column in zip(selection.features.values(), inputs, strict=False)
     }
     kinds = kinds or dict.fromkeys(selection.features.values())
     if selection.id is not None:
@@ -90,13 +90,10 @@ def read_prediction_table(file: Path, options: LoadOptions, inputs: Sequence[Inp
     table = source.read(kinds)
     if not table.rows:
         raise DataError(f"{file} has no rows")
-    notes, raw_columns = (
-        [*table.notes, *selection.notes],
-        tuple(table.columns[position] for position in selection.features.values()),
-    )
-    for (name, position), input_column in zip(
-        selection.features.items(), inputs or map(InputColumn, selection.features), strict=True
-    ):
+    notes = [*table.notes, *selection.notes]
+    raw_columns = tuple(table.columns[position] for position in selection.features.values())
+    input_columns = inputs or map(InputColumn, selection.features)
+    for (name, position), input_column in zip(selection.features.items(), input_columns, strict=True):
         if (kind := table.columns[position].kind) in ("word", "time") and not inputs:
             raise DataError(f"{table.locate_row(0)}, column {name}: it holds {kind}s, but the model takes numbers")
         if by_name or options.features:  # a model that was trained on unnamed arrays may take NaN
@@ -110,27 +107,27 @@ def read_prediction_table(file: Path, options: LoadOptions, inputs: Sequence[Inp
         assumed_column_order=() if by_name else options.features,
         raw_columns=raw_columns if inputs else (),
     )
-    return (
-        loaded
-        if selection.label is None
-        else _with_labels(loaded, table, selection.label, source.names[selection.label], options.regression)
-    )
+    if selection.label is None:
+        return loaded
+    return _with_labels(loaded, table, selection.label, source.names[selection.label], options.regression)
 
 
 def _open_and_select(file: Path, options: LoadOptions) -> tuple[TableFiles, ColumnSelection, bool]:
     """Return the opened table, the selected columns, and whether they were matched by name."""
-    source, features = open_table_part([file], options), options.features
+    source = open_table_part([file], options)
+    features = options.features
     if features and {*features} <= {*all_column_positions(source.names)} and source.has_header:
         return source, _select_by_name(file, source.names, options), True
     if source.has_header:
-        positions = range(source.names[:1] == ("",), len(source.names))  # without the index of pandas
-        header_is_indices = source.names[positions.start :] == tuple(map(str, range(len(positions))))
+        first_position = 1 if source.names[:1] == ("",) else 0  # skip the unnamed index column that pandas writes
+        positions = range(first_position, len(source.names))
+        header_is_indices = source.names[first_position:] == tuple(map(str, range(len(positions))))
         if header_is_indices and source.read({0: "word"}).rows:
             return source, _select_by_position(file, positions, features), False
         if options.format.header is None and (
             header_is_indices or (len(source.names) == len(features) and _looks_like_data_row(source.names, features))
         ):
-            source = open_table_part([file], replace(options, format=changed(options.format, header=False)))
+            source = open_table_part([file], replace(options, format=replace_in_struct(options.format, header=False)))
     if not source.has_header:
         return source, _select_by_position(file, range(len(source.names)), features), False
     return source, _select_by_name(file, source.names, options), True
@@ -169,16 +166,11 @@ def _select_by_name(file: Path, header: tuple[str, ...], options: LoadOptions) -
         if label_position is not None and len(header) == 1:
             raise DataError(f"{file} has no feature columns beside the label")
         feature_positions = {column: position for column, position in positions.items() if position != label_position}
-        return ColumnSelection(
-            label_position,
-            feature_positions,
-            (
-                (
-                    f"{file}: the model does not name its columns, so they are taken in the order of the file: "
-                    f"{format_column_names(feature_positions)}"
-                ),
-            ),
+        note = (
+            f"{file}: the model does not name its columns, so they are taken in the order of the file: "
+            f"{format_column_names(feature_positions)}"
         )
+        return ColumnSelection(label_position, feature_positions, (note,))
     others = [column for column in positions if column not in options.features]
     column_by_feature = {
         name: name if name in positions else _match_ignoring_case(name, others) for name in options.features
@@ -190,19 +182,16 @@ def _select_by_name(file: Path, header: tuple[str, ...], options: LoadOptions) -
         )
     others = [column for column in others if column not in column_by_feature.values()]
     label_candidates = [column for column in others if column.lower() in LABEL_COLUMNS]
-    label = (
-        options.label
-        if options.label in others
-        else _match_ignoring_case(options.label or "", others)
-        or (label_candidates[0] if len(label_candidates) == 1 else "")
-    )
+    label = options.label if options.label in others else _match_ignoring_case(options.label or "", others)
+    if not label and len(label_candidates) == 1:
+        label = label_candidates[0]
     id_name = find_id_column(file, positions, label or "", replace(options, features=tuple(column_by_feature.values())))
     case_mismatches = [f"{column} as {name}" for name, column in column_by_feature.items() if column != name]
-    notes = (
-        (f"{file}: the columns are taken whatever their letter case: {format_column_names(case_mismatches, 3)}",)
-        if case_mismatches
-        else ()
-    )
+    notes: tuple[str, ...] = ()
+    if case_mismatches:
+        notes = (
+            f"{file}: the columns are taken whatever their letter case: {format_column_names(case_mismatches, 3)}",
+        )
     return ColumnSelection(
         positions.get(label or ""),
         {name: positions[column] for name, column in column_by_feature.items()},
@@ -219,15 +208,15 @@ def _match_ignoring_case(name: str, columns: list[str]) -> str:
 
 def _check_input_column(table: Table, position: int, input_column: InputColumn) -> list[str]:
     """Return notes about unknown and missing values. Raise `DataError` for a value that the model cannot take."""
-    column, notes = table.columns[position], []
+    column = table.columns[position]
+    notes = []
     missing = column.missing
     if input_column.kind == "word":
         vocabulary = {*input_column.words}
-        if vocabulary and (unknown := [code for code, each in enumerate(column.words) if each not in vocabulary]):
-            rows, words = (
-                np.isin(column.values, unknown),
-                format_column_names((repr(column.words[code]) for code in unknown), 5),
-            )
+        unknown = [code for code, word in enumerate(column.words) if word not in vocabulary] if vocabulary else []
+        if unknown:
+            rows = np.isin(column.values, unknown)
+            words = format_column_names((repr(column.words[code]) for code in unknown), 5)
             notes.append(
                 f"{_locate_first_row(table, rows, input_column)}: the model does not know {words}, "
                 f"and answers without this column; it knows {format_column_names(input_column.words)}"
@@ -250,10 +239,8 @@ def _check_input_column(table: Table, position: int, input_column: InputColumn) 
 
 def _locate_first_row(table: Table, rows: Array, input_column: InputColumn) -> str:
     """Describe where the first row selected by the boolean mask `rows` is, and how many more there are."""
-    return (
-        f"{table.locate_row(int(rows.argmax()))}{f' and {rows.sum() - 1} more' if rows.sum() > 1 else ''}, "
-        f"column {input_column.name}"
-    )
+    more = f" and {rows.sum() - 1} more" if rows.sum() > 1 else ""
+    return f"{table.locate_row(int(rows.argmax()))}{more}, column {input_column.name}"
 
 
 def _with_labels(
@@ -266,11 +253,6 @@ def _with_labels(
     if not regression:
         return replace(loaded, labels=column_texts(replace(column, words=tuple(map(normalise_label, column.words)))))
     if column.kind == "word":
-        return replace(
-            loaded,
-            notes=(
-                *loaded.notes,
-                f"column {name} holds words, but the model names no classes, so the answers are not rated",
-            ),
-        )
+        note = f"column {name} holds words, but the model names no classes, so the answers are not rated"
+        return replace(loaded, notes=(*loaded.notes, note))
     return replace(loaded, targets=column.values)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from fog_learning.data.tables.reader.table import Array
 
 ARROW_NULL_VALUES: Final = sorted(
-    {spelt for marker in NUMERIC_MISSING_MARKERS for spelt in (marker, marker.upper(), marker.title())}
+    {spelling for marker in NUMERIC_MISSING_MARKERS for spelling in (marker, marker.upper(), marker.title())}
 )
 """The missing-value markers in each common letter case, since Arrow compares them case-sensitively."""
 
@@ -27,19 +27,20 @@ ARROW_NULL_VALUES: Final = sorted(
 def to_arrow_strings(texts: Sequence[str]) -> ArrowArray:
     """Return the texts as an Arrow string array."""
     encoded = [text.encode(errors="replace") for text in texts]
-    ends = np.cumsum([0, *map(len, encoded)], dtype=np.int32)
-    return pa.StringArray.from_buffers(len(encoded), pa.py_buffer(ends), pa.py_buffer(b"".join(encoded)))
+    offsets = np.cumsum([0, *map(len, encoded)], dtype=np.int32)
+    return pa.StringArray.from_buffers(len(encoded), pa.py_buffer(offsets), pa.py_buffer(b"".join(encoded)))
 
 
 def arrow_to_numpy(array: ArrowArray, dtype: str, missing: float) -> Array:
     """Convert an Arrow array of this dtype, replacing nulls by `missing`. Without nulls the result is a view."""
     if not len(array):
         return np.empty(0, dtype)
-    valid, data = array.buffers()
+    validity_bits, data = array.buffers()
     values = np.frombuffer(data, dtype, len(array), array.offset * np.dtype(dtype).itemsize)
     if not array.null_count:
         return values
-    present = np.unpackbits(np.frombuffer(valid, np.uint8), bitorder="little")[array.offset : array.offset + len(array)]
+    validity = np.unpackbits(np.frombuffer(validity_bits, np.uint8), bitorder="little")
+    present = validity[array.offset : array.offset + len(array)]
     return np.where(present, values, missing).astype(dtype, copy=False)
 
 

@@ -63,9 +63,11 @@ def split_rows(lines: list[str], first_line: int, separator: str) -> Iterator[tu
     """
     line_index = 0
     while line_index < len(lines):
-        line, line_count = lines[line_index], 1
+        line = lines[line_index]
+        line_count = 1
         if separator == SPACE:
             line = line.strip().replace("\t", " ")
+        # A stray quote in a comment does not open a field.
         if '"' not in line or (line.startswith(("# ", "// ")) and line.count('"') % 2):
             fields = line.split(None if separator == SPACE else separator)
         else:
@@ -85,13 +87,13 @@ def split_rows(lines: list[str], first_line: int, separator: str) -> Iterator[tu
 def sample_rows(lines: list[str], first_line: int, separator: str) -> list[Row]:
     """Return enough rows to detect the layout, stopping at a row with an open quote."""
     rows: list[Row] = []
-    fields = 0
+    field_count = 0
     try:
         for row, _ in split_rows(lines, first_line, separator):
             if row.fields and row.fields != [""]:
                 rows.append(row)
-                fields += len(row.fields)
-            if len(rows) >= 300 or (fields > 20_000 and len(rows) >= 8):
+                field_count += len(row.fields)
+            if len(rows) >= 300 or (field_count > 20_000 and len(rows) >= 8):
                 break
     except OpenQuote as quote:
         if not rows:
@@ -114,22 +116,20 @@ def find_separator(lines: list[str], expected_names: Collection[str]) -> str:
         rows = non_empty_rows(sample_rows(lines, 1, separator))
         width = most_common_width(rows)
         if width < 2:
-            if (
-                any(len(row.fields) > 1 for row in rows[:1])
-                and separator == ","
-                and not is_comment(rows[0].fields[0])
-                and len(rows) < 4
-            ):
+            first_row_splits = bool(rows) and len(rows[0].fields) > 1
+            if separator == "," and first_row_splits and len(rows) < 4 and not is_comment(rows[0].fields[0]):
                 scores[separator] = (0, 0, 0)
             continue
-        matching_rows = [row.fields for row in rows if len(row.fields) == width or (len(row.fields) == width - 1 > 1)]
-        values = sum(map(is_typed_value, islice(chain.from_iterable(matching_rows[-5:]), 500)))
+        # A row that lacks one field also counts, unless the separator does not split it at all.
+        matching_widths = (width, width - 1) if width > 2 else (width,)
+        matching_rows = [row.fields for row in rows if len(row.fields) in matching_widths]
+        typed_value_count = sum(map(is_typed_value, islice(chain.from_iterable(matching_rows[-5:]), 500)))
         expected_name_count = (
             max(len(set(expected_names).intersection(row.fields)) for row in rows) if expected_names else 0
         )
         if separator == SPACE:
             has_several_values = all(sum(map(is_number, fields)) > 1 for fields in matching_rows[-1:]) or (
-                values and len(matching_rows) == len(rows)
+                typed_value_count and len(matching_rows) == len(rows)
             )
             if (
                 not has_several_values
@@ -143,7 +143,7 @@ def find_separator(lines: list[str], expected_names: Collection[str]) -> str:
             and all(_COMMA_NUMBER.fullmatch(",".join(row.fields)) for row in rows[1:])
         ):
             return ";"  # one column with decimal commas
-        scores[separator] = (expected_name_count, len(matching_rows), values)
+        scores[separator] = (expected_name_count, len(matching_rows), typed_value_count)
     return max(scores, key=scores.__getitem__, default=",")
 
 
@@ -159,21 +159,29 @@ class DelimitedSource(TableSource):
     """A text file with one row per line, and fields divided by a separator."""
 
     def __init__(self, file: Path, format: TableFormat, expected_names: Collection[str]) -> None:
-        self.file, self.location, self._encoding, self._multiline = file, str(file), format.encoding, format.multiline
-        lines, skip_rows, notes = self._read_head_lines(format.skip_rows or 0), format.skip_rows or 0, []
+        self.file = file
+        self.location = str(file)
+        self._encoding = format.encoding
+        self._multiline = format.multiline
+        skip_rows = format.skip_rows or 0
+        lines = self._read_head_lines(skip_rows)
+        notes = []
         separator = _NAMED_SEPARATORS.get(format.separator or "", format.separator)
-        if sep_directive := _SEP_LINE.fullmatch(lines[0]) if lines else None:
-            separator, lines[0] = separator or sep_directive[1], ""
+        sep_directive = _SEP_LINE.fullmatch(lines[0]) if lines else None
+        if sep_directive:
+            separator = separator or sep_directive[1]
+            lines[0] = ""
         self._separator = separator or find_separator(lines, expected_names)
         self._layout = layout = find_layout(
             self.location, sample_rows(lines, skip_rows + 1, self._separator), format, expected_names
         )
-        self.names, self.has_header, self.names_certain = layout.names, bool(layout.header), layout.names_certain
+        self.names = layout.names
+        self.has_header = bool(layout.header)
+        self.names_certain = layout.names_certain
         if separator is None and self._separator != "," and len(self.names) > 1:
             notes.append(f"the fields are separated by {SEPARATORS.get(self._separator, 'spaces')}")
-        if layout.header and (
-            quoted := next((name for name in layout.header if name.startswith('"') and name.count('"') == 1), None)
-        ):
+        quoted = next((name for name in layout.header if name.startswith('"') and name.count('"') == 1), None)
+        if quoted:
             raise DataError(
                 f"{file}, line {layout.first_data_line - 1}: "
                 f"the quote before {quoted[1:41]!r} is never closed; close or remove it",
@@ -199,15 +207,12 @@ class DelimitedSource(TableSource):
 
         In a comma-separated file, a text such as "1,2" in another column must not turn 12.345 into 12345.
         """
-        if (
-            self._separator != ","
-            or self.decimal != ","
-            or self._decimal_configured
-            or self._layout.comma_positions.intersection(positions)
-        ):
+        inferred_decimal_comma = self._separator == "," and self.decimal == "," and not self._decimal_configured
+        if not inferred_decimal_comma or self._layout.comma_positions.intersection(positions):
             return self
         with_decimal_point = copy(self)
-        with_decimal_point.decimal, with_decimal_point.default_decimal = None, "."
+        with_decimal_point.decimal = None
+        with_decimal_point.default_decimal = "."
         return with_decimal_point
 
     def _read_head_lines(self, skip_rows: int) -> list[str]:
@@ -226,14 +231,18 @@ class DelimitedSource(TableSource):
 
         A row whose quote is still open is carried over to the next block. Notes for the user are added to `report`.
         """
-        start, open_line, open_text = self._layout.first_data_line, 0, ""
+        first_data_line = self._layout.first_data_line
+        open_line, open_text = 0, ""  # where a row with an open quote begins, and its text so far
         for block in read_text_blocks(self.file, self._encoding, BLOCK_CHARS, report.notes):
             line, text = block
-            if line < start:
-                split_lines = text.split("\n", start - line)
-                line, text = start, split_lines[-1] if len(split_lines) > start - line else ""
+            if line < first_data_line:
+                split_lines = text.split("\n", first_data_line - line)
+                text = split_lines[-1] if len(split_lines) > first_data_line - line else ""
+                line = first_data_line
             if open_text:
-                line, text, open_text = open_line, open_text + text, ""
+                line = open_line
+                text = open_text + text
+                open_text = ""
             if not text:
                 continue
             batch = self._parse_with_arrow(line, text, positions, numeric_positions)
@@ -254,14 +263,9 @@ class DelimitedSource(TableSource):
     ) -> Batch | None:
         """Parse a block in which every line is empty or a plain data row. Return None for any other block."""
         layout, separator = self._layout, self._separator
-        if (
-            separator == SPACE
-            or not separator.isascii()
-            or not positions
-            or "\0" in text
-            or "\x1a" in text
-            or text.startswith("\ufeff")
-        ):
+        if separator == SPACE or not separator.isascii() or not positions:
+            return None
+        if "\0" in text or "\x1a" in text or text.startswith("\ufeff"):  # NUL, DOS end of file, byte order mark
             return None
         if any(prefix[0] in text and (text.startswith(prefix) or "\n" + prefix in text) for prefix in ("#", "//")):
             return None
@@ -276,9 +280,8 @@ class DelimitedSource(TableSource):
             return None
         if '"' in text:  # Arrow is trusted only if all quotes enclose whole fields within one line
             field = rf'(?:"(?:[^"\n]|"")*"|[^"\n\x{ord(separator):02x}]*)'
-            if compute.match_substring_regex(
-                to_arrow_strings([text]), rf"\A{field}(?:[\n\x{ord(separator):02x}]{field})*\z"
-            ).false_count:
+            only_plain_fields = rf"\A{field}(?:[\n\x{ord(separator):02x}]{field})*\z"
+            if compute.match_substring_regex(to_arrow_strings([text]), only_plain_fields).false_count:
                 return None
         types = {
             str(position): pa.float64() if position in numeric_positions else pa.string() for position in positions
@@ -309,20 +312,15 @@ class DelimitedSource(TableSource):
             for column in table.columns[: len(positions)]
         ]
         # A row of nothing but separators must be skipped, which only the line-by-line parser does.
-        may_be_empty = all(column.null_count for column in columns if column.type != pa.string())
-        if (
-            may_be_empty
-            and compute.match_substring_regex(
-                to_arrow_strings([text]), rf'(?m)^[ \t"\x{ord(separator):02x}]+$'
-            ).true_count
-        ):
+        may_have_empty_row = all(column.null_count for column in columns if column.type != pa.string())
+        empty_row_pattern = rf'(?m)^[ \t"\x{ord(separator):02x}]+$'
+        if may_have_empty_row and compute.match_substring_regex(to_arrow_strings([text]), empty_row_pattern).true_count:
             return None
-        lines: Sequence[int] = range(line, line + table.num_rows)
-        if (
-            np.count_nonzero(np.frombuffer(data, np.uint8)[:-1] == ord("\n")) + 1 != table.num_rows
-        ):  # there are empty lines
-            lines = array("q", [number for number, each in enumerate(text.split("\n"), line) if each])
-        return Batch(lines, columns)
+        line_numbers: Sequence[int] = range(line, line + table.num_rows)
+        line_count = np.count_nonzero(np.frombuffer(data, np.uint8)[:-1] == ord("\n")) + 1
+        if line_count != table.num_rows:  # there are empty lines
+            line_numbers = array("q", [number for number, line_text in enumerate(text.split("\n"), line) if line_text])
+        return Batch(line_numbers, columns)
 
     def _parse_line_by_line(
         self, line: int, text: str, positions: Sequence[int], report: ReadReport
@@ -330,8 +328,8 @@ class DelimitedSource(TableSource):
         """Return a block's rows, and the line number and text of a final row whose quote is still open, if any."""
         lines = text.removesuffix("\n").split("\n")
         if "\0" in text or "\x1a" in text:
-            lines = [each.strip("\0\x1a") for each in lines]
-            if nul_lines := [number for number, each in enumerate(lines, line) if "\0" in each]:
+            lines = [line_text.strip("\0\x1a") for line_text in lines]
+            if nul_lines := [number for number, line_text in enumerate(lines, line) if "\0" in line_text]:
                 raise DataError(
                     f"{self.file}, line {nul_lines[0]}: NUL bytes stand inside the row, as after a power loss; "
                     "correct or remove the row",
@@ -339,7 +337,8 @@ class DelimitedSource(TableSource):
                 )
             if "\0" in text:
                 report.notes.append("NUL bytes, as a power loss leaves them, are left out")
-        rows, open_line, open_text = [], 0, ""
+        rows = []
+        open_line, open_text = 0, ""
         cells = cache(partial(self._single_line_cells, lines))
         try:
             for row, line_count in split_rows(lines, line, self._separator):
@@ -348,7 +347,8 @@ class DelimitedSource(TableSource):
                 if not self._layout.should_skip_row(self.location, row, report.skipped_counts):
                     rows.append(row)
         except OpenQuote as quote:
-            open_line, open_text = line + quote.line_index, "\n".join(lines[quote.line_index :]) + "\n"
+            open_line = line + quote.line_index
+            open_text = "\n".join(lines[quote.line_index :]) + "\n"
         columns = [to_arrow_strings([row.fields[position] for row in rows]) for position in positions]
         return Batch(array("q", [row.line for row in rows]), columns), open_line, open_text
 
@@ -390,16 +390,17 @@ class DelimitedSource(TableSource):
                 len(layout.numeric_positions) > 1 and any(line_has_numbers[1:-1])
             )
         else:
-            quoted = next(position for position, field in enumerate(row.fields) if "\n" in field)
+            quoted_position = next(position for position, field in enumerate(row.fields) if "\n" in field)
             first, *middle, last = ([*enumerate(fields)] for fields in split_fields)
-            enclosed = chain(first[quoted:], *middle, last[: quoted + 1])
-            all_rows = len(split_fields) == len(lines) and all(
+            enclosed_cells = chain(first[quoted_position:], *middle, last[: quoted_position + 1])
+            all_have_row_width = len(split_fields) == len(lines) and all(
                 len(fields) == layout.width for fields in split_fields[1:]
             )
-            swallows_rows = len(self.names) > 1 and all_rows and not cells().isdisjoint(enclosed)
+            swallows_rows = len(self.names) > 1 and all_have_row_width and not cells().isdisjoint(enclosed_cells)
         if swallows_rows and len(split_fields[0]) >= len(self.names):
             raise Unclear(
-                f'{self.file}, line {row.line}: a quote (") is opened and not closed before line {row.line + len(lines) - 1}, so it swallows rows; '
+                f'{self.file}, line {row.line}: a quote (") is opened and not closed '
+                f"before line {row.line + len(lines) - 1}, so it swallows rows; "
                 "close or remove it, or if these lines are one text, set data.format.multiline: true",
                 f"{_OPEN_QUOTE_MESSAGE}, or if a text has several lines, set data.format.multiline: true",
             )

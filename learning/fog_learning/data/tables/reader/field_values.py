@@ -46,7 +46,7 @@ NUMERIC_MISSING_MARKERS: Final = MISSING_MARKERS | {
 BOOLEANS: Final = {"true": 1.0, "false": 0.0, "yes": 1.0, "no": 0.0, "on": 1.0, "off": 0.0}
 
 _UNICODE_SIGNS: Final = str.maketrans("\u2212\uff0d\uff0b\uff0e", "--+.")
-"""Maps the Unicode minus and the full-width minus, plus and point to ASCII. `float` reads full-width digits itself."""
+"""Maps the Unicode minus and the full-width signs and point to ASCII. `float` reads full-width digits itself."""
 _SPACE_GROUPED_NUMBER: Final = re.compile(r"[+-]?\d{1,3}(?:[ \u00a0\u202f\u2009'\u2019]\d{3})+(?:[.,]\d*)?")
 _GROUPED_NUMBER: Final = {
     ".": re.compile(r"[+-]?[1-9]\d{0,2}(?:,\d{2,3})*,\d{3}(?:\.\d*)?"),
@@ -80,7 +80,9 @@ def parse_number(text: str, decimal: str) -> float | None:
     try:
         return float(text.replace(",", "."))
     except ValueError:
-        return float(re.sub(r"[^\d.+-]", "", text.replace(",", "."))) if _SPACE_GROUPED_NUMBER.fullmatch(text) else None
+        if not _SPACE_GROUPED_NUMBER.fullmatch(text):
+            return None
+        return float(re.sub(r"[^\d.+-]", "", text.replace(",", ".")))
 
 
 def is_number(text: str) -> bool:
@@ -102,7 +104,7 @@ def detect_decimal_marks(texts: Iterable[str]) -> set[str]:
     """Return the decimal marks that these texts prove. `1,5` proves the comma, whereas `1,500` proves nothing."""
     decimal_marks: set[str] = set()
     for text in texts:
-        for mark, other in (".,", ",."):
+        for mark, other in ((".", ","), (",", ".")):
             if (
                 mark not in decimal_marks
                 and mark in text
