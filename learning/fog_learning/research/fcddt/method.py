@@ -149,7 +149,8 @@ def check(job: JobFile, plan: Plan) -> None:
             "name the last block of your module that runs on the nodes (`fogctl models show`)"
         )
     if built_in_model is not None:  # a custom module's blocks are known only on a node, where `preflight` checks them
-        trunk_block_range(plan if plan.cut != AUTO else replace(plan, cut=1), placeholder_spec(job.model).block_names)
+        plan_with_cut = replace(plan, cut=1) if plan.cut == AUTO else plan
+        trunk_block_range(plan_with_cut, placeholder_spec(job.model).block_names)
 
 
 def ineffective_keys(job: JobFile, plan: Plan) -> Iterator[IneffectiveKeys]:

@@ -120,7 +120,8 @@ def front_forward(backend: TensorBackend, task: str, inputs: dict[str, Any], par
     The output `rows` holds the activations z (B, Z) and, unless `u_shaped`, the labels (B,).
     """
     split = split_model_of(backend)
-    slot, step = backend.slot_of(task, params), int(params["step"])
+    slot = backend.slot_of(task, params)
+    step = int(params["step"])
     x, y = backend.batches.batch_at(slot, step - 1)
     backend.models.seed_module_rng("front", slot, step)
     parameters = leaf_parameters(backend, split.front, inputs["local"], grad=not split.is_front_frozen)
@@ -166,7 +167,8 @@ def front_head(backend: TensorBackend, task: str, inputs: dict[str, Any], params
     """
     split = split_model_of(backend)
     assert split.tail is not None
-    slot, step = backend.slot_of(task, params), int(params["step"])
+    slot = backend.slot_of(task, params)
+    step = int(params["step"])
     _, y = backend.batches.batch_at(slot, step - 1)
     backend.models.seed_module_rng("tail", slot, step)
     features = unpack_activations("z", inputs["features"], backend, split.wire).requires_grad_()
@@ -184,10 +186,9 @@ def front_head(backend: TensorBackend, task: str, inputs: dict[str, Any], params
             for name, gradient in gradients.compute().items()
         }
     )
-    return {
-        "heads": Weights(pack_activations("z", input_gradients[slot], split.wire)),
-        "tail": tail_weight_gradients,
-    }, {"loss": require_finite_loss(float(loss.detach()), backend)}
+    feature_gradient = Weights(pack_activations("z", input_gradients[slot], split.wire))
+    metrics = {"loss": require_finite_loss(float(loss.detach()), backend)}
+    return {"heads": feature_gradient, "tail": tail_weight_gradients}, metrics
 
 
 def front_backward(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
@@ -221,13 +222,12 @@ def _front_gradient(backend: TensorBackend, inputs: dict[str, Any]) -> Weights:
 
 def split_init(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Return the initial weights, which depend on the seed, divided into `local` and `trunk`."""
-    split, initial_weights = split_model_of(backend), backend.models.initial_weights()
+    split = split_model_of(backend)
+    initial_weights = backend.models.initial_weights()
     copy = Weights({name: tensor.clone() for name, tensor in initial_weights.items()})
     front_weights = Weights({name: tensor for name, tensor in copy.items() if name in split.front_parameter_names})
-    return {
-        "local": front_weights,
-        "trunk": Weights({name: tensor for name, tensor in copy.items() if name not in split.front_parameter_names}),
-    }, {}
+    trunk_weights = Weights({name: tensor for name, tensor in copy.items() if name not in split.front_parameter_names})
+    return {"local": front_weights, "trunk": trunk_weights}, {}
 
 
 def trunk_step(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
@@ -241,18 +241,19 @@ def trunk_step(backend: TensorBackend, task: str, inputs: dict[str, Any], params
     y = torch.cat(labels)
     total_rows = int(params.get("total", len(y)))
     for slot, z in graph.inputs_by_slot.items():
-        if (reported_rows := params.get(f"examples{slot}", len(z))) != len(z):
+        reported_rows = params.get(f"examples{slot}", len(z))
+        if reported_rows != len(z):
             raise OpError(f"slot {slot} counted {reported_rows} rows for this step and sent {len(z)}")
     loss = backend.loss.mean(graph.output, y) * (len(y) / total_rows)
     cut_gradients, grads = backward(graph, loss)
-    return {**_pack_cut_gradients(backend, cut_gradients, total_rows, bool(params["own"])), "grads": grads}, {
-        "loss": require_finite_loss(float(loss.detach()), backend)
-    }
+    cut_outputs = _pack_cut_gradients(backend, cut_gradients, total_rows, scale_to_local_mean=bool(params["own"]))
+    return {**cut_outputs, "grads": grads}, {"loss": require_finite_loss(float(loss.detach()), backend)}
 
 
 def trunk_forward(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Return the trunk's output `features{slot}` (B, Z') for each front (u_shaped). The graph stays in this process."""
-    graph, wire = _forward_union_batch(backend, inputs, params)[0], split_model_of(backend).wire
+    graph = _forward_union_batch(backend, inputs, params)[0]
+    wire = split_model_of(backend).wire
     parts = torch.split(graph.output, [len(z) for z in graph.inputs_by_slot.values()])
     features: dict[str, Any] = {
         f"features{slot}": Weights(pack_activations("z", part, wire))
@@ -275,7 +276,9 @@ def trunk_backward(backend: TensorBackend, task: str, inputs: dict[str, Any], pa
             f"head gradients have shape {tuple(tail_gradient.shape)}, the features had {tuple(graph.output.shape)}"
         )
     cut_gradients, grads = backward(graph, graph.output, tail_gradient)
-    return {**_pack_cut_gradients(backend, cut_gradients, len(tail_gradient), bool(params["own"])), "grads": grads}, {}
+    total_rows = len(tail_gradient)
+    cut_outputs = _pack_cut_gradients(backend, cut_gradients, total_rows, scale_to_local_mean=bool(params["own"]))
+    return {**cut_outputs, "grads": grads}, {}
 
 
 def split_apply(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
@@ -327,11 +330,9 @@ def split_join(backend: TensorBackend, task: str, inputs: dict[str, Any], params
     """
     parts = {**inputs["local"], **inputs["trunk"]}
     full_weights = {name: parts[name] for name in backend.models.initial_weights()}
-    return {
-        "weights": Weights(
-            {name: part.clone() for name, part in full_weights.items()} if params.get("copy") else full_weights
-        )
-    }, {}
+    if params.get("copy"):
+        full_weights = {name: tensor.clone() for name, tensor in full_weights.items()}
+    return {"weights": Weights(full_weights)}, {}
 
 
 # -- federated evaluation --------------------------------------------------------------------
@@ -344,46 +345,35 @@ def front_evaluate(backend: TensorBackend, task: str, inputs: dict[str, Any], pa
     batch number `batch` as `rows`. After the last batch it instead reports the metrics of all held-out rows, in the
     form of `core.evaluation_sums`.
     """
-    rows, batch_size, batch = (
-        backend.rows.held_out(backend.slot_of(task, params)),
-        evaluation_batch_size(backend),
-        int(params["batch"]),
-    )
+    held_out = backend.rows.held_out(backend.slot_of(task, params))
+    batch_size = evaluation_batch_size(backend)
+    batch = int(params["batch"])
     outputs = inputs["outputs"] if batch else Weights()
     if batch:
-        _, y = rows.take(slice((batch - 1) * batch_size, batch * batch_size))
+        _, y = held_out.take(slice((batch - 1) * batch_size, batch * batch_size))
         output = unpack_activations("z", inputs["features"], backend, "float32")
         if len(output) != len(y):
             raise OpError(f"outputs of {len(output)} rows came back for a batch of {len(y)}")
-        output = (
-            _evaluate_part(backend, "tail", inputs["local"], output) if split_model_of(backend).u_shaped else output
-        )
-        outputs[f"output{batch}"], outputs[f"loss{batch}"] = output.cpu(), backend.loss.total(output, y).cpu()
-    if batch * batch_size < len(rows):
-        x, _ = rows.take(slice(batch * batch_size, (batch + 1) * batch_size))
+        if split_model_of(backend).u_shaped:
+            output = _evaluate_part(backend, "tail", inputs["local"], output)
+        outputs[f"output{batch}"] = output.cpu()
+        outputs[f"loss{batch}"] = backend.loss.total(output, y).cpu()
+    if batch * batch_size < len(held_out):
+        x, _ = held_out.take(slice(batch * batch_size, (batch + 1) * batch_size))
         return {"rows": Weights({"z": _evaluate_part(backend, "front", inputs["local"], x)}), "outputs": outputs}, {}
-    if not len(rows):
+    if not len(held_out):
         return {"outputs": outputs}, {EXAMPLES: 0.0}
     all_outputs = torch.cat([outputs[f"output{batch_number}"] for batch_number in range(1, batch + 1)])
     loss = sum(float(outputs[f"loss{batch_number}"]) for batch_number in range(1, batch + 1))
-    return {"outputs": Weights()}, {
-        **compute_metrics(backend, *rows.in_original_unit(all_outputs)),
-        "loss": loss / len(rows),
-        EXAMPLES: float(len(rows)),
-    }
+    metrics = compute_metrics(backend, *held_out.in_original_unit(all_outputs))
+    return {"outputs": Weights()}, {**metrics, "loss": loss / len(held_out), EXAMPLES: float(len(held_out))}
 
 
 def trunk_evaluate(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Return as `features` the trunk's outputs for a front's held-out `rows`."""
-    return {
-        "features": Weights(
-            {
-                "z": _evaluate_part(
-                    backend, "trunk", inputs["trunk"], unpack_activations("z", inputs["rows"], backend, "float32")
-                )
-            }
-        )
-    }, {}
+    activations = unpack_activations("z", inputs["rows"], backend, "float32")
+    features = _evaluate_part(backend, "trunk", inputs["trunk"], activations)
+    return {"features": Weights({"z": features})}, {}
 
 
 def _evaluate_part(backend: TensorBackend, part: str, weights: Weights, value: Tensor) -> Tensor:
@@ -411,12 +401,12 @@ def _forward_union_batch(
         .requires_grad_(not split.is_front_frozen)
         for slot, value in rows.items()
     }
-    labels = (
-        []
-        if split.u_shaped
-        else [_validated_labels(backend, slot, value, len(activations[slot])) for slot, value in rows.items()]
-    )
-    backend.models.seed_module_rng("trunk", int(params["step"]), *(slots[:1] if "total" in params else ()))
+    labels: list[Tensor] = []
+    if not split.u_shaped:
+        labels = [_validated_labels(backend, slot, value, len(activations[slot])) for slot, value in rows.items()]
+    # Each micro-batch, which is known by its first slot, gets random draws of its own.
+    micro_batch_key = slots[:1] if "total" in params else []
+    backend.models.seed_module_rng("trunk", int(params["step"]), *micro_batch_key)
     graph = forward(
         backend,
         split.trunk,
@@ -437,9 +427,12 @@ def _validated_labels(backend: TensorBackend, slot: int, rows: dict[str, Tensor]
     y = rows["labels"].to(backend.device, backend.dtype if backend.job.regression else torch.int64)
     if len(y) != count:
         raise OpError(f"slot {slot} sent {len(y)} labels for {count} rows")
-    if not backend.job.regression and len(y) and not 0 <= int(y.min()) <= int(y.max()) < backend.models.spec.classes:
-        invalid_label = int(y.max()) if int(y.max()) >= backend.models.spec.classes else int(y.min())
-        raise OpError(f"slot {slot} sent label {invalid_label}, the model has {backend.models.spec.classes} outputs")
+    if not backend.job.regression and len(y):
+        lowest, highest = int(y.min()), int(y.max())
+        class_count = backend.models.spec.classes
+        if lowest < 0 or highest >= class_count:
+            invalid_label = highest if highest >= class_count else lowest
+            raise OpError(f"slot {slot} sent label {invalid_label}, the model has {class_count} outputs")
     return y
 
 

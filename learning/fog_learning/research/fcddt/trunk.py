@@ -69,6 +69,8 @@ FRONT_WEIGHTS, TRUNK_WEIGHTS, OPT, GRAPH = (Handle(name) for name in ("local", "
 """Values that ops update in place, so that a step allocates no lasting memory."""
 GRADS = tuple(Handle(f"grads{index}") for index in range(MAX_MICRO_BATCHES))
 """For each micro-batch, the backward pass from which the gradients of the trunk's weights are computed."""
+_ALWAYS_FATAL_TAGS = ("init", "rated", "joined", "whole", "applied")
+"""The tags of the ops whose failure ends the job even if they do not belong to the current step."""
 
 
 class Trunk(Machine):
@@ -156,11 +158,9 @@ class Trunk(Machine):
         if self.evaluation is UNSET or self.trunk_weights is None or self.round_log.over:
             return commands
         commands += self.evaluation.step(event, self.trunk_weights)
-        return (
-            [*commands, *self._on_federated_evaluation(self.evaluation, now)]
-            if self.evaluation.is_over(self.plan)
-            else commands
-        )
+        if self.evaluation.is_over(self.plan):
+            return [*commands, *self._on_federated_evaluation(self.evaluation, now)]
+        return commands
 
     def _handle_event(self, event: Event, now: float) -> list[Command]:
         match event:
@@ -171,9 +171,9 @@ class Trunk(Machine):
                 self._set_roster(roster)
                 if self.phase == "evaluating":
                     return self._start_federated_evaluation(now)
-                return (
-                    self._final_ops() if self.phase == "ending" else [*self._begin_step(now), *self._evaluation_ops()]
-                )
+                if self.phase == "ending":
+                    return self._final_ops()
+                return [*self._begin_step(now), *self._evaluation_ops()]
             case Joined(peer) if peer.role == "front":
                 self.fronts[peer.task] = peer.slot
                 if self.sampler is not UNSET:
@@ -208,7 +208,8 @@ class Trunk(Machine):
                 self.front_updates[front_update.slot] = front_update
                 return self._apply_if_ready(now)
             case OpCompleted(("init",), refs):
-                self.front_weights, self.trunk_weights = refs["local"], refs["trunk"]
+                self.front_weights = refs["local"]
+                self.trunk_weights = refs["trunk"]
                 return self._begin_step(now)
             case OpCompleted(("featured", *step_key), refs) if self._is_current_step(step_key):
                 return self._send_trunk_outputs(refs, now)
@@ -217,8 +218,11 @@ class Trunk(Machine):
             case OpCompleted(("synced", *step_key)) if self._is_current_step(step_key):
                 # The trunk's own update is still running. Ops run in order, so the next step can already begin. Only
                 # the end of a round must wait for that update, because it saves a checkpoint.
-                self.front_weights, self.trunk_weights, self.opt = FRONT_WEIGHTS, TRUNK_WEIGHTS, OPT
-                return self._finish_step(now) if self.step_number % self.plan.round_steps else []
+                self.front_weights = FRONT_WEIGHTS
+                self.trunk_weights = TRUNK_WEIGHTS
+                self.opt = OPT
+                ends_round = self.step_number % self.plan.round_steps == 0
+                return [] if ends_round else self._finish_step(now)
             case OpCompleted(("applied", *step_key), refs) if self._is_current_step(step_key):
                 return self._on_applied(refs, now)
             case OpCompleted(("rated", round_number), _, metrics):
@@ -228,16 +232,13 @@ class Trunk(Machine):
             case OpCompleted(("joined",), refs):
                 self.weights = refs["weights"]
                 return self.round_log.finish(self.weights)
-            case OpFailed((op_kind, *step_key), reason) if op_kind in (
-                "init",
-                "rated",
-                "joined",
-                "whole",
-                "applied",
-            ) or self._is_current_step(step_key):
-                return self.round_log.fail(
-                    f"{op_kind} failed in step {step_key[1] if op_kind == 'applied' else self.step_number}: {reason}"
-                )
+            case OpFailed((op_kind, *step_key), reason) if op_kind in _ALWAYS_FATAL_TAGS or self._is_current_step(
+                step_key
+            ):
+                failed_step: int | str = self.step_number
+                if op_kind == "applied":
+                    failed_step = step_key[1]  # the op's own step number, because the next step may have begun
+                return self.round_log.fail(f"{op_kind} failed in step {failed_step}: {reason}")
         return []
 
     def waiting(self, now: float) -> Waiting | None:
@@ -298,9 +299,10 @@ class Trunk(Machine):
             self.sampler.add_peers(peer for peer in roster if peer.role == "front")
         # A restart changes the worker's `incarnation` number, and a move changes the node.
         trunk_peer = next((peer for peer in roster if peer.role == "trunk"), None)
-        self.trunk_instance = (
-            "" if trunk_peer is None else f"{trunk_peer.node}.{trunk_peer.incarnation}.{trunk_peer.since}"
-        )
+        if trunk_peer is None:
+            self.trunk_instance = ""
+        else:
+            self.trunk_instance = f"{trunk_peer.node}.{trunk_peer.incarnation}.{trunk_peer.since}"
 
     def _called_fronts(self) -> dict[int, str]:
         """Return the live fronts that are chosen for this round, as a task for each slot."""
@@ -313,8 +315,9 @@ class Trunk(Machine):
             return
         if self.sampler.round != self.progress():
             self.sampler.open_round(self.progress())
-        while not self._called_fronts().keys() - self.errors_by_slot.keys() and self.sampler.choose_more():
-            pass
+        while all(slot in self.errors_by_slot for slot in self._called_fronts()):
+            if not self.sampler.choose_more():
+                break
 
     def _send_to_fronts(self, message: StepCall | ContinueSteps) -> list[Command]:
         """Broadcast the message, or send it to each active front if the job samples its fronts."""
@@ -336,9 +339,11 @@ class Trunk(Machine):
 
         If the fronts take local steps, it can do so only in the first step after a sync.
         """
-        return self.phase == "rows" and not (
-            self.plan.takes_local_steps and not self.plan.is_sync(self.step_number - 1)
-        )
+        return self.phase == "rows" and not self._is_between_syncs()
+
+    def _is_between_syncs(self) -> bool:
+        """Whether the fronts have taken local steps since their weights were last averaged."""
+        return self.plan.takes_local_steps and not self.plan.is_sync(self.step_number - 1)
 
     def _continue_without(self, slot: int, now: float) -> list[Command]:
         """Go on without a front that took part in this step."""
@@ -350,10 +355,12 @@ class Trunk(Machine):
             return self._compute_if_ready(now)
         if slot not in self.step_slots or slot in self.front_updates or self.plan.is_front_frozen:
             return []
-        if self.phase == "applying" or (
+        # The step can go on if the other fronts have their gradient at the cut already, or will get it anyway.
+        can_finish_step = self.phase == "applying" or (
             self.plan.takes_local_steps and (self.phase == "locals" or not self.plan.u_shaped)
-        ):
-            self.step_slots.remove(slot)  # the other fronts have the gradient at the cut already, or will get it
+        )
+        if can_finish_step:
+            self.step_slots.remove(slot)
             return self._apply_if_ready(now)
         return [
             Cancel(("featured", *self._step_key())),
@@ -394,11 +401,8 @@ class Trunk(Machine):
         return tuple(step_key) == self._step_key()
 
     def _is_current_message(self, message: TailGradient | FrontUpdate | FrontStepFailed, sender: str) -> bool:
-        return (
-            message.trunk_instance,
-            message.step_number,
-            message.attempt,
-        ) == self._step_key() and self.active_fronts.get(message.slot) == sender
+        step_key = (message.trunk_instance, message.step_number, message.attempt)
+        return step_key == self._step_key() and self.active_fronts.get(message.slot) == sender
 
     def _clear_step_state(self, now: float) -> None:
         self.activations_by_step = {
@@ -406,13 +410,11 @@ class Trunk(Machine):
             for step_number, activations in self.activations_by_step.items()
             if step_number == self.step_number
         }
-        self.step_slots, self.tail_gradients, self.front_updates, self.finished_backwards, self.graph = (
-            [],
-            {},
-            {},
-            [],
-            None,
-        )
+        self.step_slots = []
+        self.tail_gradients = {}
+        self.front_updates = {}
+        self.finished_backwards = []
+        self.graph = None
         self.waiting_since = now
 
     def _last_allowed_step(self) -> int:
@@ -420,11 +422,9 @@ class Trunk(Machine):
 
         Frozen fronts may run one step ahead, but never beyond the round, whose checkpoint holds no activations.
         """
-        return (
-            self.step_number + 1
-            if self.plan.is_front_frozen and self.step_number % self.plan.round_steps
-            else self.step_number
-        )
+        if self.plan.is_front_frozen and self.step_number % self.plan.round_steps != 0:
+            return self.step_number + 1
+        return self.step_number
 
     def _step_call(self) -> StepCall:
         assert self.front_weights is not None
@@ -436,11 +436,7 @@ class Trunk(Machine):
         """Send the weights and this step to the fronts, as a new attempt. Fail the job if all of them have failed."""
         self.activations_by_step = {}
         self._clear_step_state(now)
-        if (
-            len(self.errors_by_slot)
-            and all(slot in self.errors_by_slot for slot in self.fronts.values())
-            and self.fronts
-        ):
+        if self.fronts and all(slot in self.errors_by_slot for slot in self.fronts.values()):
             slot = min(self.errors_by_slot)
             return self.round_log.fail(
                 f"no front can continue in step {self.step_number}: slot {slot}: {self.errors_by_slot[slot]}"
@@ -460,25 +456,18 @@ class Trunk(Machine):
         if activations.trunk_instance != self.trunk_instance or self.active_fronts.get(activations.slot) != sender:
             return [ReportMetric("rows", 1, "late")]
         open_step = self.step_number if self.phase == "rows" else self.step_number + 1
-        if activations.attempt == self.attempt and open_step <= activations.step_number <= max(
-            self._last_allowed_step(), self._next_local_step()
-        ):
+        last_step = max(self._last_allowed_step(), self._next_local_step())
+        if activations.attempt == self.attempt and open_step <= activations.step_number <= last_step:
             self.activations_by_step.setdefault(activations.step_number, {})[activations.slot] = activations
             return self._compute_if_ready(now) if activations.step_number == self.step_number else []
-        if (
-            not self.plan.takes_local_steps
-            or activations.step_number > self.step_number
-            or (activations.step_number == self.step_number and activations.slot in self.step_slots)
-        ):
+        is_for_later_step = activations.step_number > self.step_number
+        is_in_running_step = activations.step_number == self.step_number and activations.slot in self.step_slots
+        if not self.plan.takes_local_steps or is_for_later_step or is_in_running_step:
             return [ReportMetric("rows", 1, "late")]
         # This front is a straggler between two syncs. It gets no gradient, but is told with which step to go on.
         next_step = self.step_number if self.phase == "rows" else self._next_local_step()
-        return [
-            ReportMetric("rows", 1, "late"),
-            Send(
-                sender, CutGradient(self.trunk_instance, activations.step_number, activations.attempt, None, next_step)
-            ),
-        ]
+        answer = CutGradient(self.trunk_instance, activations.step_number, activations.attempt, None, next_step)
+        return [ReportMetric("rows", 1, "late"), Send(sender, answer)]
 
     def _compute_if_ready(self, now: float) -> list[Command]:
         received = self.activations_by_step.get(self.step_number, {})
@@ -488,7 +477,8 @@ class Trunk(Machine):
             return []
         self.step_slots = sorted(received)
         self.examples = {slot: received[slot].examples for slot in self.step_slots}
-        self.phase, self.waiting_since = "computing", now
+        self.phase = "computing"
+        self.waiting_since = now
         activations = {slot: received[slot].activations for slot in self.step_slots}
         del self.activations_by_step[self.step_number]
         if self.plan.u_shaped:
@@ -501,14 +491,13 @@ class Trunk(Machine):
                     {"graph": GRAPH},
                 )
             ]
-        self.loss, self.micro_batches = (
-            0.0,
-            self.plan.micro_batches(
-                len(activations), sum(ref.size for ref in activations.values() if isinstance(ref, Blob))
-            ),
-        )
-        runs: list[Command] = [self._micro_batch_op(activations, index) for index in range(self.micro_batches)]
-        return [*runs, self._trunk_update_op(self.opt)] if self.plan.is_front_frozen else runs
+        activation_bytes = sum(ref.size for ref in activations.values() if isinstance(ref, Blob))
+        self.loss = 0.0
+        self.micro_batches = self.plan.micro_batches(len(activations), activation_bytes)
+        ops: list[Command] = [self._micro_batch_op(activations, index) for index in range(self.micro_batches)]
+        if self.plan.is_front_frozen:
+            ops.append(self._trunk_update_op(self.opt))
+        return ops
 
     def _micro_batch_op(self, activations: dict[int, Ref], index: int) -> RunOp:
         """Return the op for one micro-batch. Fronts are grouped by slot, never by order of arrival."""
@@ -533,8 +522,10 @@ class Trunk(Machine):
 
     def _send_trunk_outputs(self, refs: dict[str, Ref], now: float) -> list[Command]:
         self.graph = GRAPH
-        self.phase, self.waiting_since = "heads", now
-        step_key, total_rows = self._step_key(), sum(self.examples[slot] for slot in self.step_slots)
+        self.phase = "heads"
+        self.waiting_since = now
+        step_key = self._step_key()
+        total_rows = sum(self.examples[slot] for slot in self.step_slots)
         return [
             Send(self.active_fronts[slot], TrunkOutputs(*step_key, refs[f"features{slot}"], total_rows), once=True)
             for slot in self.step_slots
@@ -543,7 +534,8 @@ class Trunk(Machine):
     def _backward_if_ready(self, now: float) -> list[Command]:
         if len(self.tail_gradients) < len(self.step_slots) or self.graph is None:
             return []
-        self.phase, self.waiting_since = "computing", now
+        self.phase = "computing"
+        self.waiting_since = now
         self.loss = math.fsum(self.tail_gradients[slot].loss for slot in self.step_slots)
         refs: dict[str, Ref] = {
             "graph": self.graph,
@@ -553,7 +545,8 @@ class Trunk(Machine):
             "own": int(self.plan.takes_local_steps),
             **{f"examples{slot}": self.examples[slot] for slot in self.step_slots},
         }
-        self.graph, self.tail_gradients = None, {}
+        self.graph = None
+        self.tail_gradients = {}
         return [RunOp("trunk_backward", refs, ("stepped", *self._step_key()), params, {"grads": GRADS[0]})]
 
     def _on_micro_batch_done(self, refs: dict[str, Ref], metrics: Metrics, now: float) -> list[Command]:
@@ -640,7 +633,8 @@ class Trunk(Machine):
             return [ReportMetric("lost_syncs", 1), *self._finish_step(now)]
         if len(self.front_updates) < len(self.step_slots):
             return []
-        self.phase, self.waiting_since = "applying", now
+        self.phase = "applying"
+        self.waiting_since = now
         if not self.plan.takes_local_steps:
             return self._apply_gradients_ops()
         refs: dict[str, Ref] = {
@@ -653,13 +647,12 @@ class Trunk(Machine):
         return [RunOp("split_mean", refs, ("applied", *self._step_key()), params, {"local": FRONT_WEIGHTS})]
 
     def _on_applied(self, refs: dict[str, Ref], now: float) -> list[Command]:
-        self.trunk_weights, self.opt, self.front_weights = (
-            refs.get("trunk", self.trunk_weights),
-            refs.get("opt", self.opt),
-            refs.get("local", self.front_weights),
-        )
+        self.trunk_weights = refs.get("trunk", self.trunk_weights)
+        self.opt = refs.get("opt", self.opt)
+        self.front_weights = refs.get("local", self.front_weights)
         if self.plan.takes_local_steps and "trunk" in refs and self.plan.is_sync(self.step_number):
-            self.phase, self.waiting_since = "locals", now
+            self.phase = "locals"
+            self.waiting_since = now
             return self._apply_if_ready(now)
         return self._finish_step(now)
 
@@ -675,32 +668,25 @@ class Trunk(Machine):
         return [loss_report, *self._end_round(now)]
 
     def _begin_next_step(self, now: float) -> list[Command]:
-        is_between_syncs = self.plan.takes_local_steps and not self.plan.is_sync(self.step_number - 1)
         has_new_front = any(self.active_fronts.get(slot) != task for slot, task in self._called_fronts().items())
         needs_sampling = self.sampler is not UNSET and self.sampler.round != self.progress()
-        if (
-            not self.active_fronts
-            or needs_sampling
-            or not (is_between_syncs or self.plan.is_front_frozen)
-            or (self.plan.is_front_frozen and has_new_front)
-        ):
+        fronts_need_weights = has_new_front if self.plan.is_front_frozen else not self._is_between_syncs()
+        if not self.active_fronts or needs_sampling or fronts_need_weights:
             return self._begin_step(now)
         self._clear_step_state(now)
         self.phase = "rows"
-        continue_commands = (
-            self._send_to_fronts(
-                ContinueSteps(self.trunk_instance, self.step_number, self.attempt, self._last_allowed_step())
-            )
-            if self.plan.is_front_frozen
-            else []
-        )
+        continue_commands: list[Command] = []
+        if self.plan.is_front_frozen:
+            message = ContinueSteps(self.trunk_instance, self.step_number, self.attempt, self._last_allowed_step())
+            continue_commands = self._send_to_fronts(message)
         return [*continue_commands, *self._compute_if_ready(now)]
 
     # -- a round -----------------------------------------------------------------------
 
     def _end_round(self, now: float) -> list[Command]:
         round_number = (self.step_number - 1) // self.plan.round_steps
-        record, self.step_sums = self.step_sums.round_record(round_number, now), StepSums()
+        record = self.step_sums.round_record(round_number, now)
+        self.step_sums = StepSums()
         self.round_log.round = round_number
         if self.sampler is not UNSET:
             self.sampler.record_round(UNSET)
@@ -721,9 +707,11 @@ class Trunk(Machine):
         No front is active until it ends, so activations of an earlier step count as late.
         """
         assert self.front_weights is not None
-        self.activations_by_step, self.active_fronts = {}, {}
+        self.activations_by_step = {}
+        self.active_fronts = {}
         self._clear_step_state(now)
-        self.phase, self.attempt = "evaluating", self.attempt + 1
+        self.phase = "evaluating"
+        self.attempt += 1
         self.evaluation = TrunkEvaluation(
             FrontEvaluationRequest(self.trunk_instance, self.attempt, self.front_weights), dict(self.fronts), now
         )
@@ -731,28 +719,23 @@ class Trunk(Machine):
 
     def _on_federated_evaluation(self, evaluation: TrunkEvaluation, now: float) -> list[Command]:
         """Record the federated evaluation, and go on with the next round or the result."""
-        self.evaluation, round_number = UNSET, self.round_log.round
+        self.evaluation = UNSET
+        round_number = self.round_log.round
         if evaluation.failures and not evaluation.metrics_by_slot:
             slot = min(evaluation.failures)
             return self.round_log.fail(
                 f"no front can evaluate round {round_number}: slot {slot}: {evaluation.failures[slot]}"
             )
-        full_model = (
-            Handle(f"whole{round_number}") if self.round_log.keeps_models and not self.round_log.is_last_round else None
-        )
-        record_commands = self.round_log.record_evaluation(
-            round_number,
-            federated_metrics(dict(sorted(evaluation.metrics_by_slot.items())), self.round_log.metrics),
-            full_model,
-        )
+        may_keep_model = self.round_log.keeps_models and not self.round_log.is_last_round
+        full_model = Handle(f"whole{round_number}") if may_keep_model else None
+        metrics = federated_metrics(dict(sorted(evaluation.metrics_by_slot.items())), self.round_log.metrics)
+        record_commands = self.round_log.record_evaluation(round_number, metrics, full_model)
         if self.round_log.is_last_round:
             self.phase = "ending"
             return [*record_commands, *self._final_ops()]
-        keep_model_ops = (
-            [self._full_model_op(("whole", round_number), {"weights": full_model})]
-            if full_model and round_number in self.round_log.kept
-            else []
-        )
+        keep_model_ops = []
+        if full_model and round_number in self.round_log.kept:
+            keep_model_ops.append(self._full_model_op(("whole", round_number), {"weights": full_model}))
         return [*keep_model_ops, *record_commands, *self._begin_step(now)]
 
     def _full_model_op(self, tag: Tag, into: dict[str, Handle]) -> RunOp:

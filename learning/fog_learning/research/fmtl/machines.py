@@ -53,11 +53,9 @@ class SubproblemSolver(Trainer, kw_only=True):
 
     def personalised_model(self, shared: Ref | None) -> RunOp | None:
         """Return the op that builds this node's full model from the newest call, or None before the first call."""
-        return (
-            None
-            if self.latest_call_weights is None
-            else RunOp("called_model", {"weights": self.latest_call_weights}, ())
-        )
+        if self.latest_call_weights is None:
+            return None
+        return RunOp("called_model", {"weights": self.latest_call_weights}, ())
 
     def _handle_event(self, event: TrainerEvent, now: float) -> list[Command]:
         if (
@@ -77,9 +75,8 @@ class SubproblemSolver(Trainer, kw_only=True):
     def _on_evaluated(self, metrics: Metrics, now: float) -> list[Command]:
         """Send the evaluation. The final model is checkpointed first, so that it is durable by then."""
         assert self.current_call is not None
-        checkpoints = (
-            [] if self.current_call.message.train else [SaveCheckpoint(self.current_call.message.round_number)]
-        )
+        call = self.current_call.message
+        checkpoints = [] if call.train else [SaveCheckpoint(call.round_number)]
         return [*checkpoints, *super()._on_evaluated(metrics, now)]
 
 
@@ -132,29 +129,27 @@ class MultiTaskServer(Server, kw_only=True):
         return self.relation
 
     def stop(self, reason: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
-        return (
-            super().stop(reason, roster, now)
-            if self.relation is None
-            else [Finish({"weights": self.model}, self.latest_metrics())]
-        )
+        if self.relation is None:
+            return super().stop(reason, roster, now)
+        return [Finish({"weights": self.model}, self.latest_metrics())]
 
     def status_note(self) -> str:
-        return "; ".join(
-            part for part in (super().status_note(), TOO_MANY_NODES_ERROR if self.has_too_many_slots else "") if part
-        )
+        notes = [super().status_note()]
+        if self.has_too_many_slots:
+            notes.append(TOO_MANY_NODES_ERROR)
+        return "; ".join(note for note in notes if note)
 
     def _handle_event(self, event: ServerEvent, now: float) -> list[Command]:
         match event:
             case Started(roster):
                 self._set_roster(roster)
                 self.waiting_since = now
-                return (
-                    self.round_log.fail(TOO_MANY_NODES_ERROR)
-                    if self.has_too_many_slots
-                    else [RunOp("first_relation", {}, ("init",), self._op_params())]
-                )
+                if self.has_too_many_slots:
+                    return self.round_log.fail(TOO_MANY_NODES_ERROR)
+                return [RunOp("first_relation", {}, ("init",), self._op_params())]
             case OpCompleted(("init",), refs):
-                self.dual_sums, self.relation = refs["sums"], refs["relation"]
+                self.dual_sums = refs["sums"]
+                self.relation = refs["relation"]
             case OpCompleted(("weights", round_number), result=pair_correlations) if (
                 self.phase == "averaging" and round_number == self.round
             ):
@@ -172,7 +167,8 @@ class MultiTaskServer(Server, kw_only=True):
         return super()._admit_trainer(peer)
 
     def _open_round(self, now: float) -> list[Command]:
-        self.phase, self.trainers.weights_by_slot = "starting", {}
+        self.phase = "starting"
+        self.trainers.weights_by_slot = {}
         return [RunOp("own_calls", self._state_refs(), ("calls", self.round + 1), self._op_params())]
 
     def _add_update_op(self, update: Update, weight: float, index: int) -> RunOp:
@@ -194,33 +190,30 @@ class MultiTaskServer(Server, kw_only=True):
     def _aggregation_ops(self) -> list[Command]:
         """Return the op that stores each sum `add{slot}` over `n{slot}` examples, and with `relate` updates Ω."""
         assert self.weights is not None
-        refs, params = (
-            {"like": self.weights, **self._state_refs()},
-            {**self._op_params(), "relate": int(self._should_update_relation)},
-        )
+        refs = {"like": self.weights, **self._state_refs()}
+        params = {**self._op_params(), "relate": int(self._should_update_relation)}
         slots = []
         for received in self.tally.accepted_updates():
             assert received.weights is not None
             slots.append(received.slot)
-            refs[f"add{received.slot}"], params[f"n{received.slot}"] = received.weights, received.examples
+            refs[f"add{received.slot}"] = received.weights
+            params[f"n{received.slot}"] = received.examples
         if self.clips_updates:
             params["clip"] = self.aggregation.clip or 0.0
         return [RunOpOnMessage("take_sums", refs, ("weights", self.round), params, argument=tuple(slots))]
 
     def _on_aggregated(self, refs: dict[str, Ref], now: float) -> list[Command]:
-        self.dual_sums, self.relation = refs["sums"], refs["relation"]
+        self.dual_sums = refs["sums"]
+        self.relation = refs["relation"]
         return self._close_round(now)
 
     def _extend_record(self, record: RoundRecord) -> RoundRecord:
         """Add the mean duality gap to a round's record and, when they are due, the correlations between the nodes."""
-        relation_update_number, pair_correlations, self.pair_correlations = (
-            self.round // self.settings.relate_every,
-            self.pair_correlations,
-            b"",
-        )
+        pair_correlations, self.pair_correlations = self.pair_correlations, b""
+        relation_update_number = self.round // self.settings.relate_every
+        report_interval = 1 << max(0, relation_update_number.bit_length() - REPORTED_UPDATE_BITS)
         should_report_pairs = self.round_log.is_last_round or (
-            self._should_update_relation
-            and relation_update_number % (1 << max(0, relation_update_number.bit_length() - REPORTED_UPDATE_BITS)) == 0
+            self._should_update_relation and relation_update_number % report_interval == 0
         )
         duality_gap = weighted_mean(
             (received.examples, received.metrics.get("gap")) for received in self.tally.accepted_updates()

@@ -73,20 +73,19 @@ def calls_op_flops(workload: Workload, params: Arguments) -> float:
 
 
 def take_sums_flops(workload: Workload, params: Arguments) -> float:
-    return UPDATE_FLOPS * workload.parameters * float(params["slots"]) + 2.0 * float(params["relate"]) * calls_op_flops(
-        workload, params
-    )
+    storing_flops = UPDATE_FLOPS * workload.parameters * float(params["slots"])
+    relation_flops = 2.0 * float(params["relate"]) * calls_op_flops(workload, params)
+    return storing_flops + relation_flops
 
 
 def requirements(
     job: JobFile, plan: MultiTaskPlan, spec: ModelSpec, slots: int, test_examples: int
 ) -> tuple[Requirements, ...]:
     """Estimate the FLOPs, bytes, checkpoints (`saves`) and memory of a round, by which the job is placed on nodes."""
-    steps, layer_parameters = plan.local_steps, spec.facts()[-1].parameters
-    layer_bytes, sample_size = (
-        float(layer_parameters * value_bytes(job)),
-        None if job.participation is None else job.participation.sample_size(slots),
-    )
+    steps = plan.local_steps
+    layer_parameters = spec.facts()[-1].parameters
+    layer_bytes = float(layer_parameters * value_bytes(job))
+    sample_size = None if job.participation is None else job.participation.sample_size(slots)
     trainer_phase = Phase(
         "trainer",
         TRAINING_STEP_COST * spec.flops * job.train.batch_size * steps,
@@ -98,16 +97,15 @@ def requirements(
     server_phase = Phase(
         "server",
         mixing_flops(layer_parameters, slots),
-        (sample_size or slots) + 2,
+        ops=(sample_size or slots) + 2,  # one check of each update, `take_sums` and `own_calls`
         to="trainer",
         bytes=2 * layer_bytes,
         saves=1,
     )
+    server_model_copies = 2 + SERVER_COPIES * slots * layer_parameters / spec.parameters
     memory = {
-        "trainer": role_memory_bytes(job, spec, 4, trains=True),
-        "server": role_memory_bytes(
-            job, spec, 2 + SERVER_COPIES * slots * layer_parameters / spec.parameters, torch_free=True
-        ),
+        "trainer": role_memory_bytes(job, spec, copies=4, trains=True),
+        "server": role_memory_bytes(job, spec, copies=server_model_copies, torch_free=True),
     }
     return (
         Requirements(
@@ -126,7 +124,7 @@ def traffic(
 ) -> TrafficEstimate | None:
     """Estimate the traffic of the recorded rounds: one layer up and two down. The paper sends one each way."""
     layer_bytes = float(spec.facts()[-1].parameters * value_bytes(job) * sum(record.updates for record in records))
-    return TrafficEstimate(plan.local_steps * len(records), 3 * layer_bytes, 2 * layer_bytes)
+    return TrafficEstimate(plan.local_steps * len(records), formula_bytes=3 * layer_bytes, paper_bytes=2 * layer_bytes)
 
 
 DUALITY_GAP: Final = PrimaryMetric("gap", "duality gap of a row", better="less")
@@ -142,7 +140,8 @@ def build(job: JobFile, plan: MultiTaskPlan, peer: Peer) -> Machine:
         return SubproblemSolver(
             plan=star_settings, slot=peer.slot, ops=ops, max_steps=plan.local_steps, work_s=plan.work_s
         )
-    round_log, aggregation = round_log_of(job), job.averaging
+    round_log = round_log_of(job)
+    aggregation = job.averaging
     if job.evaluation.where == "none":  # The final evaluation's call also brings each node its final model.
         round_log.evaluation = Evaluation(where="federated", every=job.train.rounds)
     return MultiTaskServer(
@@ -160,10 +159,11 @@ def build(job: JobFile, plan: MultiTaskPlan, peer: Peer) -> Machine:
 def check(job: JobFile, plan: MultiTaskPlan) -> None:
     if job.evaluation.where == "central":
         raise ConfigError("evaluation.where: method fmtl gives each node a personalised model; use federated or none")
-    if (nodes := job.stated_slots) > MAX_PAIRED_SLOTS:
+    node_count = job.stated_slots
+    if node_count > MAX_PAIRED_SLOTS:
         raise ConfigError(
             f"nodes: method fmtl relates each pair of nodes, and takes at most {MAX_PAIRED_SLOTS}, "
-            f"not {nodes}; make several jobs"
+            f"not {node_count}; make several jobs"
         )
     if job.train.rounds < 2 * plan.relate_every:
         raise ConfigError(

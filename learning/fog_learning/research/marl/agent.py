@@ -132,22 +132,17 @@ class AgentTask(Machine, kw_only=True):
                 self.network_state.weights = refs["weights"]
                 self.trial_start_weights = refs["weights"] if self.trial_rounds else None
                 commands = [Send(MIXER, AgentRestarted())]
-            case OpCompleted((op, mixer_instance, attempt_number)) if (mixer_instance, attempt_number) == self.attempt:
+            case OpCompleted((op, mixer_id, attempt_number)) if (mixer_id, attempt_number) == self.attempt:
                 self.is_op_running = False
                 commands = self._on_op_completed(str(op), event)
             case OpFailed(("first",), reason):
                 commands = [Send(MIXER, TaskFailed(NO_ATTEMPT, reason))]
-            case OpFailed((_, mixer_instance, attempt_number), reason) if (
-                mixer_instance,
-                attempt_number,
-            ) == self.attempt:
+            case OpFailed((_, mixer_id, attempt_number), reason) if (mixer_id, attempt_number) == self.attempt:
                 commands = [Send(MIXER, TaskFailed(self.attempt, reason))]
+            case Started() if self.initial_weights_name:
+                commands = [RunOp("own_start", {}, ("first",), {"name": self.initial_weights_name})]
             case Started():
-                commands = [
-                    RunOp("own_start", {}, ("first",), {"name": self.initial_weights_name})
-                    if self.initial_weights_name
-                    else RunOp("init", {}, ("first",))
-                ]
+                commands = [RunOp("init", {}, ("first",))]
             case Restored():
                 commands = [Send(MIXER, AgentRestarted())]
             case _:
@@ -161,7 +156,7 @@ class AgentTask(Machine, kw_only=True):
 
     def progress(self) -> int:
         """Return the round that the agent is working on, or the last one if it is idle."""
-        return self.cursor[0] + (self.phase != "idle")
+        return self._cursor_round() if self.phase == "idle" else self._cursor_round() + 1
 
     def personalised_model(self, shared: Ref | None) -> Ref | None:
         return self.trial_start_weights or self.network_state.weights
@@ -174,18 +169,24 @@ class AgentTask(Machine, kw_only=True):
                 request.attempt == self.attempt and self.phase == "mustered" and not self.is_op_running
             )
             return [self._ready_message()] if is_already_prepared else []
-        if self.has_unsaved_changes or self.last_learned_round > request.cursor[0]:
-            return [RollBack(request.cursor[0])]
-        self.attempt, self.cursor, self.phase = request.attempt, request.cursor, "mustered"
-        self.index, self.has_shared_network, self.early_observations = 0, False, None
+        last_closed_round = request.cursor[0]
+        if self.has_unsaved_changes or self.last_learned_round > last_closed_round:
+            return [RollBack(last_closed_round)]
+        self.attempt = request.attempt
+        self.cursor = request.cursor
+        self.phase = "mustered"
+        self.index = 0
+        self.has_shared_network = False
+        self.early_observations = None
         return self._start_op("recall", {"replay": REPLAY}, {}, {"replay": REPLAY}, self.cursor)
 
     def _on_mixer_message(self, message: object) -> list[Command]:
         match message:
             case StartUpdates(_, first_transition_id, completed_updates) if self.phase == "mustered":
-                self.phase, self.has_unsaved_changes = "updating", True
+                self.phase = "updating"
+                self.has_unsaved_changes = True
                 params = {
-                    "round": self.cursor[0] + 1,
+                    "round": self._cursor_round() + 1,
                     "first": first_transition_id,
                     "done": completed_updates,
                     "slot": self.slot,
@@ -207,12 +208,10 @@ class AgentTask(Machine, kw_only=True):
                     q_gradients,
                 )
             case SharedNetwork(_, weights) if self.phase in ("mustered", "acting") and not self.has_shared_network:
-                self.network_state.weights, self.has_shared_network, self.has_unsaved_changes, self.phase = (
-                    weights,
-                    True,
-                    True,
-                    "acting",
-                )
+                self.network_state.weights = weights
+                self.has_shared_network = True
+                self.has_unsaved_changes = True
+                self.phase = "acting"
                 early_observations, self.early_observations = self.early_observations, None
                 return self._on_world_message(early_observations)
         return []
@@ -226,7 +225,7 @@ class AgentTask(Machine, kw_only=True):
             case Observations(_, self.index, observations):
                 self.phase = "acting"
                 params = {
-                    "round": self.cursor[0] + 1,
+                    "round": self._cursor_round() + 1,
                     "step": self.index,
                     "slot": self.slot,
                     "copies": self.parallel_episodes,
@@ -235,10 +234,9 @@ class AgentTask(Machine, kw_only=True):
                     "act", {"weights": weights, "lived": TRAJECTORY}, params, {"lived": TRAJECTORY}, observations
                 )
             case EpisodesOver(_, transitions, report) if self.index:
-                self.cursor, self.has_unsaved_changes = (
-                    (self.cursor[0] + 1, self.cursor[1] + transitions, *self.attempt),
-                    True,
-                )
+                last_round, end_id = self.cursor[:2]
+                self.cursor = (last_round + 1, end_id + transitions, *self.attempt)
+                self.has_unsaved_changes = True
                 return self._start_op(
                     "remember", {"replay": REPLAY, "lived": TRAJECTORY}, {}, {}, (self.cursor, report)
                 )
@@ -253,33 +251,33 @@ class AgentTask(Machine, kw_only=True):
                 return [Send(MIXER, QValues(self.attempt, self.index, completed.result))]
             case "learn" | "learn_alone":
                 self.network_state.mark_updated()
-                self.phase, self.index = "acting", 0
-                return [
-                    Send(
-                        MIXER,
-                        UpdatesDone(
-                            self.attempt,
-                            completed.numbers.get("loss", 0.0),
-                            self.network_state.weights if self.shares_network else None,
-                        ),
-                    )
-                ]
+                self.phase = "acting"
+                self.index = 0
+                loss = completed.numbers.get("loss", 0.0)
+                weights_to_share = self.network_state.weights if self.shares_network else None
+                return [Send(MIXER, UpdatesDone(self.attempt, loss, weights_to_share))]
             case "act":
                 self.index += 1
                 return [Send(WORLD, Actions(self.attempt, self.index - 1, completed.result))]
             case "remember" if (
-                self.trial_start_weights and self.network_state.weights and self.cursor[0] % self.trial_rounds == 0
+                self.trial_start_weights
+                and self.network_state.weights
+                and self._cursor_round() % self.trial_rounds == 0
             ):
                 return self._start_op(
                     "move_start", {"start": self.trial_start_weights, "weights": self.network_state.weights}, {}, {}
                 )
             case "move_start":
-                self.trial_start_weights, self.network_state = (
-                    completed.refs["start"],
-                    QNetworkState(completed.refs["start"]),
-                )
-        self.phase, self.has_unsaved_changes, self.last_learned_round = "idle", False, self.cursor[0]
+                self.trial_start_weights = completed.refs["start"]
+                self.network_state = QNetworkState(completed.refs["start"])
+        self.phase = "idle"
+        self.has_unsaved_changes = False
+        self.last_learned_round = self._cursor_round()
         return [SaveCheckpoint(self.last_learned_round), Send(MIXER, RoundCheckpointed(self.attempt))]
+
+    def _cursor_round(self) -> int:
+        """Return the last round whose transitions are in the replay buffer."""
+        return self.cursor[0]
 
     def _ready_message(self) -> Send:
         return Send(MIXER, AgentReady(self.attempt, self.first_transition_id, self.last_learned_round))

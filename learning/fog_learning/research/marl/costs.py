@@ -43,7 +43,9 @@ AGENT_MODEL_COPIES: Final = 9
 
 def state_values(job: JobFile, plan: TeamPlan) -> int:
     """Return the size of the global state, or that of all observations if only the world's node knows the former."""
-    return spaces.state if (spaces := plan.spaces()) else plan.agents * int(prod(job.model["input_shape"]))
+    if spaces := plan.spaces():
+        return spaces.state
+    return plan.agents * int(prod(job.model["input_shape"]))
 
 
 def mixer_flops(job: JobFile, plan: TeamPlan) -> int:
@@ -54,74 +56,76 @@ def mixer_flops(job: JobFile, plan: TeamPlan) -> int:
 def update_bytes(job: JobFile, plan: TeamPlan) -> tuple[int, int]:
     """Return the bytes that one agent sends to the mixer in an update, and those that it receives."""
     batch_bytes = job.train.batch_size * value_bytes(job) if plan.updates_via_mixer else 0
-    return 2 * batch_bytes if plan.mix == "qmix" else batch_bytes, batch_bytes
+    up_bytes = 2 * batch_bytes if plan.mix == "qmix" else batch_bytes
+    return up_bytes, batch_bytes
 
 
 def _step_bytes(spec: ModelSpec) -> tuple[int, int]:
     """Return the bytes of one agent's observation and of its action, in one step of one episode."""
-    return OBSERVATION_VALUE_BYTES * prod(spec.input_shape), 1 if spec.classes <= 256 else 2
+    action_bytes = 1 if spec.classes <= 256 else 2
+    return OBSERVATION_VALUE_BYTES * prod(spec.input_shape), action_bytes
 
 
 def requirements(
     job: JobFile, plan: TeamPlan, spec: ModelSpec, slots: int, test_examples: int
 ) -> tuple[Requirements, ...]:
     """Return the requirements of the only option for running the job, assuming that no episode ends early."""
-    batch, steps, is_qmix, weight_bytes = (
-        job.train.batch_size,
-        plan.environment.steps,
-        plan.mix == "qmix",
-        spec.parameters * value_bytes(job),
-    )
-    (up_bytes, down_bytes), (observation_bytes, action_bytes) = update_bytes(job, plan), _step_bytes(spec)
-    flops, overhead = (
-        UPDATE_PASSES * spec.flops * batch + UPDATE_FLOPS * spec.parameters,
-        (len(spec.facts()) + 1) / BENCHMARK_MODEL_BLOCKS,
-    )
-    cycle: tuple[Phase, ...] = (Phase(AGENT, flops, 0, steps=overhead),)
+    batch_size = job.train.batch_size
+    episode_steps = plan.environment.steps
+    is_qmix = plan.mix == "qmix"
+    weight_bytes = spec.parameters * value_bytes(job)
+    up_bytes, down_bytes = update_bytes(job, plan)
+    observation_bytes, action_bytes = _step_bytes(spec)
+    flops = UPDATE_PASSES * spec.flops * batch_size + UPDATE_FLOPS * spec.parameters
+    overhead_steps = (len(spec.facts()) + 1) / BENCHMARK_MODEL_BLOCKS
+    cycle: tuple[Phase, ...] = (Phase(AGENT, flops, ops=0, steps=overhead_steps),)
     if plan.updates_via_mixer:
         mixer_phase = Phase(
             MIXER,
-            batch * (UPDATE_PASSES * mixer_flops(job, plan) if is_qmix else slots),
+            batch_size * (UPDATE_PASSES * mixer_flops(job, plan) if is_qmix else slots),
             to=AGENT,
             bytes=down_bytes,
-            steps=float(is_qmix),
+            steps=1.0 if is_qmix else 0.0,
         )
-        cycle = (Phase(AGENT, flops, to=MIXER, bytes=up_bytes, steps=overhead), mixer_phase)
-    # A phase's third argument counts its computations, and `often` its repetitions. `cast` marks a broadcast, and
+        cycle = (Phase(AGENT, flops, to=MIXER, bytes=up_bytes, steps=overhead_steps), mixer_phase)
+    shared_weight_bytes = weight_bytes if plan.share else 0
+    averaging_phases = []
+    if plan.share:
+        averaging_flops = UPDATE_FLOPS * spec.parameters * slots
+        averaging_phases.append(Phase(MIXER, averaging_flops, ops=2, to=AGENT, bytes=weight_bytes, cast=True))
+    # In a phase, `ops` counts the computations, and `often` its repetitions. `cast` marks a broadcast, and
     # `saves` counts the checkpoints for which it waits.
     round_phases = (
-        Phase(MIXER, 0.0, 0, to=AGENT, cast=True, often=2),
-        Phase(AGENT, 0.0, to=MIXER, bytes=plan.share * weight_bytes / 2, often=2),
-        *(
-            [Phase(MIXER, UPDATE_FLOPS * spec.parameters * slots, 2, to=AGENT, bytes=weight_bytes, cast=True)]
-            if plan.share
-            else []
-        ),
+        Phase(MIXER, 0.0, ops=0, to=AGENT, cast=True, often=2),
+        Phase(AGENT, 0.0, to=MIXER, bytes=shared_weight_bytes / 2, often=2),
+        *averaging_phases,
         Phase(
             WORLD,
             ENVIRONMENT_STEP_FLOPS * plan.parallel_episodes * plan.agents,
             to=AGENT,
             bytes=plan.parallel_episodes * observation_bytes,
-            often=steps,
+            often=episode_steps,
         ),
         Phase(
             AGENT,
             plan.parallel_episodes * spec.flops,
             to=WORLD,
             bytes=plan.parallel_episodes * action_bytes,
-            often=steps,
+            often=episode_steps,
         ),
         Phase(AGENT, 0.0, to=MIXER, saves=1),
-        Phase(MIXER, 0.0, 0, saves=1),
+        Phase(MIXER, 0.0, ops=0, saves=1),
     )
     state_bytes = OBSERVATION_VALUE_BYTES * state_values(job, plan)
+    agent_copies = AGENT_MODEL_COPIES + 1 if plan.meta else AGENT_MODEL_COPIES
+    agent_replay_bytes = plan.replay * (2 * observation_bytes + TRANSITION_BYTES)
+    mixer_copies = slots + 3 if plan.share else 0
+    mixer_replay_bytes = plan.replay * (2 * state_bytes + TRANSITION_BYTES) if is_qmix else 0
+    world_episode_bytes = episode_steps * plan.parallel_episodes * (slots * observation_bytes + state_bytes)
     memory = {
-        AGENT: role_memory_bytes(job, spec, AGENT_MODEL_COPIES + bool(plan.meta), trains=True)
-        + plan.replay * (2 * observation_bytes + TRANSITION_BYTES),
-        MIXER: role_memory_bytes(job, spec, plan.share * (slots + 3), torch_free=not is_qmix)
-        + is_qmix * plan.replay * (2 * state_bytes + TRANSITION_BYTES),
-        WORLD: role_memory_bytes(job, spec, 0, torch_free=True)
-        + steps * plan.parallel_episodes * (slots * observation_bytes + state_bytes),
+        AGENT: role_memory_bytes(job, spec, agent_copies, trains=True) + agent_replay_bytes,
+        MIXER: role_memory_bytes(job, spec, mixer_copies, torch_free=not is_qmix) + mixer_replay_bytes,
+        WORLD: role_memory_bytes(job, spec, 0, torch_free=True) + world_episode_bytes,
     }
     return (Requirements(title="", cycle=cycle, cycles=plan.updates, round=round_phases, memory=memory),)
 
@@ -137,40 +141,35 @@ def traffic(
 
     Return None before the first update, or if episode lengths are unknown.
     """
-    spaces, updates = plan.spaces(), sum(record.updates for record in records)
+    spaces = plan.spaces()
+    updates = sum(record.updates for record in records)
     if spaces is None or spaces.ends_early or not updates:
         return None
-    (observation_bytes, action_bytes), weight_bytes = _step_bytes(spec), spec.parameters * value_bytes(job)
-    slots, steps, learning_rounds = plan.slots, spaces.steps, sum(record.updates > 0 for record in records)
+    observation_bytes, action_bytes = _step_bytes(spec)
+    weight_bytes = spec.parameters * value_bytes(job)
+    slots = plan.slots
+    steps = spaces.steps
+    learning_rounds = sum(record.updates > 0 for record in records)
     reward_and_end_bytes = OBSERVATION_VALUE_BYTES * steps + EPISODE_END_BYTES
-    state_bytes = (
-        plan.episodes * (OBSERVATION_VALUE_BYTES * spaces.state * (steps + 1) + reward_and_end_bytes)
-        if plan.mix == "qmix"
-        else 0
-    )
-    episode_bytes = len(records) * (
-        slots
-        * (
-            steps * plan.parallel_episodes * (observation_bytes + action_bytes)
-            + plan.episodes * (observation_bytes + reward_and_end_bytes)
-        )
-        + state_bytes
-    )
-    learning_bytes = updates * slots * sum(update_bytes(job, plan)) + plan.share * weight_bytes * (
-        slots * learning_rounds + len(records)
-    )
-    transition_bytes, returned_weight_bytes = (
-        slots * (observation_bytes + action_bytes + OBSERVATION_VALUE_BYTES),
-        slots * weight_bytes * learning_rounds,
-    )
+    state_bytes = 0
+    if plan.mix == "qmix":
+        state_bytes = plan.episodes * (OBSERVATION_VALUE_BYTES * spaces.state * (steps + 1) + reward_and_end_bytes)
+    agent_play_bytes = steps * plan.parallel_episodes * (observation_bytes + action_bytes)
+    agent_report_bytes = plan.episodes * (observation_bytes + reward_and_end_bytes)
+    episode_bytes = len(records) * (slots * (agent_play_bytes + agent_report_bytes) + state_bytes)
+    learning_bytes = updates * slots * sum(update_bytes(job, plan))
+    if plan.share:
+        learning_bytes += weight_bytes * (slots * learning_rounds + len(records))
+    transition_bytes = slots * (observation_bytes + action_bytes + OBSERVATION_VALUE_BYTES)
+    returned_weight_bytes = slots * weight_bytes * learning_rounds
+    all_batches_bytes = updates * job.train.batch_size * (transition_bytes + slots * observation_bytes)
+    experience_bytes = sum(record.examples for record in records) * transition_bytes
     comparison_bytes = {
         "for learning": learning_bytes,
         "for the episodes": episode_bytes,
         "if gradients were sent": 2 * updates * slots * weight_bytes,
-        "if each batch were sent": updates * job.train.batch_size * (transition_bytes + slots * observation_bytes)
-        + returned_weight_bytes,
-        "if experience were sent once": sum(record.examples for record in records) * transition_bytes
-        + returned_weight_bytes,
+        "if each batch were sent": all_batches_bytes + returned_weight_bytes,
+        "if experience were sent once": experience_bytes + returned_weight_bytes,
     }
     return TrafficEstimate(
         updates,

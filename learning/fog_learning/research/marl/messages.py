@@ -52,7 +52,9 @@ class QNetworkState(Struct):
 
     def mark_updated(self) -> None:
         """Point to the handles in UPDATE_OUTPUTS, once an op has filled them."""
-        self.weights, self.target, self.opt = UPDATE_OUTPUTS["weights"], UPDATE_OUTPUTS["target"], UPDATE_OUTPUTS["opt"]
+        self.weights = UPDATE_OUTPUTS["weights"]
+        self.target = UPDATE_OUTPUTS["target"]
+        self.opt = UPDATE_OUTPUTS["opt"]
 
 
 Attempt = tuple[NonNegativeInt, NonNegativeInt]
@@ -72,7 +74,9 @@ def is_newer_attempt(attempt: Attempt, current: Attempt) -> bool:
     An attempt of any other mixer process is newer, because a worker delivers nothing from a process once its successor
     has sent a message.
     """
-    return attempt[0] != current[0] or attempt[1] > current[1]
+    mixer_id, attempt_number = attempt
+    current_mixer_id, current_number = current
+    return mixer_id != current_mixer_id or attempt_number > current_number
 
 
 class PrepareRound(Struct, frozen=True, tag="Muster"):

@@ -27,7 +27,7 @@ from fog_learning.job.sections import Evaluation, JobFile
 from fog_learning.models import Shape
 from fog_learning.research.environments.settings import UavSettings
 from fog_learning.research.marl.agent import AgentTask
-from fog_learning.research.marl.costs import mixer_flops, requirements, traffic
+from fog_learning.research.marl.costs import OBSERVATION_VALUE_BYTES, mixer_flops, requirements, traffic
 from fog_learning.research.marl.messages import AGENT, MAX_BODY_BYTES, MESSAGES, MIXER, WORLD
 from fog_learning.research.marl.mixer import MixerTask
 from fog_learning.research.marl.op_table import ENVIRONMENT_STEP_FLOPS, OPS, SHARING_OPS
@@ -37,7 +37,8 @@ from fog_learning.research.marl.world import WorldTask
 
 def build(job: JobFile, plan: TeamPlan, peer: Peer) -> Machine:
     if peer.role == MIXER:
-        flops, round_log = mixer_flops(job, plan), RoundLog(job.train.rounds, Evaluation(where="none"))
+        flops = mixer_flops(job, plan)
+        round_log = RoundLog(job.train.rounds, Evaluation(where="none"))
         return MixerTask(plan=plan, batch_size=job.train.batch_size, mixer_flops=flops, round_log=round_log)
     if peer.role == WORLD:
         return WorldTask(
@@ -80,12 +81,12 @@ def check(job: JobFile, plan: TeamPlan) -> None:
         raise ConfigError("nodes.device: the agents' networks compute on the CPU; use auto or cpu")
     if (spaces := plan.spaces()) is not None:
         state_value_count = spaces.state * plan.episodes * (spaces.steps + 1) if plan.mix == "qmix" else 0
-        if (
-            message_bytes := 4 * max(prod(spaces.observation) * plan.parallel_episodes, state_value_count)
-        ) > MAX_BODY_BYTES // 2:
+        observation_value_count = prod(spaces.observation) * plan.parallel_episodes
+        message_bytes = OBSERVATION_VALUE_BYTES * max(observation_value_count, state_value_count)
+        if message_bytes > MAX_BODY_BYTES // 2:
             raise ConfigError(
                 f"method.episodes: one message would have {message_bytes >> 20} MB, "
-                f"at most {MAX_BODY_BYTES >> 21} are possible; lower it"
+                f"at most {(MAX_BODY_BYTES // 2) >> 20} are possible; lower it"
             )
 
 
@@ -135,7 +136,8 @@ def ineffective_keys(job: JobFile, plan: TeamPlan) -> Iterator[IneffectiveKeys]:
 
 
 def model_shape(job: JobFile, plan: TeamPlan) -> tuple[Shape, int] | None:
-    return None if (spaces := plan.spaces()) is None else (spaces.observation, spaces.actions)
+    spaces = plan.spaces()
+    return None if spaces is None else (spaces.observation, spaces.actions)
 
 
 def slot_count(job: JobFile, plan: TeamPlan) -> int:

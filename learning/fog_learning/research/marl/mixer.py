@@ -197,9 +197,12 @@ class MixerTask(Machine, kw_only=True):
         return self.round_log.displayed_round
 
     def stop(self, reason: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
-        if self.plan.meta and not self.earlier_trial_totals[1]:
+        _, earlier_trial_updates = self.earlier_trial_totals
+        if self.plan.meta and not earlier_trial_updates:
             return self.round_log.fail(f"{reason}; no trial has finished yet")
-        return self._finish() if self.completed_updates else self.round_log.fail(f"{reason}; there was no update yet")
+        if not self.completed_updates:
+            return self.round_log.fail(f"{reason}; there was no update yet")
+        return self._finish()
 
     def _handle_event(self, event: Event, now: float) -> list[Command]:
         match event:
@@ -212,24 +215,16 @@ class MixerTask(Machine, kw_only=True):
             ):
                 self.episode_results = episode_results
                 if self.plan.mix == "qmix":
-                    return [
-                        self._start_op(
-                            "remember",
-                            {"replay": REPLAY},
-                            argument=(self._cursor_after(episode_results), episode_results.report),
-                        )
-                    ]
+                    cursor_and_report = (self._cursor_after(episode_results), episode_results.report)
+                    return [self._start_op("remember", {"replay": REPLAY}, argument=cursor_and_report)]
                 return self._advance_if_ready(now)
             case Delivered(sender, answer) if sender in self.agents and self._is_expected_answer(answer):
                 self.answers.setdefault(self.agents[sender], answer)
                 return self._advance_if_ready(now)
-            case OpCompleted((op, mixer_instance, attempt_number)) if (mixer_instance, attempt_number) == self.attempt:
+            case OpCompleted((op, mixer_id, attempt_number)) if (mixer_id, attempt_number) == self.attempt:
                 self.is_op_running = False
                 return self._on_op_completed(str(op), event, now)
-            case OpFailed((_, mixer_instance, attempt_number), reason) if (
-                mixer_instance,
-                attempt_number,
-            ) == self.attempt:
+            case OpFailed((_, mixer_id, attempt_number), reason) if (mixer_id, attempt_number) == self.attempt:
                 return self.round_log.fail(f"mixer in round {self.round_log.round}: {reason}")
             case Started(roster):
                 self._set_roster(roster, 0)
@@ -241,7 +236,7 @@ class MixerTask(Machine, kw_only=True):
                 return self._begin_attempt() if self.phase == "saved" else []
             case Joined(peer):
                 return self._on_task_joined(peer)
-            case Left(peer, False):
+            case Left(peer, False):  # it is gone, and no new instance is live yet
                 self.absent_tasks.add(peer.task)
                 self.waiting_since = now
         return []
@@ -267,7 +262,9 @@ class MixerTask(Machine, kw_only=True):
         if self.phase == "saved" or (peer.role == WORLD and self.phase != "playing"):
             return []
         if self.phase != "mustering":
-            return [RollBack(self.cursor[0], str(self.attempt[1]))]
+            last_closed_round = self.cursor[0]
+            _, attempt_number = self.attempt
+            return [RollBack(last_closed_round, str(attempt_number))]
         self.answers.pop(peer.slot, None)
         return [Send(peer.task, PrepareRound(self.attempt, self.cursor))]
 
@@ -277,8 +274,13 @@ class MixerTask(Machine, kw_only=True):
         The commands that follow a checkpoint are stored with it, and repeated after a crash. The timer keeps the next
         PrepareRound out of them, because a restarted mixer must not send one that names the old process's attempt.
         """
-        self.phase, self.answers, self.episode_results = "saved", {}, None
-        return [SaveCheckpoint(self.cursor[0]), *(self._finish() if self.round_log.is_last_round else [SetTimer(now)])]
+        self.phase = "saved"
+        self.answers = {}
+        self.episode_results = None
+        last_closed_round = self.cursor[0]
+        if self.round_log.is_last_round:
+            return [SaveCheckpoint(last_closed_round), *self._finish()]
+        return [SaveCheckpoint(last_closed_round), SetTimer(now)]
 
     def _finish(self) -> list[Command]:
         if not self.completed_updates:
@@ -286,23 +288,21 @@ class MixerTask(Machine, kw_only=True):
                 f"no round had {self.batch_size} transitions for a batch; raise method.episodes or train.rounds"
             )
         self.round_log.over = True
-        return [
-            Finish(
-                {} if self.weights is None else {"weights": self.trial_start_weights or self.weights},
-                self.round_log.latest_metrics,
-            )
-        ]
+        result = {} if self.weights is None else {"weights": self.trial_start_weights or self.weights}
+        return [Finish(result, self.round_log.latest_metrics)]
 
     def _begin_attempt(self) -> list[Command]:
         self.round_log.open()
-        self.attempt = (self.attempt[0], self.attempt[1] + 1)
-        self.phase, self.first_transition_id, self.update_index, self.loss_sum = "mustering", 0, 0, 0.0
-        load_replay_ops = (
-            [self._start_op("recall", {"replay": REPLAY}, into={"replay": REPLAY}, argument=self.cursor)]
-            if self.plan.mix == "qmix"
-            else []
-        )
-        return [Broadcast(AGENT, PrepareRound(self.attempt, self.cursor)), *load_replay_ops]
+        mixer_id, attempt_number = self.attempt
+        self.attempt = (mixer_id, attempt_number + 1)
+        self.phase = "mustering"
+        self.first_transition_id = 0
+        self.update_index = 0
+        self.loss_sum = 0.0
+        commands: list[Command] = [Broadcast(AGENT, PrepareRound(self.attempt, self.cursor))]
+        if self.plan.mix == "qmix":
+            commands.append(self._start_op("recall", {"replay": REPLAY}, into={"replay": REPLAY}, argument=self.cursor))
+        return commands
 
     def _is_expected_answer(self, message: object) -> bool:
         match message:
@@ -318,11 +318,8 @@ class MixerTask(Machine, kw_only=True):
 
     def _advance_if_ready(self, now: float) -> list[Command]:
         """Leave the phase, or the update, once all have answered."""
-        if (
-            self.is_op_running
-            or len(self.answers) < self.plan.slots
-            or (self.phase == "playing" and self.episode_results is None)
-        ):
+        awaits_episodes = self.phase == "playing" and self.episode_results is None
+        if self.is_op_running or len(self.answers) < self.plan.slots or awaits_episodes:
             return []
         answers: list[Any] = [self.answers[slot] for slot in range(self.plan.slots)]
         self.answers = {}
@@ -383,29 +380,15 @@ class MixerTask(Machine, kw_only=True):
             if answers[slot].last_learned_round < round_number
         ]
         if tasks_without_replay or outdated_agents:
-            self.recovery_note = (
-                f"round {round_number + 1} began: "
-                f"{', '.join([*(f'{task} with an empty replay' for task in tasks_without_replay), *outdated_agents])}"
-            )
-        self.first_transition_id = min(
-            end_id,
-            max(
-                self.first_transition_id,
-                self.earlier_trial_totals[0],
-                *(answer.first_transition_id for answer in answers),
-            ),
-        )
+            setbacks = [f"{task} with an empty replay" for task in tasks_without_replay] + outdated_agents
+            self.recovery_note = f"round {round_number + 1} began: {', '.join(setbacks)}"
+        trial_first_id, _ = self.earlier_trial_totals
+        agent_first_ids = [answer.first_transition_id for answer in answers]
+        self.first_transition_id = min(end_id, max(self.first_transition_id, trial_first_id, *agent_first_ids))
         if end_id - self.first_transition_id < self.batch_size:
             return self._start_episodes()
         self.phase = "updating" if self.plan.updates_via_mixer else "practising"
-        return [
-            Broadcast(
-                AGENT,
-                StartUpdates(
-                    self.attempt, self.first_transition_id, self.completed_updates - self.earlier_trial_totals[1]
-                ),
-            )
-        ]
+        return [Broadcast(AGENT, StartUpdates(self.attempt, self.first_transition_id, self._updates_in_trial()))]
 
     def _mixing_op(self, values: tuple[bytes, ...]) -> Command:
         if self.plan.mix == "vdn":
@@ -414,7 +397,7 @@ class MixerTask(Machine, kw_only=True):
             "index": self.update_index,
             "round": self.round_log.round,
             "first": self.first_transition_id,
-            "done": self.completed_updates - self.earlier_trial_totals[1],
+            "done": self._updates_in_trial(),
             "cost": self.mixer_flops,
         }
         # "practice" is the state that the op passes on between the updates of one round.
@@ -435,7 +418,8 @@ class MixerTask(Machine, kw_only=True):
             Send(task, QGradients(self.attempt, self.update_index, completed.result[slot]))
             for task, slot in self.agents.items()
         ]
-        self.update_index, self.loss_sum = self.update_index + 1, self.loss_sum + completed.numbers["loss"]
+        self.update_index += 1
+        self.loss_sum += completed.numbers["loss"]
         if self.update_index == self.plan.updates:
             self.phase = "practising"
             if self.plan.mix == "qmix":
@@ -444,10 +428,8 @@ class MixerTask(Machine, kw_only=True):
 
     def _on_updates_done(self, answers: list[UpdatesDone]) -> list[Command]:
         if not self.plan.updates_via_mixer:
-            self.update_index, self.loss_sum = (
-                self.plan.updates,
-                self.plan.updates * sum(answer.loss for answer in answers) / len(answers),
-            )
+            self.update_index = self.plan.updates
+            self.loss_sum = self.plan.updates * sum(answer.loss for answer in answers) / len(answers)
         if self.weights is None:
             return self._start_episodes()
         networks = {f"add{slot}": answer.weights for slot, answer in enumerate(answers) if answer.weights is not None}
@@ -459,38 +441,43 @@ class MixerTask(Machine, kw_only=True):
 
     def _start_episodes(self) -> list[Command]:
         self.phase = "playing"
-        network_broadcast = (
-            [] if self.weights is None else [Broadcast(AGENT, SharedNetwork(self.attempt, self.weights))]
-        )
-        return [*network_broadcast, Send(WORLD, PlayEpisodes(self.attempt, self.round_log.round))]
+        commands: list[Command] = []
+        if self.weights is not None:
+            commands.append(Broadcast(AGENT, SharedNetwork(self.attempt, self.weights)))
+        commands.append(Send(WORLD, PlayEpisodes(self.attempt, self.round_log.round)))
+        return commands
 
     def _cursor_after(self, episode_results: EpisodesOver) -> ReplayCursor:
-        return (self.round_log.round, self.cursor[1] + episode_results.transitions, *self.attempt)
+        end_id = self.cursor[1]
+        return (self.round_log.round, end_id + episode_results.transitions, *self.attempt)
+
+    def _updates_in_trial(self) -> int:
+        """Return the number of completed updates in the current trial, or without `meta` in the whole job."""
+        _, earlier_trial_updates = self.earlier_trial_totals
+        return self.completed_updates - earlier_trial_updates
 
     def _is_end_of_trial(self) -> bool:
         return self.plan.meta is not None and self.round_log.round % self.plan.meta.rounds == 0
 
     def _close_round(self, now: float) -> list[Command]:
-        episode_results, round_number = self.episode_results, self.round_log.round
+        episode_results = self.episode_results
+        round_number = self.round_log.round
         assert episode_results is not None
-        metrics = {"return": episode_results.mean_return} | (
-            {} if episode_results.served_ratio is None else {"served": episode_results.served_ratio}
-        )
-        metrics |= {"loss": self.loss_sum / self.update_index} if self.update_index else {}
-        metrics |= {
-            "explore": self.plan.epsilon(round_number, self.round_log.rounds),
-            "replay": float(self.cursor[1] - self.first_transition_id),
-        }
-        self.cursor, self.completed_updates = (
-            self._cursor_after(episode_results),
-            self.completed_updates + self.update_index,
-        )
-        metrics |= {"updates_so_far": float(self.completed_updates), "transitions_so_far": float(self.cursor[1])}
+        metrics = {"return": episode_results.mean_return}
+        if episode_results.served_ratio is not None:
+            metrics["served"] = episode_results.served_ratio
+        if self.update_index:
+            metrics["loss"] = self.loss_sum / self.update_index
+        metrics["explore"] = self.plan.epsilon(round_number, self.round_log.rounds)
+        earlier_transitions = self.cursor[1]
+        metrics["replay"] = float(earlier_transitions - self.first_transition_id)
+        self.cursor = self._cursor_after(episode_results)
+        self.completed_updates += self.update_index
+        total_transitions = self.cursor[1]
+        metrics["updates_so_far"] = float(self.completed_updates)
+        metrics["transitions_so_far"] = float(total_transitions)
         if self._is_end_of_trial():
-            self.earlier_trial_totals, self.network_state = (self.cursor[1], self.completed_updates), QNetworkState()
-        return [
-            *self.round_log.close(
-                RoundRecord(round_number, now, self.update_index, episode_results.transitions, metrics)
-            ),
-            *self._checkpoint_round(now),
-        ]
+            self.earlier_trial_totals = (total_transitions, self.completed_updates)
+            self.network_state = QNetworkState()
+        record = RoundRecord(round_number, now, self.update_index, episode_results.transitions, metrics)
+        return [*self.round_log.close(record), *self._checkpoint_round(now)]

@@ -141,10 +141,9 @@ class TeamPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         """Return the environment's settings with the layout of this round. Rounds count from 1."""
         if not isinstance(self.environment, UavSettings):
             return self.environment
-        return replace(
-            self.environment,
-            layout=self.environment.layout + (round_number - 1) // (self.trial_rounds or 1) % self.layouts,
-        )
+        rounds_per_layout = self.trial_rounds or 1
+        layout_offset = (round_number - 1) // rounds_per_layout % self.layouts
+        return replace(self.environment, layout=self.environment.layout + layout_offset)
 
     def spaces(self) -> Spaces | None:
         """Return the observation and action spaces of one network.
@@ -159,6 +158,6 @@ class TeamPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 def team_plan(job: JobFile) -> TeamPlan:
     from fog_learning.core.registry import plan_of
 
-    plan = plan_of(job)[1]
+    _, plan = plan_of(job)
     assert isinstance(plan, TeamPlan)
     return plan

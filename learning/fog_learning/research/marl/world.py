@@ -74,12 +74,9 @@ class WorldTask(Machine, kw_only=True):
             ):
                 self.actions_by_slot.setdefault(self.agents[sender], actions)
                 if len(self.actions_by_slot) == self.slot_count:
-                    actions_by_slot, self.actions_by_slot, self.is_op_running, self.waiting_since = (
-                        self.actions_by_slot,
-                        None,
-                        True,
-                        now,
-                    )
+                    actions_by_slot, self.actions_by_slot = self.actions_by_slot, None
+                    self.is_op_running = True
+                    self.waiting_since = now
                     ordered_actions = tuple(actions_by_slot[slot] for slot in range(self.slot_count))
                     return [
                         RunOpOnMessage(
@@ -91,36 +88,26 @@ class WorldTask(Machine, kw_only=True):
                         )
                     ]
             case OpCompleted(self.attempt, _, metrics):
-                self.is_op_running, self.waiting_since = False, now
-                return (
-                    self._send_episode_reports(metrics, event.result)
-                    if "transitions" in metrics
-                    else self._send_observations(event.result)
-                )
+                self.is_op_running = False
+                self.waiting_since = now
+                if "transitions" in metrics:  # only the last step of the episodes reports this
+                    return self._send_episode_reports(metrics, event.result)
+                return self._send_observations(event.result)
             case Delivered("mixer", PlayEpisodes(attempt, round_number)) if is_newer_attempt(attempt, self.attempt):
-                (
-                    self.attempt,
-                    self.round,
-                    self.step_index,
-                    self.actions_by_slot,
-                    self.is_op_running,
-                    self.waiting_since,
-                ) = (
-                    attempt,
-                    round_number,
-                    -1,
-                    None,
-                    True,
-                    now,
-                )
+                self.attempt = attempt
+                self.round = round_number
+                self.step_index = -1
+                self.actions_by_slot = None
+                self.is_op_running = True
+                self.waiting_since = now
                 return [
                     RunOpOnMessage(
                         "begin_episodes",
                         {"playing": WORLD_STATE},
                         attempt,
                         {"round": round_number, "cost": self.step_flops},
-                        {"playing": WORLD_STATE},
-                        b"",
+                        into={"playing": WORLD_STATE},
+                        argument=b"",
                     )
                 ]
             case OpFailed(self.attempt, reason):
@@ -150,7 +137,8 @@ class WorldTask(Machine, kw_only=True):
         return self.round
 
     def _send_observations(self, observations: tuple[bytes, ...]) -> list[Command]:
-        self.step_index, self.actions_by_slot = self.step_index + 1, {}
+        self.step_index += 1
+        self.actions_by_slot = {}
         return [
             Send(task, Observations(self.attempt, self.step_index, observations[slot]))
             for task, slot in self.agents.items()

@@ -55,7 +55,8 @@ class OffloadingServer(Server, kw_only=True):
     def _open_round(self, now: float) -> list[Command]:
         if self.round + 1 >= self.round_log.rounds:
             # The last round calls all trainers, even slow ones, so that no row is left waiting for its node's turn.
-            self.trainers.sampler, self.trainers.backoff = None, StragglerBackoff()
+            self.trainers.sampler = None
+            self.trainers.backoff = StragglerBackoff()
         return super()._open_round(now)
 
     def _round_call(self) -> RoundCall:
@@ -105,12 +106,13 @@ class OffloadingTrainer(Trainer, kw_only=True):
 
     def _complete_update(self, update: Update) -> tuple[Update, list[Command]]:
         borrowed_rows, follow_up_commands = self.queue.finish_training(update.examples)
-        return replace(
+        completed_update = replace(
             update,
             metrics={**update.metrics, **self.queue.cost_metrics},
             generation=self.queue.generation,
             borrowed_rows=borrowed_rows,
-        ), follow_up_commands
+        )
+        return completed_update, follow_up_commands
 
     def _checkpoint_label(self, round_number: int) -> int:
         return 2 * round_number
@@ -126,14 +128,12 @@ class OffloadingTrainer(Trainer, kw_only=True):
     # the updates and remembers them until a receipt says whether they counted, is told to discard it.
 
     def _begin_call(self, call: ReceivedCall) -> list[Command]:
-        round_number, lost = call.message.round_number, call.message.lost_trainers.get(self.slot)
-        if (
-            self.row_usage_by_round
-            and round_number in self.row_usage_by_round
-            and lost is not None
-            and self.row_usage_by_round[round_number][0] < lost.generation
-        ):
-            self.channel.discard_updates(round_number)  # the server would refuse the same update again
+        round_number = call.message.round_number
+        lost = call.message.lost_trainers.get(self.slot)
+        if self.row_usage_by_round and round_number in self.row_usage_by_round and lost is not None:
+            update_generation, _ = self.row_usage_by_round[round_number]
+            if update_generation < lost.generation:
+                self.channel.discard_updates(round_number)  # the server would refuse the same update again
         return super()._begin_call(call)
 
     def _start_ops(self, call: ReceivedCall, model: Ref) -> list[Command]:
@@ -162,12 +162,10 @@ class OffloadingTrainer(Trainer, kw_only=True):
 def sum_trainer_metrics(updates: Iterable[ReceivedUpdate]) -> Metrics:
     """Sum the trainers' metrics other than the loss, and add the largest flows of rows between them."""
     all_updates = list(updates)
-    names = sorted(
-        {name for received in all_updates for name in received.metrics if not name.startswith(FLOW_PREFIX)} - {"loss"}
-    )[:MAX_SUMMED_METRICS]
-    sums = {
-        name: sum(value for received in all_updates if is_plausible(value := received.metrics.get(name, 0.0), 0.0))
-        for name in names
-    }
+    all_names = {name for received in all_updates for name in received.metrics if not name.startswith(FLOW_PREFIX)}
+    sums = {}
+    for name in sorted(all_names - {"loss"})[:MAX_SUMMED_METRICS]:
+        values = (received.metrics.get(name, 0.0) for received in all_updates)
+        sums[name] = sum(value for value in values if is_plausible(value, minimum=0.0))
     flows = (flow for received in all_updates for flow in flow_metrics_of(received.slot, received.metrics).items())
-    return sums | largest_flows((name, rows) for name, rows in flows if is_plausible(rows, 0.0))
+    return sums | largest_flows((name, rows) for name, rows in flows if is_plausible(rows, minimum=0.0))

@@ -40,6 +40,9 @@ from fog_learning.models import ModelSpec
 from fog_learning.models.sources import JointSpec, branch_spec, source_input_shape
 from fog_learning.research.vertical.settings import JointSettings, cut_points
 
+_EVALUATION_BATCH_SIZE = 512
+"""The batch size that the estimate assumes for an evaluation."""
+
 
 class JointSizes(Struct, frozen=True):
     """The sizes of a model whose cut is known. All are counts of values, not bytes."""
@@ -63,8 +66,10 @@ def joint_sizes(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int) 
 
     The blocks of a custom module count as they were measured, on one source with the job's input shape.
     """
-    bounds, joint = (*cut_points(plan, spec.block_names), len(spec.block_names)), _joint_spec(job, plan, spec, slots)
-    features, shared = tuple(map(prod, joint.feature_shapes)), joint.shared
+    bounds = (*cut_points(plan, spec.block_names), len(spec.block_names))
+    joint = _joint_spec(job, plan, spec, slots)
+    features = tuple(map(prod, joint.feature_shapes))
+    shared = joint.shared
     block_parameters = [block.parameters for block in shared.facts()]
     return JointSizes(
         features=features,
@@ -79,18 +84,20 @@ def joint_sizes(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int) 
 
 def junction_extra_flops(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int) -> tuple[float, float]:
     """Return the FLOPs that a branch and the first segment need beyond the plain model (`Segments.extra_flops`)."""
-    joint, facts = _joint_spec(job, plan, spec, slots), spec.facts()
-    joined_block, single_source_block = joint.shared.facts()[0], facts[joint.first_shared_block]
-    extra_branch_flops = fmean(branch.flops for branch in joint.branches) - sum(
-        block.flops for block in facts[: joint.first_shared_block]
-    )
-    return extra_branch_flops, float(joined_block.flops - single_source_block.flops) + 2.0 * joint_sizes(
-        job, plan, spec, slots
-    ).junction
+    joint = _joint_spec(job, plan, spec, slots)
+    block_facts = spec.facts()
+    joined_block = joint.shared.facts()[0]
+    single_source_block = block_facts[joint.first_shared_block]
+    plain_branch_flops = sum(block.flops for block in block_facts[: joint.first_shared_block])
+    extra_branch_flops = fmean(branch.flops for branch in joint.branches) - plain_branch_flops
+    wider_block_flops = float(joined_block.flops - single_source_block.flops)
+    junction_layer_flops = 2.0 * joint_sizes(job, plan, spec, slots).junction
+    return extra_branch_flops, wider_block_flops + junction_layer_flops
 
 
 def _joint_spec(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int) -> JointSpec:
-    first_shared_block, views = cut_points(plan, spec.block_names)[0], map(job.data.view, range(slots))
+    first_shared_block = cut_points(plan, spec.block_names)[0]
+    views = map(job.data.view, range(slots))
     branches = (
         branch_spec(view, job.model, spec, source_input_shape(job, spec, slot) or spec.input_shape, first_shared_block)
         for slot, view in enumerate(views)
@@ -124,71 +131,80 @@ def _requirements_for_cut(
     job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int, test_examples: int
 ) -> Requirements:
     bounds = (*cut_points(plan, spec.block_names), len(spec.block_names))
-    first_shared_block, facts, sizes, batch = (
-        bounds[0],
-        spec.facts(),
-        joint_sizes(job, plan, spec, slots),
-        job.train.batch_size,
-    )
+    first_shared_block = bounds[0]
+    block_facts = spec.facts()
+    sizes = joint_sizes(job, plan, spec, slots)
+    batch_size = job.train.batch_size
     branches = _joint_spec(job, plan, spec, slots).branches
-    flops = [
-        float(sum(block.flops for block in facts[start:end])) for start, end in zip((0, *bounds), bounds, strict=False)
-    ]
-    flops[0], flops[1] = (
-        max(float(branch_spec.flops) for branch_spec in branches),
-        flops[1] + junction_extra_flops(job, plan, spec, slots)[1],
-    )
-    feature_bytes, later_segment_flops = (
-        batch * max(row_bytes(values, plan.wire, value_bytes(job)) for values in sizes.features),
-        sum(flops[2:]),
-    )
-    segment_link_bytes = (
-        batch * row_bytes(prod(facts[bounds[1] - 1].output_shape), plan.wire, value_bytes(job))
-        if later_segment_flops
-        else 0.0
-    )
+    segment_flops = [float(sum(block.flops for block in block_facts[start:end])) for start, end in pairwise(bounds)]
+    branch_flops = max(float(branch.flops) for branch in branches)
+    _, joining_flops = junction_extra_flops(job, plan, spec, slots)
+    segment_flops[0] += joining_flops
+    junction_flops = segment_flops[0]
+    later_segment_flops = sum(segment_flops[1:])
+    feature_bytes = batch_size * max(row_bytes(values, plan.wire, value_bytes(job)) for values in sizes.features)
+    segment_link_bytes = 0.0
+    if later_segment_flops:
+        junction_output_values = prod(block_facts[bounds[1] - 1].output_shape)
+        segment_link_bytes = batch_size * row_bytes(junction_output_values, plan.wire, value_bytes(job))
     segment_phases = (
-        Phase("junction", flops[1] * batch, to="segment", bytes=segment_link_bytes),
+        Phase("junction", junction_flops * batch_size, to="segment", bytes=segment_link_bytes),
         Phase(
             "segment",
-            TRAINING_STEP_COST * later_segment_flops * batch + UPDATE_FLOPS * sum(sizes.segments[1:]),
-            len(sizes.segments) - 1,
+            TRAINING_STEP_COST * later_segment_flops * batch_size + UPDATE_FLOPS * sum(sizes.segments[1:]),
+            ops=len(sizes.segments) - 1,
             to="junction",
             bytes=segment_link_bytes,
         ),
     )
     junction_parameters = sizes.junction + sizes.segments[0]
     # The features of each source add the dispatch overhead of one block.
-    ops = 1 + slots / BENCHMARK_MODEL_BLOCKS
+    junction_ops = 1 + slots / BENCHMARK_MODEL_BLOCKS
     # The junction computes the gradient of its weights, and takes the optimiser step.
-    update_phase = Phase("junction", flops[1] * batch + UPDATE_FLOPS * junction_parameters)
+    update_phase = Phase("junction", junction_flops * batch_size + UPDATE_FLOPS * junction_parameters)
+    # The junction's remaining work before it answers, in forward passes. The gradient of its weights comes later.
+    answer_cost = (BACKWARD_PASS_COST if later_segment_flops else TRAINING_STEP_COST) - 1.0
     cycle = (
-        Phase("source", flops[0] * batch, to="junction", bytes=feature_bytes),
+        Phase("source", branch_flops * batch_size, to="junction", bytes=feature_bytes),
         *(segment_phases if later_segment_flops else ()),
         Phase(
             "junction",
-            ((BACKWARD_PASS_COST if later_segment_flops else TRAINING_STEP_COST) - 1.0) * flops[1] * batch,
-            ops,
+            answer_cost * junction_flops * batch_size,
+            junction_ops,
             to="source",
             bytes=feature_bytes,
         ),
-        Phase("source", BACKWARD_PASS_COST * flops[0] * batch + UPDATE_FLOPS * max(sizes.branches)),
+        Phase("source", BACKWARD_PASS_COST * branch_flops * batch_size + UPDATE_FLOPS * max(sizes.branches)),
     )
     examples = test_examples / max(1, len(job.data.views))
-    evaluation_flops = (
-        examples * (sum(branch_spec.flops for branch_spec in branches) + sum(flops[1:]))
-        if job.evaluation.where == "central"
-        else 0.0
-    )
+    evaluation_flops = 0.0
+    if job.evaluation.where == "central":
+        evaluation_flops = examples * (sum(branch.flops for branch in branches) + sum(segment_flops))
+    evaluation_ops = (slots + 1) * (1 + examples // _EVALUATION_BATCH_SIZE)
     # `often` is the fraction of the rounds in which a phase happens, and `rates` marks an evaluation.
-    evaluation_phase = Phase(
-        "junction", evaluation_flops, (slots + 1) * (1 + examples // 512), often=1 / job.evaluation.every, rates=True
-    )
+    evaluation_phase = Phase("junction", evaluation_flops, evaluation_ops, often=1 / job.evaluation.every, rates=True)
     # The last update of a round overlaps nothing, because the checkpoints (`saves`) need its result.
     checkpoint_phase = Phase(
-        "junction", update_phase.flops, 0.0, saves=plan.round_steps / (plan.save_every or plan.round_steps)
+        "junction", update_phase.flops, ops=0.0, saves=plan.round_steps / (plan.save_every or plan.round_steps)
     )
-    state_copies = 3 if job.train.optimizer != "sgd" else 2 if job.train.momentum else 1
+    if job.train.optimizer != "sgd":
+        state_copies = 3
+    elif job.train.momentum:
+        state_copies = 2
+    else:
+        state_copies = 1
+    parameter_copies = 2 + state_copies
+    source_activations = 2 * batch_size * max(map(activation_count, branches))
+    junction_activations = (
+        3 * batch_size * (sum(sizes.features) + activation_count(spec, first_shared_block, bounds[1]))
+    )
+    memory = {
+        "source": worker_memory_bytes(job, max(sizes.branches), source_activations, parameter_copies),
+        "junction": worker_memory_bytes(job, junction_parameters, junction_activations, parameter_copies),
+    }
+    if later_segment_flops:
+        segment_activations = 2 * batch_size * activation_count(spec, bounds[1])
+        memory["segment"] = worker_memory_bytes(job, max(sizes.segments[1:]), segment_activations, parameter_copies)
     return Requirements(
         title=f"sources joined before {spec.block_names[first_shared_block]}",
         settings=plan.cut_setting(),
@@ -197,28 +213,9 @@ def _requirements_for_cut(
         cycles=plan.round_steps,
         # The junction's update runs `beside` the sources' next forward pass, and has begun during `head_start`.
         beside=(replace(update_phase, often=1.0 - 1.0 / plan.round_steps),),
-        head_start=(Phase("junction", 0.0, 0.0, to="source", bytes=feature_bytes), cycle[-1]),
+        head_start=(Phase("junction", 0.0, ops=0.0, to="source", bytes=feature_bytes), cycle[-1]),
         round=(evaluation_phase, checkpoint_phase) if evaluation_flops else (checkpoint_phase,),
-        memory={
-            "source": worker_memory_bytes(
-                job, max(sizes.branches), 2 * batch * max(map(activation_count, branches)), 2 + state_copies
-            ),
-            "junction": worker_memory_bytes(
-                job,
-                junction_parameters,
-                3 * batch * (sum(sizes.features) + activation_count(spec, first_shared_block, bounds[1])),
-                2 + state_copies,
-            ),
-            **(
-                {
-                    "segment": worker_memory_bytes(
-                        job, max(sizes.segments[1:]), 2 * batch * activation_count(spec, bounds[1]), 2 + state_copies
-                    )
-                }
-                if later_segment_flops
-                else {}
-            ),
-        },
+        memory=memory,
     )
 
 
@@ -230,30 +227,25 @@ def traffic(
     It counts features, their gradients, and the parameters sent for averages and evaluations. The second figure is by
     the formula of Malandrino and Chiasserini 2021, which counts only features and gradients.
     """
-    slots, steps, bytes_per_value = (
-        len(job.data.views) or max((record.updates for record in records), default=1),
-        plan.round_steps,
-        value_bytes(job),
-    )
-    sizes, bounds = joint_sizes(job, plan, spec, slots), cut_points(plan, spec.block_names)
+    slots = len(job.data.views) or max((record.updates for record in records), default=1)
+    steps = plan.round_steps
+    bytes_per_value = value_bytes(job)
+    sizes = joint_sizes(job, plan, spec, slots)
+    bounds = cut_points(plan, spec.block_names)
     segment_link_values = [prod(spec.facts()[start - 1].output_shape) for start in bounds[1:]]
     formula_bytes = paper_bytes = 0.0
     for record in records:
         present_slots = [slot for slot in range(slots) if Slots.in_bits(slot, record.slots)]
         paper_bytes += 2 * record.examples * sum(sizes.features[slot] for slot in present_slots) * bytes_per_value
-        formula_bytes += (
-            2
-            * record.examples
-            * sum(row_bytes(sizes.features[slot], plan.wire, bytes_per_value) for slot in present_slots)
-        )
+        feature_bytes = sum(row_bytes(sizes.features[slot], plan.wire, bytes_per_value) for slot in present_slots)
+        formula_bytes += 2 * record.examples * feature_bytes
         formula_bytes += record.examples * sum(
             2 * row_bytes(values, plan.wire, bytes_per_value) + target_bytes(spec.classes)
             for values in segment_link_values
         )
         branch_bytes = sum(sizes.branches[slot] for slot in present_slots) * bytes_per_value
-        formula_bytes += (
-            2 * branch_bytes * (steps / plan.average_branches_every if plan.average_branches_every else 0.0)
-        )
+        averages_per_round = steps / plan.average_branches_every if plan.average_branches_every else 0.0
+        formula_bytes += 2 * branch_bytes * averages_per_round
         if collects_parameters(job, record.round):
             formula_bytes += branch_bytes + bytes_per_value * sum(sizes.segments[1:])
     return TrafficEstimate(steps * len(records), formula_bytes, paper_bytes)

@@ -91,6 +91,9 @@ from fog_learning.research.vertical.messages import (
 from fog_learning.research.vertical.step_schedule import StepSchedule
 
 GRADS = Handle("grads")
+"""A backward pass whose weight gradients and optimiser step are deferred."""
+_ALWAYS_FATAL_TAGS = ("init", "aligned", "rated", "whole")
+"""The tags of the ops whose failure ends the job even if they do not belong to the current step."""
 
 
 class JunctionTask(MultiTimerMachine, kw_only=True):
@@ -203,8 +206,9 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
                 return self._on_label_report(sender, report, now)
             case Delivered(sender, MemberStepFailed() as failure) if self._is_valid_sender(
                 sender, failure.member_index
-            ) and self._is_for_step(failure, self.completed_steps + 1):
-                return self.round_log.fail(f"{sender} cannot do step {failure.step_number}: {failure.reason}")
+            ):
+                if self._is_for_step(failure, self.completed_steps + 1):
+                    return self.round_log.fail(f"{sender} cannot do step {failure.step_number}: {failure.reason}")
             case Delivered(sender, Forward() as forward) if self.sources.get(forward.member_index) == sender:
                 if (
                     self.phase not in ("starting", "calling")
@@ -219,64 +223,65 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
                 and self._is_for_step(backward, self.completed_steps + 1)
             ):
                 assert self.graph is not None
-                graph, self.graph, self.loss = self.graph, None, backward.loss
+                graph = self.graph
+                self.graph = None
+                self.loss = backward.loss
                 return [self._start_op("segment_step", "stepped", {"graph": graph, "gradient": backward.gradient}, now)]
             case Delivered(sender, Parameters() as parameters) if self._is_valid_sender(
                 sender, parameters.member_index
             ):
-                if self._is_for_step(parameters, self.completed_steps) or self._is_for_step(
-                    parameters, self.completed_steps + 1
-                ):
-                    self.parameters[
-                        f"{'segment' if sender in self.segments else 'branch'}{parameters.member_index}"
-                    ] = parameters
+                is_for_finished_step = self._is_for_step(parameters, self.completed_steps)
+                if is_for_finished_step or self._is_for_step(parameters, self.completed_steps + 1):
+                    part_kind = "segment" if sender in self.segments else "branch"
+                    self.parameters[f"{part_kind}{parameters.member_index}"] = parameters
                     return self._continue_if_collected(now)
             case TimerFired():
                 return self._on_source_timeout(now)
             case OpCompleted(("aligned",), refs, metrics):
-                self.labelled_examples, self.example_ids, self.examples_by_slot = refs["rows"], refs["ids"], {}
-                self.held_out_examples, self.held_out_ids = refs.get("held"), refs.get("held_ids")
+                self.labelled_examples = refs["rows"]
+                self.example_ids = refs["ids"]
+                self.examples_by_slot = {}
+                self.held_out_examples = refs.get("held")
+                self.held_out_ids = refs.get("held_ids")
                 self.slots_with_same_examples = tuple(slot for slot in self.sources if metrics.get(f"same{slot}"))
                 return self._resume_training(now)
-            case OpCompleted(("joined", *step_key), refs, metrics) if step_key == [*self._step_key()]:
-                self.graph, self.batch_examples, self.phase, self.waiting_since = (
-                    GRAPH,
-                    int(metrics["examples"]),
-                    "above",
-                    now,
-                )
+            case OpCompleted(("joined", *step_key), refs, metrics) if self._is_current_step(step_key):
+                self.graph = GRAPH
+                self.batch_examples = int(metrics["examples"])
+                self.phase = "above"
+                self.waiting_since = now
                 return [Send(self.segments[0], Forward(*self._step_key(), 0, refs["features"]), once=True)]
-            case OpCompleted(("stepped", *step_key), refs, metrics) if step_key == [*self._step_key()]:
+            case OpCompleted(("stepped", *step_key), refs, metrics) if self._is_current_step(step_key):
                 return self._on_step_computed(refs, metrics, now)
-            case OpCompleted(("mean", *step_key), refs) if step_key == [*self._step_key()]:
+            case OpCompleted(("mean", *step_key), refs) if self._is_current_step(step_key):
                 return self._on_branches_averaged(refs["local"], now)
-            case OpCompleted(("resized", *step_key), refs) if step_key == [*self._step_key()]:
-                self.weights, self.opt = refs["weights"], refs["opt"]
-                self.last_learned_steps = {
-                    slot: step for slot, step in self.last_learned_steps.items() if slot not in self._slots_to_forget()
-                } | self.rejoining_slots
+            case OpCompleted(("resized", *step_key), refs) if self._is_current_step(step_key):
+                self.weights = refs["weights"]
+                self.opt = refs["opt"]
+                forgotten_slots = self._slots_to_forget()
+                kept_steps = {
+                    slot: step for slot, step in self.last_learned_steps.items() if slot not in forgotten_slots
+                }
+                self.last_learned_steps = kept_steps | self.rejoining_slots
                 return self._checkpoint_and_continue(now)
-            case OpCompleted(("rated", round_or_step), _, metrics):
-                full_model = Handle(f"whole{round_or_step}") if self.round_log.keeps_models else None
+            case OpCompleted(("rated", round_number), _, metrics):
+                full_model = Handle(f"whole{round_number}") if self.round_log.keeps_models else None
+                round_metrics = {**evaluation_metrics(metrics), **contribution_metrics(metrics)}
                 return self._defer_unsafe_closes(
-                    self.round_log.record_evaluation(
-                        int(round_or_step), {**evaluation_metrics(metrics), **contribution_metrics(metrics)}, full_model
-                    )
+                    self.round_log.record_evaluation(int(round_number), round_metrics, full_model)
                 )
             case OpCompleted(("whole",), refs):
-                close_commands, self.pending_records = [CloseRound(record) for record in self.pending_records], []
+                close_commands = [CloseRound(record) for record in self.pending_records]
+                self.pending_records = []
                 return [*close_commands, *self.round_log.finish(refs["weights"])]
-            case OpFailed(("updated", round_or_step), reason):
-                return self.round_log.fail(f"the update failed in step {round_or_step}: {reason}")
-            case OpFailed((op_kind, *step_key), reason) if op_kind in (
-                "init",
-                "aligned",
-                "rated",
-                "whole",
-            ) or step_key == [*self._step_key()]:
-                return self.round_log.fail(
-                    f"{op_kind} failed in step {self.completed_steps + 1}: {reason}" if op_kind != "aligned" else reason
-                )
+            case OpFailed(("updated", step_number), reason):
+                return self.round_log.fail(f"the update failed in step {step_number}: {reason}")
+            case OpFailed((op_kind, *step_key), reason) if op_kind in _ALWAYS_FATAL_TAGS or self._is_current_step(
+                step_key
+            ):
+                if op_kind == "aligned":
+                    return self.round_log.fail(reason)
+                return self.round_log.fail(f"{op_kind} failed in step {self.completed_steps + 1}: {reason}")
         return []
 
     def waiting(self, now: float) -> Waiting | None:
@@ -314,11 +319,8 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         The wait has a deadline only if all missing tasks are sources and another source is there.
         """
         has_other_sources = len(self._active_slots()) > len(missing_tasks) or self.rejoining_slots
-        deadline_at = (
-            self.waiting_since + self.wait_s
-            if missing_tasks and has_other_sources and not set(missing_tasks) & set(self.segments)
-            else None
-        )
+        only_sources_missing = bool(missing_tasks) and set(missing_tasks).isdisjoint(self.segments)
+        deadline_at = self.waiting_since + self.wait_s if only_sources_missing and has_other_sources else None
         consequence = f"continues without {'it' if len(missing_tasks) == 1 else 'them'}"
         return Waiting(
             subject,
@@ -338,10 +340,8 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         if slot in self.rejoining_slots:
             return f"{task} is back and takes part again after the next checkpoint"
         last_learned_step = self.last_learned_steps.get(slot, 0)
-        return (
-            f"{task} takes no part {f'from step {last_learned_step + 1} on' if last_learned_step else 'yet'}; "
-            "its features count as 0 until it is back"
-        )
+        since = f"from step {last_learned_step + 1} on" if last_learned_step else "yet"
+        return f"{task} takes no part {since}; its features count as 0 until it is back"
 
     def progress(self) -> int:
         return min(1 + self.completed_steps // self.schedule.round_steps, self.schedule.rounds)
@@ -352,7 +352,8 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         The pending rounds are closed first. The job fails if the other tasks' parameters have not come yet.
         """
         segment_count = sum(name.startswith("segment") for name in self.parameters)
-        if self.weights is None or segment_count < len(self.segments) or len(self.parameters) == segment_count:
+        branch_count = len(self.parameters) - segment_count
+        if self.weights is None or segment_count < len(self.segments) or branch_count == 0:
             return self.round_log.fail(f"{reason}; there was no model yet")
         return [*self._pending_evaluation_ops(), self._full_model_op(("whole",), {})]
 
@@ -363,9 +364,10 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         self.sources |= {peer.slot: peer.task for peer in roster if peer.role == "source"}
         # A restart changes the worker's `incarnation` number, and a move changes the node.
         junction_peer = next((peer for peer in roster if peer.role == "junction"), None)
-        self.junction_instance = (
-            "" if junction_peer is None else f"{junction_peer.node}.{junction_peer.incarnation}.{junction_peer.since}"
-        )
+        if junction_peer is None:
+            self.junction_instance = ""
+        else:
+            self.junction_instance = f"{junction_peer.node}.{junction_peer.incarnation}.{junction_peer.since}"
 
     def _active_slots(self) -> list[int]:
         return sorted(slot for slot in self.sources if slot not in self.absent_slots)
@@ -378,7 +380,9 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
 
     def _begin_roll_call(self, now: float) -> list[Command]:
         """Start a new generation, and ask all tasks to roll back to the junction's label."""
-        self.phase, self.waiting_since, self.generation = "calling", now, self.generation + 1
+        self.phase = "calling"
+        self.waiting_since = now
+        self.generation += 1
         self.label_reports = {}
         return [
             *(self._rollback_request(task, slot) for slot, task in sorted(self.sources.items())),
@@ -387,15 +391,9 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
 
     def _rollback_request(self, task: str, slot: int = -1) -> Send:
         """Return the request for one task. An absent source is asked for the label at which it stopped learning."""
+        step = self.last_learned_steps.get(slot, 0) if slot in self.absent_slots else self.completed_steps
         return Send(
-            task,
-            RollbackRequest(
-                self.junction_instance,
-                self.generation,
-                self.schedule.label_after_step(
-                    self.last_learned_steps.get(slot, 0) if slot in self.absent_slots else self.completed_steps
-                ),
-            ),
+            task, RollbackRequest(self.junction_instance, self.generation, self.schedule.label_after_step(step))
         )
 
     def _on_task_joined(self, peer: Peer, now: float) -> list[Command]:
@@ -417,14 +415,15 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
 
     def _on_label_report(self, sender: str, report: LabelReport, now: float) -> list[Command]:
         if (report.junction_instance, report.generation) != (self.junction_instance, self.generation):
-            return (
-                []
-                if self.phase == "starting"
-                else [self._rollback_request(sender, -1 if sender in self.segments else report.member_index)]
-            )
+            if self.phase == "starting":
+                return []
+            slot = -1 if sender in self.segments else report.member_index
+            return [self._rollback_request(sender, slot)]
         if sender not in self.segments and report.member_index in self.absent_slots:
             self.rejoining_slots[report.member_index] = report.last_learned_step
-            return [] if self._active_slots() or self.phase != "calling" else self._begin_if_all_reported(now)
+            if self.phase == "calling" and not self._active_slots():
+                return self._begin_if_all_reported(now)
+            return []
         if self.phase != "calling":
             return []
         self.label_reports[sender] = report
@@ -432,24 +431,26 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
             self.examples_by_slot[report.member_index] = report.labelled_examples
         return self._begin_if_all_reported(now)
 
+    def _is_lagging(self, task: str, report: LabelReport) -> bool:
+        """Whether the task has lost steps that the junction knows it to have taken."""
+        if task in self.segments:
+            return report.last_learned_step < self.completed_steps
+        return report.last_learned_step < self.last_learned_steps.get(report.member_index, 0)
+
     def _begin_if_all_reported(self, now: float) -> list[Command]:
         active_slots = self._active_slots()
-        if not (active_slots or self.rejoining_slots) or any(
-            task not in self.label_reports for task in (*(self.sources[slot] for slot in active_slots), *self.segments)
-        ):
+        if not active_slots and not self.rejoining_slots:
             return []
-        lagging_reports = [
-            report
-            for task, report in self.label_reports.items()
-            if report.last_learned_step
-            < (self.completed_steps if task in self.segments else self.last_learned_steps.get(report.member_index, 0))
-        ]
+        expected_tasks = (*(self.sources[slot] for slot in active_slots), *self.segments)
+        if any(task not in self.label_reports for task in expected_tasks):
+            return []
+        lagging_reports = [report for task, report in self.label_reports.items() if self._is_lagging(task, report)]
         oldest_usable_label = self.schedule.label_after_step(self.completed_steps - 2 * self.schedule.checkpoint_every)
-        if usable_labels := [
-            report.label
-            for report in lagging_reports
-            if oldest_usable_label <= report.label < self.schedule.label_after_step(self.completed_steps)
-        ]:
+        current_label = self.schedule.label_after_step(self.completed_steps)
+        usable_labels = [
+            report.label for report in lagging_reports if oldest_usable_label <= report.label < current_label
+        ]
+        if usable_labels:
             self.safe_label = min(usable_labels)
             return self._roll_back()
         # The other lagging tasks have lost all checkpoints. A source starts from scratch, at first without any
@@ -460,10 +461,8 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
             if self.sources.get(report.member_index) in self.label_reports
             and self.label_reports[self.sources[report.member_index]] is report
         }
-        self.absent_slots, self.rejoining_slots = (
-            tuple(sorted({*self.absent_slots, *restarted_slots})),
-            self.rejoining_slots | restarted_slots,
-        )
+        self.absent_slots = tuple(sorted({*self.absent_slots, *restarted_slots}))
+        self.rejoining_slots = self.rejoining_slots | restarted_slots
         if self.labelled_examples is None:
             self.phase = "computing"
             return [
@@ -481,11 +480,7 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         if self.phase not in ("calling", "features", "parameters") or now < self.waiting_since + self.wait_s:
             return []
         self.waiting_since = now
-        responding_slots = (
-            {slot for slot in self._active_slots() if self.sources[slot] in self.label_reports}
-            if self.phase == "calling"
-            else self._responding_slots()
-        )
+        responding_slots = self._responding_slots()
         silent_sources = tuple(slot for slot in self._active_slots() if slot not in responding_slots)
         if not silent_sources or not (responding_slots or self.rejoining_slots):
             return []
@@ -496,11 +491,8 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         return self._begin_if_all_reported(now)
 
     def _is_for_step(self, message: Forward | Backward | Parameters | MemberStepFailed, step_number: int) -> bool:
-        return (message.junction_instance, message.generation, message.step_number) == (
-            self.junction_instance,
-            self.generation,
-            step_number,
-        )
+        message_key = (message.junction_instance, message.generation, message.step_number)
+        return message_key == (self.junction_instance, self.generation, step_number)
 
     def _on_restored(self, label: int, reason: str, now: float) -> list[Command]:
         """Continue from a checkpoint.
@@ -513,19 +505,22 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         if reason:
             self.safe_label = label  # it was known to be safe before the rollback
         self.absent_slots = tuple(sorted({*self.absent_slots, *map(int, lost_slots.split())}))
-        self.graph, self.rejoining_slots, self.features = None, {}, {}
-        return [
-            *self._pending_evaluation_ops(),
-            *(self._final_ops() if self.completed_steps == self.schedule.total_steps else self._begin_roll_call(now)),
-        ]
+        self.graph = None
+        self.rejoining_slots = {}
+        self.features = {}
+        evaluation_ops = self._pending_evaluation_ops()
+        if self.completed_steps == self.schedule.total_steps:
+            return [*evaluation_ops, *self._final_ops()]
+        return [*evaluation_ops, *self._begin_roll_call(now)]
 
     def _responding_slots(self) -> set[int]:
+        """Return the slots of the sources that have sent what this phase waits for."""
+        if self.phase == "calling":
+            return {slot for slot in self._active_slots() if self.sources[slot] in self.label_reports}
+        if self.phase == "features":
+            return set(self.features)
         missing = self._missing_parameters()
-        return (
-            set(self.features)
-            if self.phase == "features"
-            else {slot for slot in self._active_slots() if f"branch{slot}" not in missing}
-        )
+        return {slot for slot in self._active_slots() if f"branch{slot}" not in missing}
 
     def _resume_training(self, now: float) -> list[Command]:
         self.safe_label = self.schedule.label_after_step(self.completed_steps)
@@ -535,6 +530,9 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
 
     def _step_key(self) -> tuple[str, int, int]:
         return self.junction_instance, self.generation, self.completed_steps + 1
+
+    def _is_current_step(self, step_key: list[str | int]) -> bool:
+        return tuple(step_key) == self._step_key()
 
     def _start_op(
         self,
@@ -546,13 +544,16 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
     ) -> RunOp:
         """Run an op on the parameters of this segment, which it may change in place."""
         assert self.weights is not None
-        self.phase, self.waiting_since = "computing", now
-        refs, into = {**refs, "weights": self.weights}, {"weights": WEIGHTS, "opt": OPT}
+        self.phase = "computing"
+        self.waiting_since = now
+        refs = {**refs, "weights": self.weights}
+        into = {"weights": WEIGHTS, "opt": OPT}
         if op == "segment_forward":
             into = {"graph": GRAPH}
         elif tag == "stepped" and not self.schedule.ends_round(self.completed_steps + 1):
             # Defer the optimiser step, except at the end of a round, where a checkpoint needs the updated weights.
-            into, extra_params = {"grads": GRADS}, {"defer": 1}
+            into = {"grads": GRADS}
+            extra_params = {"defer": 1}
         elif self.opt is not None:
             refs["opt"] = self.opt
         return RunOp(
@@ -566,16 +567,16 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
             "rows": self.labelled_examples,
             **{f"features{slot}": forward.features for slot, forward in sorted(self.features.items())},
         }
-        return [
-            self._start_op("segment_forward", "joined", refs, now)
-            if self.segments
-            else self._start_op("segment_loss", "stepped", refs, now)
-        ]
+        if self.segments:
+            return [self._start_op("segment_forward", "joined", refs, now)]
+        return [self._start_op("segment_loss", "stepped", refs, now)]
 
     def _on_step_computed(self, refs: dict[str, Ref], metrics: Metrics, now: float) -> list[Command]:
         """Give each source its gradient, and count the step."""
         update_ops = [self._deferred_update_op()] if "grads" in refs else []
-        self.weights, self.opt, self.loss = WEIGHTS, OPT, metrics.get("loss", self.loss)
+        self.weights = WEIGHTS
+        self.opt = OPT
+        self.loss = metrics.get("loss", self.loss)
         # Make room for the next step's features, which may come before this step has all its parameters.
         features, self.features = self.features, {}
         commands: list[Command] = [
@@ -589,7 +590,8 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
             self.safe_label = self.schedule.label_after_step(self.completed_steps)
         self.completed_steps += 1
         self.last_learned_steps |= dict.fromkeys(features, self.completed_steps)
-        self.phase, self.waiting_since = "parameters", now
+        self.phase = "parameters"
+        self.waiting_since = now
         return [
             *commands,
             ReportMetric("loss", self.loss),
@@ -601,7 +603,9 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
     def _deferred_update_op(self) -> RunOp:
         """Return the op that finishes a deferred optimiser step. Later ops are queued behind it."""
         assert self.weights is not None
-        refs = {"weights": self.weights, "grads": GRADS, **({"opt": self.opt} if self.opt is not None else {})}
+        refs: dict[str, Ref] = {"weights": self.weights, "grads": GRADS}
+        if self.opt is not None:
+            refs["opt"] = self.opt
         return RunOp(
             "segment_update",
             refs,
@@ -614,7 +618,8 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         if not self.schedule.ends_round(self.completed_steps):
             return []
         self.round_log.round = self.completed_steps // self.schedule.round_steps
-        record, self.step_sums = self.step_sums.round_record(self.round_log.round, now, slots.bits()), StepSums()
+        record = self.step_sums.round_record(self.round_log.round, now, slots.bits())
+        self.step_sums = StepSums()
         return self._defer_unsafe_closes(
             self.round_log.close(record, rate=self.schedule.is_evaluation_step(self.completed_steps))
         )
@@ -633,17 +638,12 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
 
     def _missing_parameters(self) -> list[str]:
         """Return the names of the parameters that are still expected after this step."""
-        names = (
-            [f"branch{slot}" for slot in self._active_slots()]
-            if self.schedule.is_collection_step(self.completed_steps)
-            or self.schedule.is_averaging_step(self.completed_steps)
-            else []
-        )
-        names += (
-            [f"segment{segment_number}" for segment_number in range(1, len(self.segments) + 1)]
-            if self.schedule.is_collection_step(self.completed_steps)
-            else []
-        )
+        collects_all = self.schedule.is_collection_step(self.completed_steps)
+        names = []
+        if collects_all or self.schedule.is_averaging_step(self.completed_steps):
+            names += [f"branch{slot}" for slot in self._active_slots()]
+        if collects_all:
+            names += [f"segment{segment_number}" for segment_number in range(1, len(self.segments) + 1)]
         received = {
             name: message
             for name, message in self.parameters.items()
@@ -671,7 +671,8 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
             return []
         if not self._is_average_pending():
             return self._finish_step(now)
-        self.phase, active_slots = "computing", self._active_slots()
+        self.phase = "computing"
+        active_slots = self._active_slots()
         refs = {f"local{slot}": self.parameters[f"branch{slot}"].weights for slot in active_slots}
         return [RunOp("split_mean", refs, ("mean", *self._step_key()), {f"examples{slot}": 1 for slot in active_slots})]
 
@@ -681,7 +682,9 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
             self.parameters[f"branch{slot}"] = Parameters(
                 self.junction_instance, self.generation, self.completed_steps, slot, mean
             )
-        self.last_averaged_step, self.phase, self.waiting_since = self.completed_steps, "parameters", now
+        self.last_averaged_step = self.completed_steps
+        self.phase = "parameters"
+        self.waiting_since = now
         sends = [
             Send(self.sources[slot], MeanBranch(self.junction_instance, self.generation, self.completed_steps, mean))
             for slot in active_slots
@@ -704,40 +707,37 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         can_evaluate = self.held_out_examples is None or any(
             parameters.held_out_features is not None for parameters in self.parameters.values()
         )
-        return (
-            self._evaluation_ops(round_number)
-            if can_evaluate
-            else self._defer_unsafe_closes(self.round_log.record_evaluation(round_number))
-        )
+        if can_evaluate:
+            return self._evaluation_ops(round_number)
+        return self._defer_unsafe_closes(self.round_log.record_evaluation(round_number))
 
     def _evaluation_ops(self, round_number: int) -> list[Command]:
         """Evaluate the model with the sources that took part in this round, whoever has left or joined since."""
         record = self.round_log.record(round_number)
         assert self.weights is not None and record is not None
         absent_branches = {f"branch{slot}" for slot in self.sources if not Slots.in_bits(slot, record.slots)}
-        weights_by_name = {
+        refs = {
             name: parameters.weights
             for name, parameters in sorted(self.parameters.items())
             if name not in absent_branches
         }
-        keep_model_ops = (
-            [self._full_model_op(("kept", round_number), {"weights": Handle(f"whole{round_number}")})]
-            if self.round_log.keeps_models
-            else []
-        )
+        keep_model_ops = []
+        if self.round_log.keeps_models:
+            full_model = Handle(f"whole{round_number}")
+            keep_model_ops.append(self._full_model_op(("kept", round_number), {"weights": full_model}))
         if self.held_out_examples is not None:
-            weights_by_name |= {
+            refs |= {
                 name.replace("branch", "held"): parameters.held_out_features
                 for name, parameters in self.parameters.items()
-                if name in weights_by_name and parameters.held_out_features is not None
+                if name in refs and parameters.held_out_features is not None
             }
-            weights_by_name["rows"] = self.held_out_examples
+            refs["rows"] = self.held_out_examples
         # The op `joint_rate` evaluates the model. With `worth`, it also measures each source's contribution.
         return [
             *keep_model_ops,
             RunOp(
                 "joint_rate",
-                {"segment0": self.weights, **weights_by_name},
+                {"segment0": self.weights, **refs},
                 ("rated", round_number),
                 {"worth": int(self.schedule.measures_contributions(round_number))},
             ),
@@ -746,23 +746,15 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
     # -- the next step ---------------------------------------------------------------------
 
     def _finish_step(self, now: float) -> list[Command]:
-        evaluation_ops = (
-            self._evaluation_ops(self.round_log.round) if self.schedule.is_evaluation_step(self.completed_steps) else []
-        )
+        evaluation_ops: list[Command] = []
+        if self.schedule.is_evaluation_step(self.completed_steps):
+            evaluation_ops = self._evaluation_ops(self.round_log.round)
         if self.completed_steps == self.schedule.total_steps:
-            return [
-                *evaluation_ops,
-                *self._final_ops(),
-                SaveCheckpoint(self.schedule.label_after_step(self.completed_steps)),
-            ]
-        return [
-            *evaluation_ops,
-            *(
-                self._checkpoint_and_continue(now)
-                if self.schedule.is_checkpoint_step(self.completed_steps)
-                else self._await_features(now)
-            ),
-        ]
+            label = self.schedule.label_after_step(self.completed_steps)
+            return [*evaluation_ops, *self._final_ops(), SaveCheckpoint(label)]
+        if self.schedule.is_checkpoint_step(self.completed_steps):
+            return [*evaluation_ops, *self._checkpoint_and_continue(now)]
+        return [*evaluation_ops, *self._await_features(now)]
 
     def _final_ops(self) -> list[Command]:
         self.phase = "ending"
@@ -778,25 +770,16 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         column_changes |= {f"drop{slot}": 1 for slot in self._slots_to_forget()}
         if column_changes and self.can_resize:
             return [self._start_op("resize_junction", "resized", {}, now, column_changes)]
-        self.absent_slots, self.rejoining_slots = (
-            tuple(slot for slot in self.absent_slots if slot not in self.rejoining_slots),
-            {},
-        )
+        self.absent_slots = tuple(slot for slot in self.absent_slots if slot not in self.rejoining_slots)
+        self.rejoining_slots = {}
         # Keep the held-out features out of the checkpoint.
         self.parameters = {
             name: replace(parameters, held_out_features=None) for name, parameters in self.parameters.items()
         }
-        begin_sends = [
-            Send(
-                self.sources[slot],
-                BeginStep(
-                    *self._step_key(),
-                    None if slot in self.slots_with_same_examples else self.example_ids,
-                    self.held_out_ids,
-                ),
-            )
-            for slot in self._active_slots()
-        ]
+        begin_sends = []
+        for slot in self._active_slots():
+            example_ids = None if slot in self.slots_with_same_examples else self.example_ids
+            begin_sends.append(Send(self.sources[slot], BeginStep(*self._step_key(), example_ids, self.held_out_ids)))
         return [
             *self._await_features(now),
             *begin_sends,
@@ -815,5 +798,6 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         ]
 
     def _await_features(self, now: float) -> list[Command]:
-        self.phase, self.waiting_since = "features", now
+        self.phase = "features"
+        self.waiting_since = now
         return self._join_if_ready(now)

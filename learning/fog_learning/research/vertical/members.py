@@ -88,7 +88,7 @@ class MemberTask(Machine):
         match event:
             case Delivered(sender, RollbackRequest() as message):
                 return self._on_rollback_request(sender, message, now)
-            case OpFailed((op_kind, *step_key), reason) if op_kind == "init" or step_key == [*self._step_key()]:
+            case OpFailed((op_kind, *step_key), reason) if op_kind == "init" or self._is_current_step(step_key):
                 self._set_waiting("the junction", now)
                 return [
                     Send(
@@ -105,18 +105,22 @@ class MemberTask(Machine):
         return min(1 + self.completed_steps // self.schedule.round_steps, self.schedule.rounds)
 
     def _set_waiting(self, waiting_for: str, now: float) -> None:
-        self.waiting_for, self.waiting_since = waiting_for, now
+        self.waiting_for = waiting_for
+        self.waiting_since = now
 
     def _step_key(self) -> tuple[str, int, int]:
         """Return what identifies the running step in messages and op tags."""
         return self.junction_instance, self.generation, self.completed_steps + 1
 
-    def _is_for_step(self, message: Forward | BeginStep, step_number: int) -> bool:
-        return (message.junction_instance, message.generation, message.step_number) == (
-            self.junction_instance,
-            self.generation,
-            step_number,
-        )
+    def _is_current_step(self, step_key: list[str | int]) -> bool:
+        return tuple(step_key) == self._step_key()
+
+    def _checkpoint(self) -> SaveCheckpoint:
+        return SaveCheckpoint(self.schedule.label_after_step(self.completed_steps))
+
+    def _is_for_step(self, message: Forward | Backward | MeanBranch | BeginStep, step_number: int) -> bool:
+        message_key = (message.junction_instance, message.generation, message.step_number)
+        return message_key == (self.junction_instance, self.generation, step_number)
 
     def _on_started(self, roster: tuple[Peer, ...], now: float) -> None:
         """Find the junction in `roster`, the job's live tasks."""
@@ -127,14 +131,12 @@ class MemberTask(Machine):
         """Save the initial weights as checkpoint 0, so that there is always one, and report to the junction."""
         self.weights = weights
         pending_rollback, self.pending_rollback = self.pending_rollback, None
-        answer = (
-            self._on_rollback_request(self.junction_task, pending_rollback, now)
-            if pending_rollback
-            else [self._label_report()]
-            if self.junction_task
-            else []
-        )
-        return [SaveCheckpoint(0), *answer]
+        commands: list[Command] = [SaveCheckpoint(0)]
+        if pending_rollback:
+            commands += self._on_rollback_request(self.junction_task, pending_rollback, now)
+        elif self.junction_task:
+            commands.append(self._label_report())
+        return commands
 
     def _on_restored(self, roster: tuple[Peer, ...], reason: str, now: float) -> list[Command]:
         """Continue from a checkpoint.
@@ -142,7 +144,8 @@ class MemberTask(Machine):
         After a rollback, `reason` holds the generation, instance and task of the junction that asked for it. It is
         empty after a crash or a move.
         """
-        self.graph, self.has_advanced = None, False
+        self.graph = None
+        self.has_advanced = False
         self._set_waiting("the junction", now)
         if not reason:
             self.junction_instance = ""  # messages for the instance that was lost are out of date
@@ -153,10 +156,8 @@ class MemberTask(Machine):
 
     def _on_rollback_request(self, sender: str, message: RollbackRequest, now: float) -> list[Command]:
         """Roll back to the requested label if necessary, and report the label."""
-        if self.has_advanced and (message.junction_instance, message.generation) == (
-            self.junction_instance,
-            self.generation,
-        ):
+        roll_call = (message.junction_instance, message.generation)
+        if self.has_advanced and roll_call == (self.junction_instance, self.generation):
             return []  # a repeated message
         self.junction_task = sender
         if self.weights is None:
@@ -164,7 +165,8 @@ class MemberTask(Machine):
             return []
         if self.has_advanced or self.completed_steps > self.schedule.step_of_label(message.label):
             return [RollBack(message.label, f"{message.generation} {message.junction_instance} {sender}")]
-        self.junction_instance, self.generation = message.junction_instance, message.generation
+        self.junction_instance = message.junction_instance
+        self.generation = message.generation
         self._set_waiting("the junction", now)
         return [self._label_report()]
 
@@ -198,7 +200,10 @@ class MemberTask(Machine):
 
     def _with_weights_and_opt(self, refs: dict[str, Ref]) -> dict[str, Ref]:
         assert self.weights is not None
-        return {**refs, "weights": self.weights, **({"opt": self.opt} if self.opt is not None else {})}
+        inputs = {**refs, "weights": self.weights}
+        if self.opt is not None:
+            inputs["opt"] = self.opt
+        return inputs
 
 
 class SegmentTask(MemberTask):
@@ -221,28 +226,23 @@ class SegmentTask(MemberTask):
                 return self._on_initial_weights(refs["weights"], now)
             case Restored(_, roster, reason):
                 return self._on_restored(roster, reason, now)
-            case Delivered(_, Forward() as message) if not self.is_in_step and self._is_for_step(
-                message, self.completed_steps + 1 if self.has_advanced else message.step_number
-            ):
-                self.has_advanced, self.completed_steps = True, message.step_number - 1
+            case Delivered(_, Forward() as message) if self._accepts_features(message):
+                self.has_advanced = True
+                self.completed_steps = message.step_number - 1
                 self.is_in_step = True
                 self._set_waiting("", now)
-                refs, into = {"features0": message.features}, {"graph": GRAPH}
-                if not self.next_task:
-                    refs, into = self._with_weights_and_opt(refs), {"weights": WEIGHTS, "opt": OPT}
-                else:
+                refs = {"features0": message.features}
+                if self.next_task:
                     assert self.weights is not None
+                    op = "segment_forward"
                     refs["weights"] = self.weights
-                return [
-                    RunOp(
-                        "segment_forward" if self.next_task else "segment_loss",
-                        refs,
-                        ("forward", *self._step_key()),
-                        self._op_params(),
-                        into,
-                    )
-                ]
-            case OpCompleted(("forward", *step_key), refs, metrics) if step_key == [*self._step_key()]:
+                    into = {"graph": GRAPH}
+                else:
+                    op = "segment_loss"
+                    refs = self._with_weights_and_opt(refs)
+                    into = {"weights": WEIGHTS, "opt": OPT}
+                return [RunOp(op, refs, ("forward", *self._step_key()), self._op_params(), into)]
+            case OpCompleted(("forward", *step_key), refs, metrics) if self._is_current_step(step_key):
                 if not self.next_task:
                     return self._finish_step(refs, metrics["loss"], now)
                 self.graph = GRAPH
@@ -250,13 +250,12 @@ class SegmentTask(MemberTask):
                 return [
                     Send(self.next_task, Forward(*self._step_key(), self.member_index, refs["features"]), once=True)
                 ]
-            case Delivered(_, Backward(junction_instance, generation, step_number, gradient, loss)) if (
-                junction_instance,
-                generation,
-                step_number,
-            ) == self._step_key() and self.graph is not None:
-                refs = self._with_weights_and_opt({"graph": self.graph, "gradient": gradient})
-                self.graph, self.loss = None, loss
+            case Delivered(_, Backward() as backward) if (
+                self._is_for_step(backward, self.completed_steps + 1) and self.graph is not None
+            ):
+                refs = self._with_weights_and_opt({"graph": self.graph, "gradient": backward.gradient})
+                self.graph = None
+                self.loss = backward.loss
                 self._set_waiting("", now)
                 return [
                     RunOp(
@@ -267,32 +266,34 @@ class SegmentTask(MemberTask):
                         {"weights": WEIGHTS, "opt": OPT},
                     )
                 ]
-            case OpCompleted(("step", *step_key), refs) if step_key == [*self._step_key()]:
+            case OpCompleted(("step", *step_key), refs) if self._is_current_step(step_key):
                 return self._finish_step(refs, self.loss, now)
         return super().step(event, now)
+
+    def _accepts_features(self, message: Forward) -> bool:
+        """Whether the message begins the next step. After a start or a restore, it may name any step."""
+        expected_step = self.completed_steps + 1 if self.has_advanced else message.step_number
+        return not self.is_in_step and self._is_for_step(message, expected_step)
 
     def _op_params(self) -> dict[str, float | int | str]:
         return {"segment": self.member_index, "step": self.completed_steps + 1}
 
     def _finish_step(self, refs: dict[str, Ref], loss: float, now: float) -> list[Command]:
         step_key = self._step_key()
-        self.weights, self.opt, self.completed_steps, self.is_in_step = (
-            refs["weights"],
-            refs["opt"],
-            self.completed_steps + 1,
-            False,
-        )
+        self.weights = refs["weights"]
+        self.opt = refs["opt"]
+        self.completed_steps += 1
+        self.is_in_step = False
         self.last_learned_step = self.completed_steps
         self._set_waiting("features" if self.completed_steps < self.schedule.total_steps else "the end of the job", now)
-        return [
-            Send(self.previous_task or self.junction_task, Backward(*step_key, refs["gradient0"], loss), once=True),
-            *([self._parameters_message()] if self.schedule.is_collection_step(self.completed_steps) else []),
-            *(
-                [SaveCheckpoint(self.schedule.label_after_step(self.completed_steps))]
-                if self.schedule.is_checkpoint_step(self.completed_steps)
-                else []
-            ),
+        commands: list[Command] = [
+            Send(self.previous_task or self.junction_task, Backward(*step_key, refs["gradient0"], loss), once=True)
         ]
+        if self.schedule.is_collection_step(self.completed_steps):
+            commands.append(self._parameters_message())
+        if self.schedule.is_checkpoint_step(self.completed_steps):
+            commands.append(self._checkpoint())
+        return commands
 
 
 class ViewSource(MemberTask):
@@ -325,40 +326,34 @@ class ViewSource(MemberTask):
                 self.labelled_examples = refs["rows"]
                 return self._on_initial_weights(refs["weights"], now)
             case Restored(_, roster, reason):
-                self.last_allowed_step, self.awaits_begin, self.awaits_mean = 0, False, False
+                self.last_allowed_step = 0
+                self.awaits_begin = False
+                self.awaits_mean = False
                 return self._on_restored(roster, reason, now)
-            case Delivered(_, BeginStep() as message) if self._is_for_step(
-                message, max(message.step_number, self.last_allowed_step + 1)
+            case Delivered(_, BeginStep() as message) if (
+                message.step_number > self.last_allowed_step and self._is_for_step(message, message.step_number)
             ):
-                self.last_allowed_step, self.example_ids, self.held_out_ids = (
-                    message.step_number,
-                    message.example_ids,
-                    message.held_out_ids,
-                )
+                self.last_allowed_step = message.step_number
+                self.example_ids = message.example_ids
+                self.held_out_ids = message.held_out_ids
                 if self.has_advanced:
                     return [self._forward_op(now)] if self.awaits_begin else []
-                has_skipped_steps, self.has_advanced = message.step_number > self.completed_steps + 1, True
+                has_skipped_steps = message.step_number > self.completed_steps + 1
+                self.has_advanced = True
                 self.completed_steps = message.step_number - 1  # the others may have gone on without this source
-                return [
-                    self._forward_op(now),
-                    *(
-                        [SaveCheckpoint(self.schedule.label_after_step(self.completed_steps))]
-                        if has_skipped_steps
-                        else []
-                    ),
-                ]
-            case OpCompleted(("forward", *step_key), refs) if step_key == [*self._step_key()]:
+                if has_skipped_steps:
+                    return [self._forward_op(now), self._checkpoint()]
+                return [self._forward_op(now)]
+            case OpCompleted(("forward", *step_key), refs) if self._is_current_step(step_key):
                 self.graph = GRAPH
                 self._set_waiting("the gradient of its features", now)
                 return [
                     Send(self.junction_task, Forward(*self._step_key(), self.member_index, refs["features"]), once=True)
                 ]
-            case Delivered(_, Backward(junction_instance, generation, step_number, gradient)) if (
-                junction_instance,
-                generation,
-                step_number,
-            ) == self._step_key() and self.graph is not None:
-                refs = self._with_weights_and_opt({"graph": self.graph, "gradient": gradient})
+            case Delivered(_, Backward() as backward) if (
+                self._is_for_step(backward, self.completed_steps + 1) and self.graph is not None
+            ):
+                refs = self._with_weights_and_opt({"graph": self.graph, "gradient": backward.gradient})
                 self.graph = None
                 self._set_waiting("", now)
                 return [
@@ -370,31 +365,32 @@ class ViewSource(MemberTask):
                         {"weights": WEIGHTS, "opt": OPT},
                     )
                 ]
-            case OpCompleted(("step", *step_key), refs) if step_key == [*self._step_key()]:
-                self.weights, self.opt, self.completed_steps = refs["weights"], refs["opt"], self.completed_steps + 1
-                self.last_learned_step, self.awaits_mean = (
-                    self.completed_steps,
-                    self.schedule.is_averaging_step(self.completed_steps),
-                )
+            case OpCompleted(("step", *step_key), refs) if self._is_current_step(step_key):
+                self.weights = refs["weights"]
+                self.opt = refs["opt"]
+                self.completed_steps += 1
+                self.last_learned_step = self.completed_steps
+                self.awaits_mean = self.schedule.is_averaging_step(self.completed_steps)
                 if not self.awaits_mean:
                     return self._send_parameters(now)
                 self._set_waiting("the mean of the branches", now)
                 return [self._parameters_message()]
-            case OpCompleted(("held", *step_key), refs) if step_key == [*self._step_key()]:
+            case OpCompleted(("held", *step_key), refs) if self._is_current_step(step_key):
                 return [self._parameters_message(refs["features"]), *self._begin_next_step(now)]
-            case Delivered(_, MeanBranch(junction_instance, generation, step_number, weights)) if (
-                junction_instance,
-                generation,
-                step_number + 1,
-            ) == self._step_key() and self.awaits_mean:
-                self.weights, self.awaits_mean = weights, False
+            case Delivered(_, MeanBranch() as mean) if (
+                self._is_for_step(mean, self.completed_steps) and self.awaits_mean
+            ):
+                self.weights = mean.weights
+                self.awaits_mean = False
                 return self._send_parameters(now, already_averaged=True)
         return super().step(event, now)
 
     def _forward_op(self, now: float) -> RunOp:
         assert self.weights is not None
         self.awaits_begin = False
-        refs = {"weights": self.weights, **({"ids": self.example_ids} if self.example_ids is not None else {})}
+        refs = {"weights": self.weights}
+        if self.example_ids is not None:
+            refs["ids"] = self.example_ids
         self._set_waiting("", now)
         return RunOp(
             "branch_forward",
@@ -420,14 +416,9 @@ class ViewSource(MemberTask):
                     {"slot": self.member_index},
                 )
             ]
-        return [
-            *(
-                [self._parameters_message()]
-                if self.schedule.is_collection_step(self.completed_steps) and not already_averaged
-                else []
-            ),
-            *self._begin_next_step(now),
-        ]
+        if self.schedule.is_collection_step(self.completed_steps) and not already_averaged:
+            return [self._parameters_message(), *self._begin_next_step(now)]
+        return self._begin_next_step(now)
 
     def _begin_next_step(self, now: float) -> list[Command]:
         """Continue with the next step.
@@ -441,7 +432,6 @@ class ViewSource(MemberTask):
         self._set_waiting(
             "the next step" if self.completed_steps < self.schedule.total_steps else "the end of the job", now
         )
-        return [
-            *([] if self.awaits_begin else [self._forward_op(now)]),
-            SaveCheckpoint(self.schedule.label_after_step(self.completed_steps)),
-        ]
+        if self.awaits_begin:
+            return [self._checkpoint()]
+        return [self._forward_op(now), self._checkpoint()]

@@ -16,8 +16,15 @@ from __future__ import annotations
 
 from typing import Final
 
-from fog_learning.core.op import one_step
+from fog_learning.core.op import Arguments, Workload, one_step
 from fog_learning.core.op_table import op_from_function
+
+
+def _evaluation_flops(workload: Workload, params: Arguments) -> float:
+    one_source_flops = sum(workload.segments) or workload.forward
+    other_branches_flops = (workload.slots - 1) * sum(workload.segments[:1])
+    return (one_source_flops + other_branches_flops) * workload.test_examples
+
 
 OPS: Final = (
     op_from_function("research.vertical.ops.training:branch_init", "split", dry_run="try_branch"),
@@ -58,10 +65,7 @@ OPS: Final = (
     op_from_function(
         "research.vertical.ops.evaluation:joint_rate",
         "evaluate",
-        flops=lambda workload, params: (
-            ((sum(workload.segments) or workload.forward) + (workload.slots - 1) * sum(workload.segments[:1]))
-            * workload.test_examples
-        ),
+        flops=_evaluation_flops,
     ),
     op_from_function(
         "research.vertical.ops.training:joint_whole",

@@ -186,23 +186,23 @@ def build(job: JobFile, plan: JointSettings, peer: Peer) -> Machine:
             schedule=schedule, member_index=peer.slot, sends_labels=plan.labels in ("", source_name(job, peer.slot))
         )
     stage_count = len(plan.stages)
-    tasks = tuple("segment" if stage_count == 1 else f"segment-{index}" for index in range(stage_count))
+    segment_tasks = tuple("segment" if stage_count == 1 else f"segment-{index}" for index in range(stage_count))
     if peer.role == JUNCTION:
         return JunctionTask(
             schedule=schedule,
             round_log=round_log_of(job),
-            segments=tasks,
+            segments=segment_tasks,
             wait_s=plan.sources.wait_s,
             forget_after=plan.sources.forget_after or 0,
             can_resize=bool(plan.junction_init),
             has_local_labels=plan.labels == JUNCTION,
         )
-    index = tasks.index(peer.task)
+    index = segment_tasks.index(peer.task)
     return SegmentTask(
         schedule=schedule,
         member_index=index + 1,
-        previous_task=tasks[index - 1] if index else "",
-        next_task=tasks[index + 1] if index + 1 < stage_count else "",
+        previous_task=segment_tasks[index - 1] if index else "",
+        next_task=segment_tasks[index + 1] if index + 1 < stage_count else "",
     )
 
 
@@ -224,14 +224,12 @@ def check(job: JobFile, plan: JointSettings) -> None:
             "name the first shared block of your module"
         )
     if built_in_model is not None:  # a custom module's blocks are known only on a node, where `preflight` checks them
-        cut_points(
-            plan if plan.first_shared_block != AUTO else plan.with_first_shared_block(1),
-            placeholder_spec(job.model).block_names,
-        )
-    names = [source_name(job, slot) for slot in range(len(job.data.views) or job.nodes.count or 0)]
-    if plan.labels not in ("", JUNCTION, *names) and names:
+        plan_with_cut = plan.with_first_shared_block(1) if plan.first_shared_block == AUTO else plan
+        cut_points(plan_with_cut, placeholder_spec(job.model).block_names)
+    source_names = [source_name(job, slot) for slot in range(len(job.data.views) or job.nodes.count or 0)]
+    if plan.labels not in ("", JUNCTION, *source_names) and source_names:
         raise ConfigError(
-            f"method.labels: {plan.labels!r}: {unknown_name_message(plan.labels, [*names, JUNCTION], 'source')}"
+            f"method.labels: {plan.labels!r}: {unknown_name_message(plan.labels, [*source_names, JUNCTION], 'source')}"
         )
     if plan.sources.forget_after and not plan.junction_init:
         raise ConfigError(
@@ -260,7 +258,8 @@ def check(job: JobFile, plan: JointSettings) -> None:
 def ineffective_keys(job: JobFile, plan: JointSettings) -> Iterator[IneffectiveKeys]:
     if job.evaluation.where == "none":
         yield IneffectiveKeys("method.sources", ("worth_every",), "nothing is evaluated with evaluation.where: none")
-    if plan.average_branches_every > (steps := job.train.rounds * plan.round_steps):
+    steps = job.train.rounds * plan.round_steps
+    if plan.average_branches_every > steps:
         yield IneffectiveKeys("method", ("share_branches_every",), f"the job ends after {steps} steps", "lower it")
 
 
@@ -285,19 +284,23 @@ def joint_spec(job: JobFile, plan: JointSettings, spec: ModelSpec) -> JointSpec 
 
 
 def parameter_shapes(job: JobFile, plan: JointSettings, spec: ModelSpec) -> dict[str, Shape]:
-    return {} if (joint := joint_spec(job, plan, spec)) is None else joint.parameter_shapes()
+    joint = joint_spec(job, plan, spec)
+    return {} if joint is None else joint.parameter_shapes()
 
 
 def cut_points(plan: JointSettings, blocks: tuple[str, ...]) -> tuple[int, ...]:
     """Return the first block of each segment after the branches. Raise ConfigError for an impossible cut."""
-    key, configured_block, names = plan.first_shared_block_key, plan.first_shared_block, ", ".join(blocks)
+    key = plan.first_shared_block_key
+    configured_block = plan.first_shared_block
+    names = ", ".join(blocks)
     if isinstance(configured_block, str) and configured_block not in blocks:
         raise ConfigError(f"method.{key}: the model has no block {configured_block!r}; it has {names}")
-    first_shared_block = (
-        blocks.index(configured_block)
-        if isinstance(configured_block, str)
-        else configured_block + len(blocks) * (configured_block == -1)
-    )
+    if isinstance(configured_block, str):
+        first_shared_block = blocks.index(configured_block)
+    elif configured_block == -1:
+        first_shared_block = len(blocks) - 1
+    else:
+        first_shared_block = configured_block
     if not 0 < first_shared_block < len(blocks):
         raise ConfigError(
             f"method.{key}: {configured_block!r} leaves no block "

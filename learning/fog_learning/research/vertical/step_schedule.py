@@ -44,7 +44,8 @@ class StepSchedule(Struct, frozen=True):
 
     def is_evaluation_step(self, step: int) -> bool:
         """Whether the junction evaluates the model after this step."""
-        round_number, evaluation = step // self.round_steps, self.evaluation
+        round_number = step // self.round_steps
+        evaluation = self.evaluation
         return (
             self.ends_round(step)
             and evaluation.where != "none"
@@ -53,7 +54,8 @@ class StepSchedule(Struct, frozen=True):
 
     def measures_contributions(self, round_number: int) -> bool:
         """Whether this round's evaluation measures each source's contribution. The last round's always does."""
-        return round_number == self.rounds or round_number // self.evaluation.every % self.contributions_every == 0
+        evaluation_number = round_number // self.evaluation.every
+        return round_number == self.rounds or evaluation_number % self.contributions_every == 0
 
     def is_collection_step(self, step: int) -> bool:
         """Whether the junction needs the parameters of all branches and segments after this step."""

@@ -43,19 +43,23 @@ def row_fit(loss: str, outputs: Array, targets: Array, duals: Array) -> RowFit:
     In a classification the targets are one-hot, and `targets - duals` are probabilities.
     """
     if loss == "mse":
-        half_outputs, errors = outputs.shape[1] / 2, targets - outputs
-        direction = errors / half_outputs - duals
+        half_output_count = outputs.shape[1] / 2
+        errors = targets - outputs
+        direction = errors / half_output_count - duals
         return RowFit(
-            np.square(errors).mean(1), direction, half_outputs / 2 * np.square(direction).sum(1), half_outputs
+            loss=np.square(errors).mean(1),
+            direction=direction,
+            duality_gap=half_output_count / 2 * np.square(direction).sum(1),
+            convexity=half_output_count,
         )
     log_probabilities = outputs - outputs.max(1, keepdims=True)
     log_probabilities -= np.log(np.exp(log_probabilities).sum(1, keepdims=True))
     dual_probabilities = np.maximum(targets - duals, EPSILON)
     return RowFit(
-        -(targets * log_probabilities).sum(1),
-        dual_probabilities - np.exp(log_probabilities),
-        np.maximum((dual_probabilities * (np.log(dual_probabilities) - log_probabilities)).sum(1), 0.0),
-        2.0,
+        loss=-(targets * log_probabilities).sum(1),
+        direction=dual_probabilities - np.exp(log_probabilities),
+        duality_gap=np.maximum((dual_probabilities * (np.log(dual_probabilities) - log_probabilities)).sum(1), 0.0),
+        convexity=2.0,
     )
 
 
@@ -83,7 +87,9 @@ def ascend(
     Returns:
         The mean loss and duality gap of the call's model on these rows.
     """
-    proximal_weight, duals, dual_sum = float(call["reach"]), dual_state["duals"][rows], dual_state["sum"]
+    proximal_weight = float(call["reach"])
+    duals = dual_state["duals"][rows]
+    dual_sum = dual_state["sum"]
     initial_fit = row_fit(loss, x @ call["model"].T, targets, duals)
     local_model = call["model"] + proximal_weight * (dual_sum - call["sum"])
     curvature = initial_fit.convexity + proximal_weight * np.square(x).sum(1)
@@ -93,14 +99,12 @@ def ascend(
         slopes = gap + convexity / 2 * squared_norms
         step_sizes = np.minimum(1.0, slopes / (squared_norms * curvature[batch] + EPSILON))
         direction *= step_sizes[:, None]
-        change = direction.T @ x[batch]
-        batch_step_size = min(
-            1.0,
-            (step_sizes @ slopes)
-            / (convexity * np.vdot(direction, direction) + proximal_weight * np.vdot(change, change) + EPSILON),
-        )
+        sum_change = direction.T @ x[batch]
+        batch_slope = step_sizes @ slopes
+        batch_curvature = convexity * np.vdot(direction, direction) + proximal_weight * np.vdot(sum_change, sum_change)
+        batch_step_size = min(1.0, batch_slope / (batch_curvature + EPSILON))
         duals[batch] += batch_step_size * direction
-        dual_sum += batch_step_size * change
-        local_model += batch_step_size * proximal_weight * change
+        dual_sum += batch_step_size * sum_change
+        local_model += batch_step_size * proximal_weight * sum_change
     dual_state["duals"][rows] = duals
     return {"loss": float(initial_fit.loss.mean()), "gap": float(initial_fit.duality_gap.mean())}

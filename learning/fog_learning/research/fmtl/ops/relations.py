@@ -40,11 +40,12 @@ def first_relation(backend: ArrayBackend, task: str, inputs: dict[str, Any], par
 
     The output `weights` is the call for a node that is not among them yet.
     """
-    *_, weight, _ = backend.initial_arrays().values()
-    zeros, slots = np.zeros((len(weight), weight.shape[1] + 1), weight.dtype), int(params["slots"])
+    *_, last_weight, _last_bias = backend.initial_arrays().values()
+    zeros = np.zeros((len(last_weight), last_weight.shape[1] + 1), last_weight.dtype)
+    slot_count = int(params["slots"])
     blank_call = _call_arrays(zeros, zeros, 0.5 / (float(params["coupling"]) + float(params["ridge"])))
-    sums = Arrays({"sums": np.zeros((slots, *zeros.shape), zeros.dtype)})
-    return {"weights": blank_call, "sums": sums, "relation": _relation_arrays(np.eye(slots) / slots)}, {}
+    sums = Arrays({"sums": np.zeros((slot_count, *zeros.shape), zeros.dtype)})
+    return {"weights": blank_call, "sums": sums, "relation": _relation_arrays(np.eye(slot_count) / slot_count)}, {}
 
 
 def vet_sum(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
@@ -63,20 +64,21 @@ def take_sums(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: 
     The outputs are `sums`, `relation` and, as `result`, the relation's correlations, packed by
     `fog_common.wire.control.pair_matrix`. Raise OpError if no sum is valid.
     """
-    template, slots = inputs["like"], int(params["slots"])
+    template = inputs["like"]
+    slot_count = int(params["slots"])
     valid_slots = [
         slot for slot in inputs["argument"] if _is_valid_sum(inputs[f"add{slot}"], template, float(params[f"n{slot}"]))
     ]
     if not valid_slots:
         raise OpError("no update to take; the method should have kept the round open")
-    old_sums, covariance = inputs["sums"]["sums"], inputs["relation"]["covariance"]
-    sums = np.concatenate([old_sums, np.zeros((slots - len(old_sums), *old_sums.shape[1:]), old_sums.dtype)])
-    if slots > len(old_sums):
+    old_sums = inputs["sums"]["sums"]
+    covariance = inputs["relation"]["covariance"]
+    sums = np.concatenate([old_sums, np.zeros((slot_count - len(old_sums), *old_sums.shape[1:]), old_sums.dtype)])
+    if slot_count > len(old_sums):
         # New nodes start unrelated to all others, and the trace of the covariance stays 1.
-        covariance = (
-            np.pad(covariance * len(old_sums) / slots, (0, slots - len(old_sums)))
-            + np.diag(np.arange(slots) >= len(old_sums)) / slots
-        )
+        old_part = np.pad(covariance * len(old_sums) / slot_count, (0, slot_count - len(old_sums)))
+        is_new_slot = np.arange(slot_count) >= len(old_sums)
+        covariance = old_part + np.diag(is_new_slot) / slot_count
     sums[valid_slots] = [inputs[f"add{slot}"]["sum"] for slot in valid_slots]
     if "clip" in params:
         norms = np.linalg.norm(_flatten_to_rows(sums), axis=1)
@@ -86,8 +88,8 @@ def take_sums(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: 
     if int(params["relate"]):
         models = _mixing_matrix(covariance, params) @ _flatten_to_rows(sums)
         eigenvalues, eigenvectors = np.linalg.eigh(models @ models.T)
-        roots = np.sqrt(np.maximum(eigenvalues, 0.0) + SMOOTHING)
-        covariance = (eigenvectors * (roots / roots.sum())) @ eigenvectors.T
+        square_roots = np.sqrt(np.maximum(eigenvalues, 0.0) + SMOOTHING)
+        covariance = (eigenvectors * (square_roots / square_roots.sum())) @ eigenvectors.T
     deviations = np.sqrt(covariance.diagonal())
     pair_correlations = pack_pair_matrix((covariance / np.outer(deviations, deviations)).tolist())
     return {"sums": Arrays({"sums": sums}), "relation": _relation_arrays(covariance), "result": pair_correlations}, {}
@@ -99,14 +101,15 @@ def own_calls(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: 
     The reach of slot t is Σ_s |M_ts|. Then diag(reach) - M has no negative eigenvalue, so that the nodes' gains add up
     whichever of them answer.
     """
-    sums, mixing = inputs["sums"]["sums"], _mixing_matrix(inputs["relation"]["covariance"], params)
-    models, proximal_weights = (
-        (mixing @ _flatten_to_rows(sums)).reshape(sums.shape).astype(sums.dtype),
-        np.abs(mixing).sum(1),
-    )
-    return {
-        str(slot): _call_arrays(*parts) for slot, parts in enumerate(zip(models, sums, proximal_weights, strict=True))
-    }, {}
+    sums = inputs["sums"]["sums"]
+    mixing = _mixing_matrix(inputs["relation"]["covariance"], params)
+    models = (mixing @ _flatten_to_rows(sums)).reshape(sums.shape).astype(sums.dtype)
+    proximal_weights = np.abs(mixing).sum(1)
+    calls = {
+        str(slot): _call_arrays(model, dual_sum, proximal_weight)
+        for slot, (model, dual_sum, proximal_weight) in enumerate(zip(models, sums, proximal_weights, strict=True))
+    }
+    return calls, {}
 
 
 def called_model(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
@@ -116,8 +119,8 @@ def called_model(backend: ArrayBackend, task: str, inputs: dict[str, Any], param
 
 def with_last_layer(initial_weights: Arrays, model: Array) -> Arrays:
     """Return the initial weights with `model` (outputs, features + 1) as the last layer's weights and bias."""
-    *_, weight, bias = initial_weights
-    return Arrays({**initial_weights, weight: model[:, :-1].copy(), bias: model[:, -1].copy()}, frozen=True)
+    *_, weight_name, bias_name = initial_weights
+    return Arrays({**initial_weights, weight_name: model[:, :-1].copy(), bias_name: model[:, -1].copy()}, frozen=True)
 
 
 def _call_arrays(model: Array, dual_sum: Array, proximal_weight: float) -> Arrays:
@@ -140,7 +143,8 @@ def _flatten_to_rows(sums: Array) -> Array:
 
 def _require_valid_sum(update: Arrays, call: Arrays, row_count: float) -> None:
     require_matching_tensors(update, call.only({"sum"}))
-    if (largest := float(np.abs(update["sum"]).max())) > MAX_FEATURE_VALUE * row_count:
+    largest = float(np.abs(update["sum"]).max())
+    if largest > MAX_FEATURE_VALUE * row_count:
         raise OpError(f"its sum holds {largest:.3g}, too much for {row_count:g} rows of scaled inputs")
 
 

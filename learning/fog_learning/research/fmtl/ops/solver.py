@@ -39,9 +39,13 @@ def ascend_duals(backend: TensorBackend, task: str, inputs: dict[str, Any], para
     `own` is the node's state: its duals and their sum. They start at zero if it is missing or was made from other rows.
     The op reports the loss and duality gap of the call's model on the rows of these steps.
     """
-    slot, steps, job = backend.slot_of(task, params), int(params["steps"]), backend.job
-    examples, call = backend.rows.train(slot), as_arrays(inputs["weights"])
-    output_count, checksum = len(call["model"]), _rows_checksum(examples)
+    slot = backend.slot_of(task, params)
+    steps = int(params["steps"])
+    job = backend.job
+    examples = backend.rows.train(slot)
+    call = as_arrays(inputs["weights"])
+    output_count = len(call["model"])
+    checksum = _rows_checksum(examples)
     dual_state = Arrays({name: array.copy() for name, array in as_arrays(inputs.get("own") or {}).items()})
     if dual_state.get("rows") != checksum:
         dual_state = Arrays(
@@ -60,11 +64,8 @@ def ascend_duals(backend: TensorBackend, task: str, inputs: dict[str, Any], para
     if not isfinite(dual_state["sum"].sum()):
         raise OpError("the sum of the duals is not finite: the model's inputs are too large; see data.scale")
     update = Arrays({"sum": dual_state["sum"].astype(call["sum"].dtype)})
-    return {"weights": as_weights(update), "own": as_weights(dual_state)}, {
-        **metrics,
-        "examples": float(len(examples)),
-        "steps": float(steps),
-    }
+    outputs = {"weights": as_weights(update), "own": as_weights(dual_state)}
+    return outputs, {**metrics, "examples": float(len(examples)), "steps": float(steps)}
 
 
 def try_ascend(backend: TensorBackend, slot: int) -> None:
@@ -80,15 +81,16 @@ def rate_last_layer(backend: TensorBackend, task: str, inputs: dict[str, Any], p
 
 def _rows_checksum(examples: Examples) -> int:
     """Return a checksum that shows when the slot's rows have changed, for example because the job has more slots."""
-    return crc32(
-        examples.scaled_batch(slice(0, 1))[0].numpy(force=True).tobytes(), crc32(examples.y.numpy(force=True).tobytes())
-    )
+    first_input, _ = examples.scaled_batch(slice(0, 1))
+    targets_checksum = crc32(examples.y.numpy(force=True).tobytes())
+    return crc32(first_input.numpy(force=True).tobytes(), targets_checksum)
 
 
 def _last_layer_inputs(backend: TensorBackend, examples: Examples, rows: Array) -> tuple[Array, Array]:
     """Return the last layer's float64 inputs for these rows, with a column of ones for the bias, and their targets."""
     x, y = examples.scaled_batch(torch.from_numpy(rows))
-    if last_block := len(backend.models.spec.blocks) - 1:
+    last_block = len(backend.models.spec.blocks) - 1
+    if last_block != 0:
         feature_extractor = backend.models.module(0, last_block).eval()
         backend.models.load(feature_extractor)
         with torch.no_grad():

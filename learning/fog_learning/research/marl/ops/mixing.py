@@ -38,7 +38,8 @@ def initial_mixer_weights(seed: int, agents: int, state_size: int, width: int, d
         "v1": (width, state_size),
         "v2": (1, width),
     }
-    rng, weights = stream("mixer", seed), Weights()
+    rng = stream("mixer", seed)
+    weights = Weights()
     for name, (outputs, inputs) in layers.items():
         for part, shape in (("weight", (outputs, inputs)), ("bias", (outputs,))):
             weights[f"{name}.{part}"] = torch.from_numpy(rng.uniform(-1, 1, shape) / inputs**0.5).to(dtype)
@@ -75,10 +76,8 @@ def mix(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Argum
     loss = (td_target - team_value(session.trained_parameters, chosen_q.requires_grad_(), state)).square().mean()
     q_gradients, *gradients = torch.autograd.grad(loss, [chosen_q, *session.trained_parameters.values()])
     session.step(gradients)
-    return {
-        **session.outputs,
-        "result": tuple(agent_gradients.tobytes() for agent_gradients in q_gradients.numpy().T),
-    }, {"loss": loss.item()}
+    gradients_by_agent = tuple(agent_gradients.tobytes() for agent_gradients in q_gradients.numpy().T)
+    return {**session.outputs, "result": gradients_by_agent}, {"loss": loss.item()}
 
 
 def _begin_session(backend: TensorBackend, inputs: dict[str, Any], params: Arguments) -> UpdateSession:

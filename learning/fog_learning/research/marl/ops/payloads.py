@@ -20,7 +20,8 @@ def unpack_array(content: bytes, dtype: DTypeLike, shape: tuple[int, ...], descr
 
     `description` names the array and its sender in the error.
     """
-    if len(content) != (size := prod(shape) * np.dtype(dtype).itemsize):
+    size = prod(shape) * np.dtype(dtype).itemsize
+    if len(content) != size:
         raise OpError(f"{description} are {len(content)} bytes, expected {size} for {np.dtype(dtype)} {shape}")
     array = np.frombuffer(content, dtype).reshape(shape)
     if not np.isfinite(array).all():

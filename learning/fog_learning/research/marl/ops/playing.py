@@ -43,7 +43,8 @@ class WorldState:
 
 def episode_seeds(plan: TeamPlan, seed: int, round_number: int) -> list[int]:
     """Return the seeds of a round: first those of the exploring episodes, then those of the evaluation episodes."""
-    exploration_rng, evaluation_rng = stream("episodes", seed, round_number), stream("rated episodes", seed)
+    exploration_rng = stream("episodes", seed, round_number)
+    evaluation_rng = stream("rated episodes", seed)
     return [
         *exploration_rng.randint(2**31, size=plan.episodes).tolist(),
         *evaluation_rng.randint(2**31, size=plan.rated_episodes).tolist(),
@@ -55,7 +56,8 @@ def open_world(backend: JobBackend, round_number: int = 1) -> WorldState:
 
     Raise ConfigError if it cannot be opened or does not fit the job's model, and Refused if this node forbids it.
     """
-    plan, model = team_plan(backend.job), backend.job.model
+    plan = team_plan(backend.job)
+    model = backend.job.model
     settings = plan.environment_for_round(round_number)
     environment = open_environment(settings, plan.agents, plan.is_joint, backend.allow_models)
     spaces = environment.spaces
@@ -76,16 +78,17 @@ def try_world(backend: JobBackend, task: str, inputs: dict[str, Any], params: Ar
 
 def begin_episodes(backend: JobBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Begin the episodes of `round`. The `result` is each slot's observations, as float32 (episodes, …)."""
-    world_state, round_number = inputs["playing"], int(params["round"])
+    world_state = inputs["playing"]
+    round_number = int(params["round"])
     # With several layouts (variants of the environment), this round may need another one than the last round did.
     if world_state is None or (
         world_state.plan.layouts > 1 and world_state.settings != world_state.plan.environment_for_round(round_number)
     ):
         world_state = open_world(backend, round_number)
-    world_state.first_observed, world_state.steps = (
-        world_state.environment.reset(episode_seeds(world_state.plan, backend.job.seed, round_number)),
-        [],
+    world_state.first_observed = world_state.environment.reset(
+        episode_seeds(world_state.plan, backend.job.seed, round_number)
     )
+    world_state.steps = []
     return {"playing": world_state, "result": _observations_by_slot(world_state.first_observed)}, {}
 
 
@@ -97,7 +100,8 @@ def step_episodes(backend: JobBackend, task: str, inputs: dict[str, Any], params
     episodes. Raise OpError for an action that the environment does not have, or if the environment fails.
     """
     world_state: WorldState = inputs["playing"]
-    action_count, shape = world_state.environment.spaces.actions, (world_state.plan.parallel_episodes,)
+    action_count = world_state.environment.spaces.actions
+    shape = (world_state.plan.parallel_episodes,)
     actions_by_slot = [
         unpack_array(content, action_dtype(action_count), shape, f"the actions of agent-{slot}")
         for slot, content in enumerate(inputs["argument"])
@@ -108,12 +112,12 @@ def step_episodes(backend: JobBackend, task: str, inputs: dict[str, Any], params
             f"agent-{actions.max(axis=0).argmax()} chose action {actions.max()}, "
             f"the environment has 0 to {action_count - 1}"
         )
-    world_state.steps.append(step := world_state.environment.step(actions))
+    step = world_state.environment.step(actions)
+    world_state.steps.append(step)
     if not (step.terminated | step.truncated).all():
         return {"result": _observations_by_slot(step.observed)}, {}
-    lengths: Array = 1 + np.array(
-        [~(step_result.terminated | step_result.truncated) for step_result in world_state.steps], np.int64
-    ).sum(axis=0)
+    is_running_after_step = [~(stepped.terminated | stepped.truncated) for stepped in world_state.steps]
+    lengths: Array = 1 + np.array(is_running_after_step, np.int64).sum(axis=0)
     evaluation_sums = sum_episodes(world_state.steps, slice(world_state.plan.episodes, None))
     metrics = {"transitions": float(lengths[: world_state.plan.episodes].sum()), **evaluation_sums.to_metrics()}
     return {"result": _episode_reports(world_state, lengths)}, metrics
@@ -129,28 +133,29 @@ def _episode_reports(world_state: WorldState, lengths: Array) -> tuple[bytes, ..
     A report has the rewards, how the episodes ended, and as `seen` the observations that its receiver still lacks. An
     agent lacks only the last ones, and the mixer needs the global state of every step.
     """
-    plan, steps, last_step = world_state.plan, world_state.steps, world_state.steps[-1]
+    plan = world_state.plan
+    steps = world_state.steps
+    last_step = world_state.steps[-1]
     assert world_state.first_observed is not None
 
     def encode_report(observations: list[Array], rewards: list[Array]) -> bytes:
         arrays = {"seen": np.stack(observations), "rewards": np.stack(rewards)}
         episode_ends = {"lengths": lengths[: plan.episodes], "terminal": last_step.terminated[: plan.episodes]}
-        return bytes(
-            Arrays({**{name: array[:, : plan.episodes] for name, array in arrays.items()}, **episode_ends}).encode()
-        )
+        exploring_arrays = {name: array[:, : plan.episodes] for name, array in arrays.items()}
+        return bytes(Arrays({**exploring_arrays, **episode_ends}).encode())
 
     team_rewards = [step.team for step in steps]
-    agent_rewards = [getattr(step, plan.reward) for step in steps] if plan.mix == "independent" else []
+
+    def rewards_of(slot: int) -> list[Array]:
+        if plan.mix == "independent":
+            return [getattr(step, plan.reward)[:, slot] for step in steps]
+        return team_rewards
+
     agent_reports = [
-        encode_report(
-            [last_step.observed.observations[:, slot]],
-            [step_rewards[:, slot] for step_rewards in agent_rewards] or team_rewards,
-        )
-        for slot in range(plan.slots)
+        encode_report([last_step.observed.observations[:, slot]], rewards_of(slot)) for slot in range(plan.slots)
     ]
-    return (
-        *agent_reports,
-        encode_report([world_state.first_observed.state, *(step.observed.state for step in steps)], team_rewards)
-        if plan.mix == "qmix"
-        else b"",
-    )
+    mixer_report = b""
+    if plan.mix == "qmix":
+        states = [world_state.first_observed.state, *(step.observed.state for step in steps)]
+        mixer_report = encode_report(states, team_rewards)
+    return (*agent_reports, mixer_report)

@@ -41,9 +41,11 @@ class UpdateSession:
     def __init__(
         self, backend: TensorBackend, inputs: dict[str, Any], params: Arguments, untrained: frozenset[str] = frozenset()
     ) -> None:
-        self.plan, self.train = team_plan(backend.job), backend.job.train
+        self.plan = team_plan(backend.job)
+        self.train = backend.job.train
         self._replay: ReplayBuffer = inputs["replay"]
-        first_id, end_id = int(params["first"]), self._replay.end_id
+        first_id = int(params["first"])
+        end_id = self._replay.end_id
         if not self._replay.first_id <= first_id < end_id:
             raise OpError(
                 f"the mixer draws transitions from {first_id} on, "
@@ -77,29 +79,25 @@ class UpdateSession:
         With the batch size B, actions are int64 (B, 1), and rewards and discounts are (B,). The discount is 0 after a
         terminal step.
         """
-        rows = self._replay.get_transitions(self._batch_ids[self.update_index])
+        batch = self._replay.get_transitions(self._batch_ids[self.update_index])
         observations, next_observations, rewards, not_terminal = (
-            column.astype(self.train.dtype, copy=False) for column in (*rows[:2], rows.rewards, rows.not_terminal)
+            column.astype(self.train.dtype, copy=False)
+            for column in (batch.observations, batch.next_observations, batch.rewards, batch.not_terminal)
         )
-        tensor = torch.from_numpy
         return (
-            tensor(observations),
-            tensor(next_observations),
-            tensor(rows.actions[:, None]),
-            tensor(rewards),
-            tensor(not_terminal * self.plan.discount),
+            torch.from_numpy(observations),
+            torch.from_numpy(next_observations),
+            torch.from_numpy(batch.actions[:, None]),
+            torch.from_numpy(rewards),
+            torch.from_numpy(not_terminal * self.plan.discount),
         )
 
     def step(self, gradients: Iterable[Tensor | None]) -> None:
         """Apply `gradients`, given in the order of `trained_parameters`, and refresh the target network when due."""
         self.update_index += 1
+        step_count = int(self.opt[optimizers.STEP_COUNT_KEY].add_(1))
         optimizers.optimizer_step(
-            self.trained_parameters.items(),
-            gradients,
-            self.opt,
-            self.train,
-            self.train.lr,
-            int(self.opt[optimizers.STEP_COUNT_KEY].add_(1)),
+            self.trained_parameters.items(), gradients, self.opt, self.train, self.train.lr, step_count
         )
         if (self._earlier_updates + self.update_index) % self.plan.target_every == 0:
             for name, tensor in self.weights.items():

@@ -45,11 +45,13 @@ class QNetwork:
     def __init__(
         self, backend: TensorBackend, weights: Mapping[str, Tensor], trained_parameters: Mapping[str, Tensor] = {}
     ) -> None:
-        self._backend, self._module = backend, backend.models.module().eval()
-        self._tensors, self._trained_parameters = {**weights, **trained_parameters}, dict(trained_parameters)
+        self._backend = backend
+        self._module = backend.models.module().eval()
+        self._tensors = {**weights, **trained_parameters}
+        self._trained_parameters = dict(trained_parameters)
         module_tensors = backend.models.tensors(self._module)
         self._names = list(module_tensors.state)
-        self._dense = module_tensors.dense and DenseNetwork([weights[name] for name in self._names])
+        self._dense = DenseNetwork([weights[name] for name in self._names]) if module_tensors.dense else None
         self._last_q_values = torch.empty(0)
         self._last_inputs: list[Tensor] = []
         """The layers' inputs in the last forward pass, whose output is `_last_q_values`."""
@@ -69,15 +71,9 @@ class QNetwork:
         """
         output_gradient = torch.zeros_like(self._last_q_values).scatter_add_(1, actions, q_gradients)
         if self._dense is None:
-            return [
-                *segments.backward(
-                    segments.ForwardGraph(self._last_q_values, self._trained_parameters),
-                    self._last_q_values,
-                    output_gradient,
-                )[1]
-                .compute()
-                .values()
-            ]
+            graph = segments.ForwardGraph(self._last_q_values, self._trained_parameters)
+            _, weight_gradients = segments.backward(graph, self._last_q_values, output_gradient)
+            return [*weight_gradients.compute().values()]
         by_name = dict(zip(self._names, self._dense.backward(self._last_inputs, output_gradient), strict=True))
         return [by_name[name] for name in self._trained_parameters]
 
@@ -87,10 +83,8 @@ class AgentUpdateSession(UpdateSession):
 
     def __init__(self, backend: TensorBackend, inputs: dict[str, Any], params: Arguments) -> None:
         super().__init__(backend, inputs, params, backend.models.untrained)
-        self._network, self._target = (
-            QNetwork(backend, self.weights, self.trained_parameters),
-            QNetwork(backend, self.target),
-        )
+        self._network = QNetwork(backend, self.weights, self.trained_parameters)
+        self._target = QNetwork(backend, self.target)
         # When the mixer sums the agents' error terms, only the first one may include the team's reward.
         self._adds_reward = not self.plan.updates_via_mixer or int(params["slot"]) == 0
         self._actions = torch.empty(0)
@@ -103,14 +97,14 @@ class AgentUpdateSession(UpdateSession):
         error.
         """
         observations, next_observations, self._actions, rewards, discounts = self.next_batch()
-        max_next_q, chosen_q = (
-            self._target.q_values(next_observations).amax(1),
-            self._network.q_values(observations).gather(1, self._actions).view(-1),
-        )
+        max_next_q = self._target.q_values(next_observations).amax(1)
+        chosen_q = self._network.q_values(observations).gather(1, self._actions).view(-1)
         if self.plan.mix == "qmix":
             values = torch.stack([chosen_q, max_next_q])
+        elif self._adds_reward:
+            values = rewards + discounts * max_next_q - chosen_q
         else:
-            values = (rewards + discounts * max_next_q if self._adds_reward else discounts * max_next_q) - chosen_q
+            values = discounts * max_next_q - chosen_q
         return np.asarray(values.numpy())
 
     def learn(self, q_gradients: Array) -> None:
@@ -144,12 +138,15 @@ def learn(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arg
     session.learn(
         unpack_array(inputs["argument"], session.train.dtype, (session.train.batch_size,), "the mixer's gradients")
     )
-    return {**session.outputs, "result": b""} if session.is_finished else {"result": session.estimate().tobytes()}, {}
+    if session.is_finished:
+        return {**session.outputs, "result": b""}, {}
+    return {"result": session.estimate().tobytes()}, {}
 
 
 def learn_alone(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Take all of a round's updates on this agent's error alone, and report their mean loss."""
-    session, total_loss = AgentUpdateSession(backend, inputs, params), 0.0
+    session = AgentUpdateSession(backend, inputs, params)
+    total_loss = 0.0
     while not session.is_finished:
         with np.errstate(all="ignore"):
             loss, q_gradients = squared_td_error([session.estimate()])
@@ -178,9 +175,12 @@ def act(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Argum
     of a round starts a new trajectory with the given `weights`. The random draws depend only on the job's seed, the
     slot and the round.
     """
-    job, spec, trajectory = backend.job, backend.models.spec, inputs["lived"]
+    job = backend.job
+    spec = backend.models.spec
+    trajectory = inputs["lived"]
     if not params["step"]:
-        plan, round_number = team_plan(job), int(params["round"])
+        plan = team_plan(job)
+        round_number = int(params["round"])
         trajectory = ActingState(
             plan=plan,
             network=QNetwork(backend, inputs["weights"]),

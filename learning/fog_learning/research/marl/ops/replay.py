@@ -55,8 +55,10 @@ class Transitions(NamedTuple):
 
 def transitions_of(entry: Arrays) -> Transitions:
     """Return the transitions of one log entry, in the order of their ids."""
-    observations, steps = entry["seen"], np.arange(1, len(entry["rewards"]) + 1)[:, None]
-    in_episode, not_terminal = steps <= entry["lengths"], ~((steps == entry["lengths"]) & entry["terminal"])
+    observations = entry["seen"]
+    step_numbers = np.arange(1, len(entry["rewards"]) + 1)[:, None]
+    in_episode = step_numbers <= entry["lengths"]
+    not_terminal = ~((step_numbers == entry["lengths"]) & entry["terminal"])
     actions = entry["actions"][in_episode] if "actions" in entry else np.zeros(in_episode.sum())
     return Transitions(
         observations[:-1][in_episode],
@@ -76,7 +78,9 @@ class ReplayBuffer:
     """A ring buffer with the transitions from id `first_id` up to the cursor."""
 
     def __init__(self, capacity: int, cursor: _Cursor) -> None:
-        self.capacity, self.cursor, self.first_id = capacity, cursor, cursor[_END]
+        self.capacity = capacity
+        self.cursor = cursor
+        self.first_id = cursor[_END]
         self._columns: list[Array] = []
         self._round_cursors: deque[_Cursor] = deque()
         """The cursor after each round that has transitions here."""
@@ -96,19 +100,20 @@ class ReplayBuffer:
 
     def add(self, entry: Arrays) -> None:
         """Append a log entry. Raise OpError unless it has as many transitions as its cursors say."""
-        transitions, cursor = transitions_of(entry), _cursors_of(entry)[1]
+        transitions = transitions_of(entry)
+        cursor = _cursors_of(entry)[1]  # the cursor after the round
         if self.end_id + len(transitions.observations) != cursor[_END]:
             raise OpError(
                 f"the episodes of round {cursor[_ROUND]} have {len(transitions.observations)} transitions, "
                 f"the world has reported {cursor[_END] - self.end_id}"
             )
-        self._columns = self._columns or [
-            np.empty((self.capacity, *column.shape[1:]), column.dtype) for column in transitions
-        ]
+        if not self._columns:
+            self._columns = [np.empty((self.capacity, *column.shape[1:]), column.dtype) for column in transitions]
         positions = np.arange(self.end_id, cursor[_END])[-self.capacity :] % self.capacity
         for ring, column in zip(self._columns, transitions, strict=True):
             ring[positions] = column[-self.capacity :]
-        self.cursor, self.first_id = cursor, max(self.first_id, cursor[_END] - self.capacity)
+        self.cursor = cursor
+        self.first_id = max(self.first_id, cursor[_END] - self.capacity)
         self._round_cursors.append(cursor)
         while self._round_cursors[0][_END] <= self.first_id:
             self._round_cursors.popleft()
@@ -123,11 +128,12 @@ class ReplayBuffer:
 
         An entry from another attempt at a round has a different cursor, and so is not used.
         """
-        entries, expected_cursor = [], cursor
-        while (
-            cursor[_END] - expected_cursor[_END] < capacity
-            and (content := log.read(expected_cursor[_ROUND])) is not None
-        ):
+        entries = []
+        expected_cursor = cursor
+        while cursor[_END] - expected_cursor[_END] < capacity:
+            content = log.read(expected_cursor[_ROUND])
+            if content is None:
+                break
             entry = Arrays.decode(content)
             cursor_before, cursor_after = _cursors_of(entry)
             if cursor_after != expected_cursor:
@@ -157,7 +163,9 @@ def recall(backend: JobBackend, task: str, inputs: dict[str, Any], params: Argum
 
     It is rebuilt from the log unless the input `replay` already ends there.
     """
-    replay, log, cursor = inputs["replay"], inputs["log"], tuple(inputs["argument"])
+    replay = inputs["replay"]
+    log = inputs["log"]
+    cursor = tuple(inputs["argument"])
     if replay is None or replay.cursor != cursor:
         replay = ReplayBuffer.from_log(log, team_plan(backend.job).replay, cursor)
     # Keep one more round, in case the mixer resumes from a replica of its previous checkpoint.
@@ -171,7 +179,8 @@ def remember(backend: JobBackend, task: str, inputs: dict[str, Any], params: Arg
     `argument` is the cursor after the round and the world's report. An agent also passes its trajectory as `lived`,
     because its report has only the last observations.
     """
-    replay, (cursor, report) = inputs["replay"], inputs["argument"]
+    replay = inputs["replay"]
+    cursor, report = inputs["argument"]
     entry = _build_log_entry(Arrays.decode(report), team_plan(backend.job).episodes, inputs.get("lived"))
     entry["cursors"] = np.array([replay.cursor, tuple(cursor)], np.int64)
     replay.add(entry)
@@ -183,21 +192,21 @@ def remember(backend: JobBackend, task: str, inputs: dict[str, Any], params: Arg
 def _build_log_entry(report: Arrays, episodes: int, trajectory: Trajectory | None) -> Arrays:
     if report.keys() != {"seen", "rewards", "lengths", "terminal"} or report["seen"].ndim < 3:
         raise OpError("the world's report of the episodes has other arrays than seen, rewards, lengths and terminal")
-    steps = len(report["seen"]) - 1 if trajectory is None else len(trajectory.observations)
-    observations_shape = (
-        (steps + 1, episodes, *report["seen"].shape[2:])
-        if trajectory is None
-        else (1, *trajectory.observations[0].shape)
-    )
+    if trajectory is None:
+        steps = len(report["seen"]) - 1
+        observations_shape = (steps + 1, episodes, *report["seen"].shape[2:])
+    else:
+        steps = len(trajectory.observations)
+        observations_shape = (1, *trajectory.observations[0].shape)
     expected_layouts = {
         "seen": (observations_shape, "float32"),
         "rewards": ((steps, episodes), "float32"),
         "lengths": ((episodes,), "int64"),
         "terminal": ((episodes,), "bool"),
     }
-    for name, layout in expected_layouts.items():
-        if (report[name].shape, report[name].dtype.name) != layout or not np.isfinite(report[name]).all():
-            raise OpError(f"`{name}` in the world's report of the episodes is not a finite {layout[1]} {layout[0]}")
+    for name, (shape, dtype) in expected_layouts.items():
+        if (report[name].shape, report[name].dtype.name) != (shape, dtype) or not np.isfinite(report[name]).all():
+            raise OpError(f"`{name}` in the world's report of the episodes is not a finite {dtype} {shape}")
     if trajectory is None:
         return Arrays(report)
     return Arrays(

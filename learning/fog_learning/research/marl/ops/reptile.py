@@ -24,14 +24,14 @@ def move_start(backend: JobBackend, task: str, inputs: dict[str, Any], params: A
 
     The result is read-only, so that the next trial updates a copy.
     """
-    meta, weights = team_plan(backend.job).meta, inputs["weights"]
+    meta = team_plan(backend.job).meta
+    weights = inputs["weights"]
     assert meta is not None
 
     def interpolate(start: Array, end: Array) -> Array:
-        return np.where(start == end, start, start + meta.step * (end - start)) if start.dtype.kind == "f" else start
+        if start.dtype.kind != "f":
+            return start
+        return np.where(start == end, start, start + meta.step * (end - start))
 
-    return {
-        "start": Arrays(
-            {name: interpolate(array, weights[name]) for name, array in inputs["start"].items()}, frozen=True
-        )
-    }, {}
+    new_start = {name: interpolate(array, weights[name]) for name, array in inputs["start"].items()}
+    return {"start": Arrays(new_start, frozen=True)}, {}

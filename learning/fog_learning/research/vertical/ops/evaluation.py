@@ -61,28 +61,22 @@ def joint_rate(backend: TensorBackend, task: str, inputs: dict[str, Any], params
         if not params.get("worth"):
             return {}, metrics
         added_values = {}
-        for slot in slots if len(slots) > 1 else ():
-            features_without_slot = [
-                {other: z for other, z in features.items() if other != slot} for features in batches.features
-            ]
-            added_values[f"{ADDED_VALUE_PREFIX}{slot}"] = _metric_improvement(
-                backend,
-                metrics,
-                _evaluate_batches(
-                    backend, _EvaluationBatches(features_without_slot, batches.targets, batches.score), segments
-                ),
-            )
-    norms = {
-        slot: float(columns.norm())
-        for slot in slots
-        if (columns := inputs["segment0"].get(f"{COLUMNS_PREFIX}{slot}")) is not None
-    }
+        if len(slots) > 1:
+            for slot in slots:
+                features_without_slot = [
+                    {other: z for other, z in features.items() if other != slot} for features in batches.features
+                ]
+                batches_without_slot = _EvaluationBatches(features_without_slot, batches.targets, batches.score)
+                baseline = _evaluate_batches(backend, batches_without_slot, segments)
+                added_values[f"{ADDED_VALUE_PREFIX}{slot}"] = _metric_improvement(backend, metrics, baseline)
+    norms = {}
+    for slot in slots:
+        columns = inputs["segment0"].get(f"{COLUMNS_PREFIX}{slot}")
+        if columns is not None:
+            norms[slot] = float(columns.norm())
     total_norm = sum(norms.values())
-    return {}, {
-        **metrics,
-        **added_values,
-        **{f"{SHARE_PREFIX}{slot}": norm / total_norm for slot, norm in norms.items() if total_norm},
-    }
+    norm_shares = {f"{SHARE_PREFIX}{slot}": norm / total_norm for slot, norm in norms.items() if total_norm}
+    return {}, {**metrics, **added_values, **norm_shares}
 
 
 @dataclass(slots=True)
@@ -98,11 +92,10 @@ class _EvaluationBatches:
 
 def _batches_from_test_set(backend: TensorBackend, inputs: dict[str, Any], slots: list[int]) -> _EvaluationBatches:
     """Compute each source's features for its view of the test set."""
-    branches, rows = (
-        {slot: branch_of(backend, slot, training=False) for slot in slots},
-        {slot: backend.rows.held_out(slot) for slot in slots},
-    )
-    first_slot_rows, batch_size = rows[slots[0]], evaluation_batch_size(backend)
+    branches = {slot: branch_of(backend, slot, training=False) for slot in slots}
+    rows = {slot: backend.rows.held_out(slot) for slot in slots}
+    first_slot_rows = rows[slots[0]]
+    batch_size = evaluation_batch_size(backend)
     batches = [slice(start, start + batch_size) for start in range(0, len(first_slot_rows), batch_size)]
     features = [
         {
@@ -136,20 +129,21 @@ def _batches_from_sources(backend: TensorBackend, inputs: dict[str, Any], slots:
         if not backend.job.regression:
             return compute_metrics(backend, outputs, labels)
         shift, divisor = inputs["rows"][TARGET_SCALE]
-        return compute_metrics(
-            backend, *(each.cpu().double().reshape(labels.shape) * divisor + shift for each in (outputs, labels))
+        unscaled_outputs, unscaled_targets = (
+            scaled.cpu().double().reshape(labels.shape) * divisor + shift for scaled in (outputs, labels)
         )
+        return compute_metrics(backend, unscaled_outputs, unscaled_targets)
 
-    return _EvaluationBatches(
-        [dict(zip(slots, each, strict=True)) for each in features], list(labels.split(batch_size)), score
-    )
+    features_by_batch = [dict(zip(slots, batch_features, strict=True)) for batch_features in features]
+    return _EvaluationBatches(features_by_batch, list(labels.split(batch_size)), score)
 
 
 def _evaluate_batches(
     backend: TensorBackend, batches: _EvaluationBatches, segments: list[tuple[nn.Module, Weights]]
 ) -> Metrics:
     """Run the segments on the features, and return the metrics in the form of `core.evaluation_sums`."""
-    loss, outputs = 0.0, []
+    loss = 0.0
+    outputs = []
     for features, targets in zip(batches.features, batches.targets, strict=True):
         output: Any = features
         for module, weights in segments:
@@ -163,6 +157,5 @@ def _evaluate_batches(
 def _metric_improvement(backend: TensorBackend, metrics: Metrics, baseline: Metrics) -> float:
     """Return by how much the primary metric is better in `metrics` than in `baseline`."""
     primary_metric = METRICS_BY_LOSS[backend.job.loss][0]
-    return (evaluation_metrics(metrics)[primary_metric.name] - evaluation_metrics(baseline)[primary_metric.name]) * (
-        1 if primary_metric.better == "more" else -1
-    )
+    increase = evaluation_metrics(metrics)[primary_metric.name] - evaluation_metrics(baseline)[primary_metric.name]
+    return increase if primary_metric.better == "more" else -increase

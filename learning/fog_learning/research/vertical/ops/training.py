@@ -122,10 +122,12 @@ def result_shapes(backend: TensorBackend) -> dict[str, Shape]:
 def _custom_tensors(backend: TensorBackend, joint: VerticalModel) -> dict[str, Tensor]:
     """Return all tensors and buffers by their names in the result. Only the untrained ones have their true values."""
     parts = [
-        (f"branches.{slot}.", _cached_branch(backend, joint, slot, False)) for slot in range(len(joint.spec.branches))
+        (f"branches.{slot}.", _cached_branch(backend, joint, slot, training=False))
+        for slot in range(len(joint.spec.branches))
     ]
     parts += [
-        ("", _cached_segment(backend, joint, segment_number, False)) for segment_number in range(len(joint.bounds) - 1)
+        ("", _cached_segment(backend, joint, segment_number, training=False))
+        for segment_number in range(len(joint.bounds) - 1)
     ]
     return {prefix + name: tensor for prefix, module in parts for name, tensor in module.state_dict().items()}
 
@@ -169,14 +171,18 @@ def _cached_segment(backend: TensorBackend, joint: VerticalModel, segment_number
 def _init_junction_columns(junction: nn.Module, init: str, seed: int) -> None:
     """Initialise the junction layer to average the features, to pass on the first source's, or at random."""
     assert isinstance(junction, Junction)
-    size, widths = len(junction.bias), {slot: columns.shape[1] for slot, columns in junction.columns.items()}
-    bound, rng = 1 / sqrt(sum(widths.values())), stream("weights", seed, "junction")
+    size = len(junction.bias)
+    widths = {slot: columns.shape[1] for slot, columns in junction.columns.items()}
+    bound = 1 / sqrt(sum(widths.values()))
+    rng = stream("weights", seed, "junction")
     with torch.no_grad():
         for position, (slot, width) in enumerate(widths.items()):
             if init == "random":
                 junction.columns[slot].copy_(torch.from_numpy(rng.uniform(-bound, bound, (size, width))))
-            elif init == "average" or not position:
-                junction.columns[slot].fill_diagonal_(1 / len(widths) if init == "average" else 1.0)
+            elif init == "average":
+                junction.columns[slot].fill_diagonal_(1 / len(widths))
+            elif position == 0:
+                junction.columns[slot].fill_diagonal_(1.0)
         if init == "random":
             junction.bias.copy_(torch.from_numpy(rng.uniform(-bound, bound, size)))
 
@@ -199,12 +205,10 @@ def _labelled_examples(backend: TensorBackend, slot: int) -> Weights:
     index, _ = backend.rows.find_by_ids(slot, ids.numpy())
     rows = backend.rows.train(slot)
     y = rows.scaled_batch(torch.from_numpy(index))[1]
-    scale = (
-        {TARGET_SCALE: torch.stack(rows.target_scale)}
-        if rows.target_scale is not None and backend.job.evaluation.where == "federated"
-        else {}
-    )
-    return Weights({"ids": ids, "labels": to_wire_targets(y, backend.models.spec.classes), **scale})
+    examples = Weights({"ids": ids, "labels": to_wire_targets(y, backend.models.spec.classes)})
+    if rows.target_scale is not None and backend.job.evaluation.where == "federated":
+        examples[TARGET_SCALE] = torch.stack(rows.target_scale)
+    return examples
 
 
 def try_branch(backend: TensorBackend, slot: int) -> None:
@@ -222,24 +226,30 @@ def branch_forward(backend: TensorBackend, task: str, inputs: dict[str, Any], pa
 
     The input `ids` (R,) lists the job's examples if this slot has different ones. An example that it lacks gives zeros.
     """
-    joint, slot, step = vertical_model_of(backend), backend.slot_of(task, params), int(params["step"])
+    joint = vertical_model_of(backend)
+    slot = backend.slot_of(task, params)
+    step = int(params["step"])
     ids = inputs.get("ids")
     x, _, is_present = backend.batches.aligned_batch(slot, step - 1, ids and ids["ids"])
     backend.models.seed_module_rng("branch", slot, step)
     parameters = leaf_parameters(backend, branch_of(backend, slot), inputs["weights"])
     z = forward(backend, branch_of(backend, slot), parameters, x).output
     if not bool(is_present.all()):
-        z = z * is_present.reshape(-1, *(1,) * (z.dim() - 1))
+        mask_shape = (-1,) + (1,) * (z.dim() - 1)
+        z = z * is_present.reshape(mask_shape)
     return {"features": Weights(pack_activations("z", z, joint.wire)), "graph": ForwardGraph(z, parameters)}, {}
 
 
 def branch_held(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Compute the `features` of the held-out examples `ids`. An example that the slot lacks gives zeros."""
-    slot, joint, ids = backend.slot_of(task, params), vertical_model_of(backend), inputs["ids"]["ids"]
+    slot = backend.slot_of(task, params)
+    joint = vertical_model_of(backend)
+    ids = inputs["ids"]["ids"]
     index, is_present = backend.rows.find_by_ids(slot, ids.numpy())
     rows = backend.rows.train(slot)
     z = torch.zeros(len(ids), *joint.spec.feature_shapes[slot], dtype=backend.dtype, device=backend.device)
-    positions, batch_size = torch.from_numpy(is_present).nonzero().flatten(), evaluation_batch_size(backend)
+    positions = torch.from_numpy(is_present).nonzero().flatten()
+    batch_size = evaluation_batch_size(backend)
     with torch.no_grad():
         for batch in (slice(start, start + batch_size) for start in range(0, len(index), batch_size)):
             x, _ = rows.take(torch.from_numpy(index[batch]))
@@ -267,11 +277,10 @@ def align(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arg
     """
     slots = suffix_numbers(inputs, "rows")
     rows_by_slot = {slot: inputs[f"rows{slot}"] for slot in slots}
-    labelled_rows = (
-        [_labelled_examples(backend, 0)]
-        if params.get("own")
-        else [rows for rows in rows_by_slot.values() if "labels" in rows]
-    )
+    if params.get("own"):
+        labelled_rows = [_labelled_examples(backend, 0)]
+    else:
+        labelled_rows = [rows for rows in rows_by_slot.values() if "labels" in rows]
     ids, labels = (torch.cat([rows[name] for rows in labelled_rows]) for name in ("ids", "labels"))
     all_ids, inverse = torch.unique(ids, return_inverse=True)
     unique_labels = torch.empty(len(all_ids), *labels.shape[1:], dtype=labels.dtype)
@@ -284,7 +293,9 @@ def align(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arg
             f"the first has id {first_conflict_id}"
         )
     presence_by_slot = {slot: torch.isin(all_ids, rows["ids"]) for slot, rows in rows_by_slot.items()}
-    source_counts = torch.stack(list(presence_by_slot.values())).sum(0) + int(bool(params.get("own")))
+    source_counts = torch.stack(list(presence_by_slot.values())).sum(0)
+    if params.get("own"):
+        source_counts += 1  # this node's data counts as a source of every example
     for slot, is_present in presence_by_slot.items():
         if not bool(is_present.any()) or (len(slots) > 1 and int(source_counts[is_present].max()) < 2):
             raise OpError(
@@ -300,7 +311,8 @@ def align(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arg
         return _example_outputs("rows", "ids", all_ids, unique_labels), has_same_examples
     shuffled = torch.from_numpy(stream("holdout", backend.job.seed).permutation(len(all_ids)))
     held_out_count = min(len(all_ids) - 1, max(1, round(holdout_fraction * len(all_ids))))
-    held_out_indices, train_indices = shuffled[:held_out_count].sort().values, shuffled[held_out_count:].sort().values
+    held_out_indices = shuffled[:held_out_count].sort().values
+    train_indices = shuffled[held_out_count:].sort().values
     outputs = {
         **_example_outputs("held", "held_ids", all_ids[held_out_indices], unique_labels[held_out_indices]),
         **_example_outputs("rows", "ids", all_ids[train_indices], unique_labels[train_indices]),
@@ -334,10 +346,8 @@ def segment_loss(backend: TensorBackend, task: str, inputs: dict[str, Any], para
         backend.device, backend.dtype if backend.job.regression else torch.int64
     )
     loss = backend.loss.mean(graph.output, y)
-    return _backward_and_update(backend, graph, loss, None, inputs, params), {
-        "loss": require_finite_loss(float(loss.detach()), backend),
-        "examples": float(len(y)),
-    }
+    outputs = _backward_and_update(backend, graph, loss, None, inputs, params)
+    return outputs, {"loss": require_finite_loss(float(loss.detach()), backend), "examples": float(len(y))}
 
 
 def segment_step(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
@@ -363,7 +373,8 @@ def resize_junction(backend: TensorBackend, task: str, inputs: dict[str, Any], p
     `add{slot}` = 1 zeroes the columns of a source that starts from scratch, and their optimiser state. `drop{slot}` = 1
     removes those of a source that is gone. Neither changes what the other sources contribute.
     """
-    weights, opt = inputs["weights"].own(), prepare_optimizer_state(inputs.get("opt"))
+    weights = inputs["weights"].own()
+    opt = prepare_optimizer_state(inputs.get("opt"))
     for slot in (*suffix_numbers(params, "add"), *suffix_numbers(params, "drop")):
         name = f"{COLUMNS_PREFIX}{slot}"
         for key in [key for key in opt if key.endswith(f"/{name}")]:
@@ -371,33 +382,32 @@ def resize_junction(backend: TensorBackend, task: str, inputs: dict[str, Any], p
         weights.pop(name, None)
     if vertical_model_of(backend).init:
         segment_parameters = dict(segment_of(backend, 0).named_parameters())
-        weights.update(
-            {
-                name: torch.zeros_like(segment_parameters[name], device="cpu")
-                for slot in suffix_numbers(params, "add")
-                if (name := f"{COLUMNS_PREFIX}{slot}") in segment_parameters
-            }
-        )
+        for slot in suffix_numbers(params, "add"):
+            name = f"{COLUMNS_PREFIX}{slot}"
+            if name in segment_parameters:
+                weights[name] = torch.zeros_like(segment_parameters[name], device="cpu")
     return {"weights": weights, "opt": opt}, {}
 
 
 def _forward_segment(backend: TensorBackend, inputs: dict[str, Any], params: Arguments) -> ForwardGraph:
     segment_number = int(params["segment"])
-    module, slots = segment_of(backend, segment_number), suffix_numbers(inputs, "features")
+    module = segment_of(backend, segment_number)
+    slots = suffix_numbers(inputs, "features")
     z = {
         slot: unpack_activations(
             "z", inputs[f"features{slot}"], backend, vertical_model_of(backend).wire
         ).requires_grad_()
         for slot in slots
     }
-    if len({len(part) for part in z.values()}) > 1:
-        raise OpError(f"the sources sent batches of {sorted({len(part) for part in z.values()})} rows for one step")
-    dropped = [
+    batch_sizes = {len(slot_features) for slot_features in z.values()}
+    if len(batch_sizes) > 1:
+        raise OpError(f"the sources sent batches of {sorted(batch_sizes)} rows for one step")
+    removed_columns = [
         name
         for name, _ in module.named_parameters()
         if name.startswith(COLUMNS_PREFIX) and name not in inputs["weights"]
     ]
-    parameters = leaf_parameters(backend, module, inputs["weights"], skipped_names=dropped)
+    parameters = leaf_parameters(backend, module, inputs["weights"], skipped_names=removed_columns)
     backend.models.seed_module_rng("segment", segment_number, int(params["step"]))
     graph = forward(backend, module, parameters, z if segment_number == 0 else z[0])
     graph.inputs_by_slot = z
@@ -413,21 +423,20 @@ def _backward_and_update(
     params: Arguments,
 ) -> dict[str, Any]:
     """Run the backward pass and, unless deferred, the optimiser step. Absent sources' columns get a zero gradient."""
-    defer, wire = bool(params.get("defer")), vertical_model_of(backend).wire
-    # The output of a frozen branch needs no gradient.
-    gradients, grads = (
-        backward(graph, output, gradient, defer_weight_gradients=defer)
-        if output.requires_grad
-        else ({}, WeightGradients())
-    )
+    defer = bool(params.get("defer"))
+    wire = vertical_model_of(backend).wire
+    if output.requires_grad:
+        input_gradients, grads = backward(graph, output, gradient, defer_weight_gradients=defer)
+    else:  # a frozen branch
+        input_gradients, grads = {}, WeightGradients()
     cut_gradients = {
         f"gradient{slot}": Weights(pack_activations("z", input_gradient, wire))
-        for slot, input_gradient in gradients.items()
+        for slot, input_gradient in input_gradients.items()
     }
-    return {
-        **cut_gradients,
-        **({"grads": grads} if defer else segment_update(backend, "", {**inputs, "grads": grads}, {})[0]),
-    }
+    if defer:
+        return {**cut_gradients, "grads": grads}
+    weights_and_opt, _ = segment_update(backend, "", {**inputs, "grads": grads}, {})
+    return {**cut_gradients, **weights_and_opt}
 
 
 def _batch_labels(backend: TensorBackend, inputs: dict[str, Any], step: int) -> Tensor:
@@ -457,26 +466,25 @@ def joint_whole(backend: TensorBackend, task: str, inputs: dict[str, Any], param
     zeros = partial(torch.zeros, dtype=backend.dtype)
     joint = vertical_model_of(backend)
     if joint.spec.full_model.factory:  # untrained tensors are never sent, so they come from this node's modules
-        tensors, untrained = _custom_tensors(backend, joint), backend.models.untrained
+        tensors = _custom_tensors(backend, joint)
+        untrained = backend.models.untrained
         available_tensors |= {
             name: tensor.cpu() for name, tensor in tensors.items() if re.sub(r"^branches\.\d+\.", "", name) in untrained
         }
         shapes = {name: tuple(tensor.shape) for name, tensor in tensors.items()}
     else:
         shapes = joint.spec.parameter_shapes()
-    return {
-        "weights": Weights(
-            {
-                name: available_tensors[name].clone() if name in available_tensors else zeros(shape)
-                for name, shape in shapes.items()
-            }
-        )
-    }, {}
+    weights = {
+        name: available_tensors[name].clone() if name in available_tensors else zeros(shape)
+        for name, shape in shapes.items()
+    }
+    return {"weights": Weights(weights)}, {}
 
 
 def _initial_parameters(backend: TensorBackend, module: nn.Module) -> Weights:
     """Return a module's initial trained parameters, taken from the job's model wherever name and shape match."""
-    initial_weights, module_parameters = backend.models.initial_weights(), trained_parameters(backend, module)
+    initial_weights = backend.models.initial_weights()
+    module_parameters = trained_parameters(backend, module)
     matching_names = {
         name
         for name, tensor in module_parameters.items()
