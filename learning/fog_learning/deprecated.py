@@ -34,7 +34,10 @@ ASYNCHRONOUS: Final = method_of(
     )
 )
 """The `Method` of federated averaging with asynchronous rounds. The job is a dummy that selects this variant."""
-build, check, demands, variant = ASYNCHRONOUS.build, ASYNCHRONOUS.check, ASYNCHRONOUS.demands, METHODS["fedavg"].variant
+build = ASYNCHRONOUS.build
+check = ASYNCHRONOUS.check
+demands = ASYNCHRONOUS.demands
+variant = METHODS["fedavg"].variant
 idle_at_server = StarSettings.idle_optimizer_keys
 """Yields the server optimiser's keys in a job file that have no effect with the chosen optimiser."""
 
@@ -50,7 +53,7 @@ def krum(updates: Sequence[Arrays], like: Arrays, names: Sequence[str], f: int, 
     `like` is the model from which the updates were trained, and `names` are the tensors to compare. `f` is the number
     of hostile updates to tolerate, and `most` the number of updates to select.
     """
-    return krum_shares({name: like[name] for name in names}, Updates([Update(each) for each in updates]), f, most)
+    return krum_shares({name: like[name] for name in names}, Updates([Update(update) for update in updates]), f, most)
 
 
 def clipped(updates: Sequence[Arrays], like: Arrays, names: Sequence[str], n: Array, clip: float) -> Array:
@@ -66,7 +69,8 @@ def applied(rule: str, byzantine: int, updates: int) -> tuple[str, int]:
 
     The median replaces a rule that needs more updates.
     """
-    return ("median", 0) if (f := byzantine_tolerance(rule, byzantine, updates)) is None else (rule, f)
+    tolerated = byzantine_tolerance(rule, byzantine, updates)
+    return ("median", 0) if tolerated is None else (rule, tolerated)
 
 
 def allowing(schemes: Iterable[object]) -> str:

@@ -65,7 +65,7 @@ class _V1Checkpoint(Struct):
 
     def copy_fields(self, target: Struct, *names: str) -> None:
         """Set fields of the target to the stored values. `names` are the stored names, not those of the attributes."""
-        by_stored_name = {each.encode_name: each for each in fields(target)}
+        by_stored_name = {info.encode_name: info for info in fields(target)}
         for name in names:
             target_field = by_stored_name[name]
             setattr(target, target_field.name, msgspec.convert(self.state[name], target_field.type))
@@ -90,7 +90,7 @@ class _V1Checkpoint(Struct):
         round_log.newest = history[-1] if history else None
         round_log.unrated = {
             record.round: record
-            for record in msgspec.convert([each for each in awaiting_evaluation if each], list[RoundRecord])
+            for record in msgspec.convert([stored for stored in awaiting_evaluation if stored], list[RoundRecord])
         }
         first_pending_round = min(round_log.unrated, default=round_number + 1)
         round_log.rated = {record.round: record for record in history if record.round > first_pending_round}
@@ -100,9 +100,9 @@ class _V1Checkpoint(Struct):
     def drop_open_round(self) -> None:
         """Keep only what belongs to the closed round: its evaluation, or the end of the job."""
         self.remaining_commands = [
-            each
-            for each in self.remaining_commands
-            if isinstance(each, Finish) or (isinstance(each, RunOp) and each.op == "evaluate")
+            command
+            for command in self.remaining_commands
+            if isinstance(command, Finish) or (isinstance(command, RunOp) and command.op == "evaluate")
         ]
         self.spooled_sends = []
 
@@ -151,8 +151,8 @@ def _convert_root(root: Root, old: _V1Checkpoint) -> None:
     old.fill_round_log(
         root.round_log,
         old.label,
-        [each for each in awaiting_evaluation if each["round"] == old.label],
-        [each for each in awaiting_evaluation if each["round"] < old.label],
+        [record for record in awaiting_evaluation if record["round"] == old.label],
+        [record for record in awaiting_evaluation if record["round"] < old.label],
     )
     old.drop_open_round()
 
@@ -183,7 +183,7 @@ def _convert_observer(observer: Observer, old: _V1Checkpoint) -> None:
     # "told" is each peer's progress, "ahead" what it reported early, and "asked" the requests for a peer's model.
     old.copy_fields(observer, "peers", "told", "ahead", "reports", "asked", "result")
     observer.reports = {
-        round_number: {peer: _without_sketch(each) for peer, each in reports.items()}
+        round_number: {peer: _without_sketch(report) for peer, report in reports.items()}
         for round_number, reports in observer.reports.items()
     }
     old.fill_round_log(observer.round_log, old.state["round"], old.state["measuring"].values())
@@ -193,9 +193,9 @@ def _convert_peer(peer: GossipPeer, old: _V1Checkpoint) -> None:
     old.copy_fields(peer, "done", "new", "weights", "examples", "loss", "begun")
     peer.sync_number = old.state["meetings"]
     reports = [
-        each
-        for each in (*old.spooled_sends, *old.remaining_commands)
-        if isinstance(each, Send) and isinstance(each.message, RoundReport)
+        command
+        for command in (*old.spooled_sends, *old.remaining_commands)
+        if isinstance(command, Send) and isinstance(command.message, RoundReport)
     ]
     old.remaining_commands = []
     old.spooled_sends = [replace(send, message=_without_sketch(send.message)) for send in reports]
@@ -268,14 +268,14 @@ def _convert_fog_channels(state: dict[str, Any], job: JobFile) -> None:
     old = state["coding"]
     if member_coding := state.get("head", {}).get("intake", {}).get("coding"):
         member_coding["allowed"] = [member_coding["up"]]
-    if "accounts" in old:
+    if "accounts" in old:  # the root
         state["coding"] = _stored_server_channel(job, old, receipts=old["accounts"]["receipts"])
         state["senders"] = old["accounts"]
         return
     member = old["member"]
     slot = state["slot"] if "slot" in state else zlib.crc32(state["me"].encode())
     channel = _stored_client_channel(job, slot, follower=member["follower"], started=member["started"])
-    if "slot" not in state:
+    if "slot" not in state:  # an aggregator
         state["residual"] = {**old["residual"], "learner": old.get("learner", False)}
     else:
         channel["residual"] = old["residual"]
@@ -308,10 +308,12 @@ def _convert_channel_state(
     """Convert a checkpoint of version 2 or 3, together with the smaller state that is replicated to another node."""
 
     def convert(content: bytes) -> bytes:
-        if not (state := msgspec.msgpack.decode(content)).get("coding"):
+        state = msgspec.msgpack.decode(content)
+        if not state.get("coding"):
             return content
         _V3_CONVERTERS[machine](state, job)
-        return msgspec.msgpack.encode(codebook.decode_machine(replace(record, machine=msgspec.msgpack.encode(state))))
+        converted_record = replace(record, machine=msgspec.msgpack.encode(state))
+        return msgspec.msgpack.encode(codebook.decode_machine(converted_record))
 
     if machine not in _V3_CONVERTERS:
         return record
@@ -335,13 +337,13 @@ def convert_checkpoint(record: CheckpointRecord, job: JobFile, codebook: MethodC
         return record
     method, plan = resolve_method(job)
     try:
-        is_version_1, convert = _V1_CONVERTERS.get(machine_type := method.role(record.role).machine, (None, None))
-        if (
-            record.format
-            or is_version_1 is None
-            or convert is None
-            or not is_version_1(state := msgspec.msgpack.decode(record.machine))
-        ):
+        machine_type = method.role(record.role).machine
+        # `format` is 0 in both versions 1 and 2, so these are told apart by their fields.
+        if record.format or machine_type not in _V1_CONVERTERS:
+            return _convert_channel_state(record, job, codebook, machine_type)
+        is_version_1, convert = _V1_CONVERTERS[machine_type]
+        state = msgspec.msgpack.decode(record.machine)
+        if not is_version_1(state):
             return _convert_channel_state(record, job, codebook, machine_type)
         old = _V1Checkpoint(
             record.label, state, codebook.decode_pending_commands(record), codebook.decode_spool(record)

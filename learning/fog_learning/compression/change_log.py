@@ -97,9 +97,9 @@ class ChangeLog(Struct):
     def size_of(self, delivery: ModelDelivery) -> int:
         """Return the size in bytes of the tensors in a delivery that was made from this log."""
         sizes = {change.coded: change.size_bytes for change in self.changes.values()}
-        return (
-            self.model_bytes if delivery.full_model is not None else sum(sizes[coded] for _, coded in delivery.changes)
-        )
+        if delivery.full_model is not None:
+            return self.model_bytes
+        return sum(sizes[coded] for _, coded in delivery.changes)
 
     def delivery_between(self, start_digest: int, end_digest: int) -> ModelDelivery | None:
         """Return the changes that lead from one model to another, or None if one of them is missing."""
@@ -115,4 +115,6 @@ class ChangeLog(Struct):
     def delivery_since(self, digest: int, model: HeldModel) -> ModelDelivery:
         """Return the changes that take a receiver from `digest` to `model`, or else the full model."""
         delivery = self.delivery_between(digest, model.digest)
-        return model.full_delivery if delivery is None or len(delivery.changes) > MAX_KEPT_CHANGES else delivery
+        if delivery is None or len(delivery.changes) > MAX_KEPT_CHANGES:
+            return model.full_delivery
+        return delivery

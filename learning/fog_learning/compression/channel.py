@@ -41,6 +41,8 @@ SERVER_OP_DESCRIPTIONS: Final = {
     "rebuilt": "rebuilding the model from the checkpoint's replica",
 }
 """Maps the first word of the tag of each op that a server channel starts to a description for error messages."""
+_SERVER_SLOT: Final = -1
+"""Takes the place of a client's slot in the seed of the server's codec."""
 
 WeightedRef: TypeAlias = tuple[Ref, float]
 """An update or a model, and its weight."""
@@ -125,9 +127,9 @@ class PlainServerChannel:
             base: The model from which a compressed update was made. Only the tcs codec (time-correlated sparsification)
                 needs it.
         """
-        return accept_update_op(aggregation, update, template, into, tag), None if aggregation.is_streaming else update[
-            0
-        ]
+        model, _ = update
+        check_op = accept_update_op(aggregation, update, template, into, tag)
+        return check_op, None if aggregation.is_streaming else model
 
     def merge_op(
         self,
@@ -216,14 +218,15 @@ class CompressedServerChannel(Struct, omit_defaults=True):
         if (section := job.compression) is None:
             return None
         up, down = section.up_scheme or Scheme(), section.down_scheme or Scheme()
-        step, chooser = section.step if up.codec == "sign" else 0.0, SchemeChooser.from_job(job, local_steps)
+        vote_step = section.step if up.codec == "sign" else 0.0
+        chooser = SchemeChooser.from_job(job, local_steps)
         return cls(
             up,
             down,
             [up],
             ReceiptTracker(job.stragglers.max_lateness),
             job.seed,
-            step,
+            vote_step,
             first_model_is_seeded=is_first_model_seeded(job),
             chooser=chooser,
         )
@@ -232,15 +235,11 @@ class CompressedServerChannel(Struct, omit_defaults=True):
         return first_reference_op(tag, layers)
 
     def on_first_model(self, refs: Mapping[str, Ref], metrics: Metrics) -> Ref:
-        self.references = {
-            str(self.down_scheme): ReferenceModel.begin(
-                self.down_scheme, refs, metrics, _needs_last_change(self.up_scheme, self.down_scheme)
-            )
-        }
-        self.broadcast_digest, self.replica_log = (
-            self.main_reference.current.digest,
-            ReplicaChangeLog.begin(self.main_reference, self.first_model_is_seeded),
-        )
+        keeps_last_change = _needs_last_change(self.up_scheme, self.down_scheme)
+        reference = ReferenceModel.begin(self.down_scheme, refs, metrics, keeps_last_change)
+        self.references = {str(self.down_scheme): reference}
+        self.broadcast_digest = reference.current.digest
+        self.replica_log = ReplicaChangeLog.begin(reference, self.first_model_is_seeded)
         if self.chooser is not None:
             self.chooser.value_count = int(metrics["bytes"]) // self.chooser.value_bytes
         return self.main_reference.current.weights
@@ -251,7 +250,10 @@ class CompressedServerChannel(Struct, omit_defaults=True):
 
     def reference_for(self, client: int) -> ReferenceModel:
         """Return the reference model that this client follows."""
-        return self.references[str(self.schemes[client][1])] if client in self.schemes else self.main_reference
+        if client not in self.schemes:
+            return self.main_reference
+        _, down = self.schemes[client]
+        return self.references[str(down)]
 
     # -- up: auto --------------------------------------------------------------------------
 
@@ -296,15 +298,17 @@ class CompressedServerChannel(Struct, omit_defaults=True):
                 references[str(down)] = (
                     current_reference if current_reference.scheme == down else current_reference.fork(down)
                 )
-        self.references, self.down_scheme = references, next(iter(references.values())).scheme
+        self.references = references
+        self.down_scheme = next(iter(references.values())).scheme
         self.assign_schemes(schemes)
         return [*self.chooser.metric_commands(live)]
 
     def up_scheme_for(self, client: int) -> Scheme | None:
         """Return the codec that a call asks of this client; None if it is the job's."""
-        return (
-            None if client not in self.schemes or self.schemes[client][0] == self.up_scheme else self.schemes[client][0]
-        )
+        if client not in self.schemes:
+            return None
+        up, _ = self.schemes[client]
+        return None if up == self.up_scheme else up
 
     def record_call_size(self, clients: Iterable[int], model: ModelDelivery | None) -> None:
         """Record how many bytes these clients are sent, to measure their links.
@@ -313,15 +317,14 @@ class CompressedServerChannel(Struct, omit_defaults=True):
         """
         if self.chooser is not None:
             for client in clients:
-                self.chooser.slots[client].down_bytes = (
-                    None if model is None else self.reference_for(client).log.size_of(model)
-                )
+                down_bytes = None if model is None else self.reference_for(client).log.size_of(model)
+                self.chooser.slots[client].down_bytes = down_bytes
 
     def record_arrival(self, client: int, seconds: float, update: Ref | None, metrics: Metrics) -> None:
         if self.chooser is not None and update is not None:
-            self.chooser.record_arrival(
-                client, seconds, metrics.get("busy_s"), update.size if isinstance(update, Blob) else 0
-            )
+            up_bytes = update.size if isinstance(update, Blob) else 0
+            compute_s = metrics.get("busy_s")
+            self.chooser.record_arrival(client, seconds, compute_s, up_bytes)
 
     # -- models ----------------------------------------------------------------------------
 
@@ -329,12 +332,13 @@ class CompressedServerChannel(Struct, omit_defaults=True):
         assert self.replica_log is not None
         used = {str(self.down_scheme), *(str(down) for _, down in self.schemes.values())}
         self.references = {name: reference for name, reference in self.references.items() if name in used}
-        self.running_encodings, self.unpublished_weights = len(self.references), weights
-        runs = [
-            reference.advance(weights, ("coded", round_number, name), codec_seed(self.seed, -1, round_number))
+        self.running_encodings = len(self.references)
+        self.unpublished_weights = weights
+        encode_ops = [
+            reference.advance(weights, ("coded", round_number, name), codec_seed(self.seed, _SERVER_SLOT, round_number))
             for name, reference in self.references.items()
         ]
-        return [*self.replica_log.pack_page_ops(("bound", round_number)), *runs]
+        return [*self.replica_log.pack_page_ops(("bound", round_number)), *encode_ops]
 
     def on_op_completed(self, event: OpCompleted) -> Ref | None:
         assert self.replica_log is not None
@@ -362,19 +366,23 @@ class CompressedServerChannel(Struct, omit_defaults=True):
         `held_digest` defaults to the model that the client is assumed to hold. A model that is being rebuilt cannot be
         sent in full, so the client then gets an empty delivery and has to ask again.
         """
-        delivery = self.reference_for(client).delivery_since(
-            self.held_digests.get(client, self.broadcast_digest) if held_digest is None else held_digest
-        )
-        return ModelDelivery(delivery.digest) if self.rebuilding and delivery.full_model is not None else delivery
+        if held_digest is None:
+            held_digest = self.held_digests.get(client, self.broadcast_digest)
+        delivery = self.reference_for(client).delivery_since(held_digest)
+        if self.rebuilding and delivery.full_model is not None:
+            return ModelDelivery(delivery.digest)
+        return delivery
 
     def broadcast_delivery(self, clients: Collection[int]) -> ModelDelivery | None:
         """Return the last change for one message to all these clients; None if their codecs differ."""
         if len({self.schemes.get(client, (self.up_scheme, self.down_scheme)) for client in clients}) > 1:
             return None
-        reference = self.reference_for(client := next(iter(clients), -1))
-        self.broadcast_digest, self.held_digests = reference.current.digest, {}
+        any_client = next(iter(clients), -1)
+        reference = self.reference_for(any_client)
+        self.broadcast_digest = reference.current.digest
+        self.held_digests = {}
         self.record_call_size(clients, reference.latest_delivery())
-        return self.delivery_for(client, reference.previous_digest)
+        return self.delivery_for(any_client, reference.previous_digest)
 
     # -- updates ---------------------------------------------------------------------------
 
@@ -411,7 +419,7 @@ class CompressedServerChannel(Struct, omit_defaults=True):
             running_sum,
             tag,
             step=self.vote_step,
-            seed=codec_seed(self.seed, -1, round_number),
+            seed=codec_seed(self.seed, _SERVER_SLOT, round_number),
         )
 
     def close_round(self, round_number: int, counted: Iterable[CountedUpdate]) -> None:
@@ -419,7 +427,8 @@ class CompressedServerChannel(Struct, omit_defaults=True):
             (client, update_round, update_id.fingerprint if update_id else 0)
             for client, update_round, update_id in counted
         ]
-        self.receipts.close_round(round_number, fingerprints, max(0, round_number + 1 - self.receipts.late_rounds))
+        oldest_open_round = max(0, round_number + 1 - self.receipts.late_rounds)
+        self.receipts.close_round(round_number, fingerprints, oldest_open_round)
 
     # -- replicas --------------------------------------------------------------------------
 
@@ -434,28 +443,23 @@ class CompressedServerChannel(Struct, omit_defaults=True):
         """
         if self.references or self.replica_log is None:
             return weights, []
-        main, run = self.replica_log.rebuild(
-            self.down_scheme, _needs_last_change(self.up_scheme, self.down_scheme), ("rebuilt",), layers
-        )
-        self.references = {str(down): main.fork(down) for _, down in self.schemes.values()} | {
-            str(self.down_scheme): main
-        }
+        keeps_last_change = _needs_last_change(self.up_scheme, self.down_scheme)
+        main, rebuild_op = self.replica_log.rebuild(self.down_scheme, keeps_last_change, ("rebuilt",), layers)
+        self.references = {str(down): main.fork(down) for _, down in self.schemes.values()}
+        self.references[str(self.down_scheme)] = main
         self.rebuilding = True
         if weights is None:
             self.receipts.record_lost_residual(self.replica_log.residual_norm)
             self.replica_log.residual_norm = 0.0
-        return weights or main.current.weights, [run]
+        return weights or main.current.weights, [rebuild_op]
 
     @property
     def round_metrics(self) -> Metrics:
         return self.receipts.round_metrics
 
     def status_note(self, live: Iterable[int] = ()) -> str:
-        return "; ".join(
-            part
-            for part in (*(self.chooser.status_lines(live) if self.chooser else ()), self.receipts.status_note())
-            if part
-        )
+        chooser_lines = self.chooser.status_lines(live) if self.chooser else []
+        return "; ".join(line for line in (*chooser_lines, self.receipts.status_note()) if line)
 
 
 def decode_update_op(
@@ -472,13 +476,15 @@ def decode_update_op(
 
     Servers use this, and so do cluster heads that relay a server's models.
     """
+    coded, weight = update
     # The ops call the update "add", the model that it must match "like", and its weight "n".
-    refs = {"add": update[0], "like": template, **({} if base is None else base.decoder_inputs)}
+    refs = {"add": coded, "like": template}
+    if base is not None:
+        refs |= base.decoder_inputs
     params: OpParams = {"allowed": ",".join(map(str, allowed))}
     if aggregation.is_streaming:
-        return RunOp(
-            "accumulate_coded", {**refs, "sum": into}, tag, {**params, "n": update[1], "vote": int(vote)}, {"sum": into}
-        ), None
+        params = {**params, "n": weight, "vote": int(vote)}
+        return RunOp("accumulate_coded", {**refs, "sum": into}, tag, params, {"sum": into}), None
     return RunOp("expand_update", refs, tag, params, {"weights": into}), into
 
 
@@ -496,12 +502,10 @@ def merge_decoded_op(
     """
     if not aggregation.is_streaming:
         return merge_updates_op(aggregation, models, template, running_sum, tag)
-    return RunOp(
-        "apply_sum",
-        {"weights": template} if running_sum is None else {"weights": template, "sum": running_sum},
-        tag,
-        dict(vote_params),
-    )
+    refs = {"weights": template}
+    if running_sum is not None:
+        refs["sum"] = running_sum
+    return RunOp("apply_sum", refs, tag, dict(vote_params))
 
 
 CallModel: TypeAlias = Ref | ModelDelivery
@@ -624,9 +628,9 @@ class CompressedClientChannel(Struct):
     def fetch(self, model: CallModel, tag: Tag, layers: str = "") -> Ref | RunOp | None:
         if (held := self.follower.find_model(_digest(model))) is not None:
             return held.weights
-        return self.follower.follow_op(_digest(model), tag) or (
-            None if self.first_model_done else first_reference_op(tag, layers)
-        )
+        if (follow_op := self.follower.follow_op(_digest(model), tag)) is not None:
+            return follow_op
+        return None if self.first_model_done else first_reference_op(tag, layers)
 
     def on_fetched(self, event: OpCompleted) -> None:
         """Handle the completion of an op from `fetch` or `first_reference_op`."""
@@ -642,7 +646,8 @@ class CompressedClientChannel(Struct):
 
         Trying again is useless if the model came in full.
         """
-        full_model, self.first_model_done = self.follower.full_model, True
+        full_model = self.follower.full_model
+        self.first_model_done = True
         self.follower.on_follow_failed()
         return full_model is None or full_model.digest != _digest(model)
 
@@ -666,23 +671,21 @@ class CompressedClientChannel(Struct):
         metrics: Metrics,
         up_scheme: Scheme | None = None,
     ) -> RunOp:
-        self.base, self.examples, self.training_metrics = self._held_model(model), examples, metrics
-        return self.residual.encode(
-            trained,
-            self.base,
-            up_scheme or self.up_scheme,
-            round_number,
-            codec_seed(self.seed, self.slot, round_number),
-            tag,
-        )
+        self.base = self._held_model(model)
+        self.examples = examples
+        self.training_metrics = metrics
+        seed = codec_seed(self.seed, self.slot, round_number)
+        return self.residual.encode(trained, self.base, up_scheme or self.up_scheme, round_number, seed, tag)
 
     def on_encoded(self, round_number: int, event: OpCompleted, now: float) -> SentUpdate:
-        """Handle the completion of the op from `encode`. The caller must save a checkpoint before sending the result."""
+        """Handle the completion of the op from `encode`. The caller must checkpoint before it sends the update."""
         assert self.base is not None
         sent = self.residual.on_encoded(round_number, self.base, event.refs, event.numbers)
         if self.called_at is not None:
             self.training_metrics = {**self.training_metrics, "busy_s": now - self.called_at}
-        sent.examples, sent.metrics, self.base = self.examples, self.training_metrics, None
+        sent.examples = self.examples
+        sent.metrics = self.training_metrics
+        self.base = None
         return sent
 
     def status_note(self) -> str:

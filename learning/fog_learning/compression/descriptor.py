@@ -84,14 +84,19 @@ def link_bytes(job: JobFile, spec: ModelSpec, updates: int, layers: Sequence[str
         updates: The number of updates in the round.
         layers: The blocks (top-level layers) of the model that are sent. If it is empty, all of them are.
     """
-    up, down = (None, None) if job.compression is None else (job.compression.up_scheme, job.compression.down_scheme)
+    if job.compression is None:
+        return None
+    up, down = job.compression.up_scheme, job.compression.down_scheme
     if up is None or down is None:
         return None
-    shared = shared_blocks(layers, tensors := spec.parameter_shapes())
+    tensors = spec.parameter_shapes()
+    shared = shared_blocks(layers, tensors)
     shapes = [shape for name, shape in tensors.items() if name.split(".")[0] in shared]
     if down.codec == "union":
         sender_chosen_share = up.amount * (TCS_LOCAL_SHARE if up.codec == "tcs" else 1.0)
-        down = Scheme("union", 1 - (1 - up.amount + sender_chosen_share) * (1 - sender_chosen_share) ** max(1, updates))
+        # A value stays unchanged if it is outside the positions that all senders share, and no sender chooses it.
+        unchanged_share = (1 - up.amount + sender_chosen_share) * (1 - sender_chosen_share) ** max(1, updates)
+        down = Scheme("union", 1 - unchanged_share)
     return float(payload_bytes(up, shapes, value_bytes(job))), float(payload_bytes(down, shapes, value_bytes(job)))
 
 

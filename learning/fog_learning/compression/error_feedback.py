@@ -114,7 +114,8 @@ class Residual(Struct):
         """
         valid = [sent for sent in self.sent_updates if sent.round < round_number and sent.status != "returned"]
         if len(valid) < len(self.sent_updates):
-            self.sent_updates, self.values = valid, None
+            self.sent_updates = valid
+            self.values = None
 
     def encode(self, weights: Ref, base: HeldModel, scheme: Scheme, round_number: int, seed: int, tag: Tag) -> RunOp:
         """Return the op that compresses the step from `base` to the trained `weights`.
@@ -123,7 +124,9 @@ class Residual(Struct):
         """
         # The op calls the residual "rest", and an earlier update that it adds to it or subtracts from it "back{i}".
         # "known{i}" is that update's `last_change`.
-        refs = {"weights": weights, **base.op_inputs, **({} if self.values is None else {"rest": self.values})}
+        refs = {"weights": weights, **base.op_inputs}
+        if self.values is not None:
+            refs["rest"] = self.values
         params: dict[str, float | int | str] = {
             "scheme": str(scheme),
             "seed": seed,
@@ -135,11 +138,11 @@ class Residual(Struct):
             for position, sent in enumerate(self.sent_updates)
             if self.feedback and sent.in_residual != (sent.status == "returned")
         ]
-        for index, sent in enumerate(self.sent_updates[position] for position in self.toggled_indices):
-            refs |= {
-                f"back{index}": sent.coded,
-                **({} if sent.last_change is None else {f"known{index}": sent.last_change}),
-            }
+        for index, position in enumerate(self.toggled_indices):
+            sent = self.sent_updates[position]
+            refs[f"back{index}"] = sent.coded
+            if sent.last_change is not None:
+                refs[f"known{index}"] = sent.last_change
             params[f"sign{index}"] = -1 if sent.in_residual else 1
         return RunOp("code_update", refs, tag, {**params, "base": base.digest})
 
@@ -147,10 +150,15 @@ class Residual(Struct):
         """Record and return the new update. The caller adds whatever else it needs to send the update again."""
         for position in self.toggled_indices:
             self.sent_updates[position].in_residual = not self.sent_updates[position].in_residual
-        # In round 1, an update made before a disk was lost is identical to this one.
-        self.is_unambiguous = self.is_unambiguous if self.start_round else round_number == 1
-        self.values, self.toggled_indices, self.start_round = refs.get("rest"), [], self.start_round or round_number
-        update_id = UpdateId(int(metrics["mark"]), self.start_round, metrics["left"])
+        if not self.start_round:
+            # In round 1, an update made before a disk was lost is identical to this one.
+            self.is_unambiguous = round_number == 1
+            self.start_round = round_number
+        self.values = refs.get("rest")
+        self.toggled_indices = []
+        update_id = UpdateId(
+            fingerprint=int(metrics["mark"]), residual_start_round=self.start_round, residual_norm=metrics["left"]
+        )
         sent = SentUpdate(
             round_number,
             base.digest,
@@ -173,37 +181,36 @@ class Residual(Struct):
             is_settled = sent.status != "open" and sent.in_residual == (sent.status == "returned")
             if is_settled or not self.feedback or len(self.sent_updates) > 2 * max_kept:
                 self.sent_updates.remove(sent)
-                self.last_forgotten_round = (
-                    sent.round if sent.status == "counted" and self.feedback else self.last_forgotten_round
-                )
+                if sent.status == "counted" and self.feedback:
+                    self.last_forgotten_round = sent.round
 
     def status_note(self) -> str:
         """Return a remark for the user if a rollback has lost updates, and otherwise an empty string."""
+        if not self.lost_up_to_round:
+            return ""
         return (
-            (
-                f"the root resumed from so old a checkpoint that the updates up to round {self.lost_up_to_round} "
-                "cannot be added back to the residual"
-            )
-            if self.lost_up_to_round
-            else ""
+            f"the root resumed from so old a checkpoint that the updates up to round {self.lost_up_to_round} "
+            "cannot be added back to the residual"
         )
 
     def apply_receipt(self, receipt: Receipt) -> None:
         """Set the status of each kept update from a receipt that is addressed to this sender."""
-        if self.last_forgotten_round >= max(1, receipt.complete_from_round) and all(
+        forgotten_update_was_undone = self.last_forgotten_round >= max(1, receipt.complete_from_round) and all(
             round_number != self.last_forgotten_round for round_number, _ in receipt.counted
-        ):
-            self.lost_up_to_round, self.last_forgotten_round = max(self.lost_up_to_round, self.last_forgotten_round), 0
-        self.history_hash, self.oldest_open_round, self.has_fresh_receipt = (
-            receipt.history_hash,
-            receipt.oldest_open_round,
-            True,
         )
+        if forgotten_update_was_undone:
+            self.lost_up_to_round = max(self.lost_up_to_round, self.last_forgotten_round)
+            self.last_forgotten_round = 0
+        self.history_hash = receipt.history_hash
+        self.oldest_open_round = receipt.oldest_open_round
+        self.has_fresh_receipt = True
         for sent in self.sent_updates:
             if (sent.round, sent.update_id.fingerprint) in receipt.counted:
-                sent.status, self.is_unambiguous = "counted", True
+                sent.status = "counted"
+                self.is_unambiguous = True
             elif sent.round < receipt.complete_from_round:
-                sent.status = "counted" if sent.status == "open" else sent.status
+                if sent.status == "open":
+                    sent.status = "counted"
             elif sent.round < receipt.oldest_open_round:
                 sent.status = "returned"
             elif sent.status == "counted":
@@ -223,20 +230,14 @@ class Residual(Struct):
         is_unambiguous = not matching or (
             self.is_unambiguous and len(matching) == len({sent.round for sent in matching})
         )
-        if self.sent_updates and not (
-            is_unambiguous and self.history_hash and receipt.previous_history_hash == self.history_hash
-        ):
-            self.history_hash, self.oldest_open_round, self.has_fresh_receipt = (
-                0,
-                receipt.oldest_open_round,
-                not self.feedback,
-            )
+        follows_last_receipt = self.history_hash != 0 and receipt.previous_history_hash == self.history_hash
+        self.oldest_open_round = receipt.oldest_open_round
+        if self.sent_updates and not (is_unambiguous and follows_last_receipt):
+            self.history_hash = 0
+            self.has_fresh_receipt = not self.feedback
             return
-        self.history_hash, self.oldest_open_round, self.has_fresh_receipt = (
-            receipt.history_hash,
-            receipt.oldest_open_round,
-            True,
-        )
+        self.history_hash = receipt.history_hash
+        self.has_fresh_receipt = True
         for sent in self.sent_updates:
             if sent.round in counted_rounds:
                 sent.status = "counted"

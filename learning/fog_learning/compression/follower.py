@@ -12,7 +12,7 @@ from collections.abc import Mapping
 
 from msgspec import Struct, field
 
-from fog_common.runtime.machine import Blob, Metrics, Ref, RunOp, Tag
+from fog_common.runtime.machine import Blob, Metrics, OpParams, Ref, RunOp, Tag
 from fog_learning.compression.change_log import ChangeLog, CodedChange, HeldModel
 from fog_learning.compression.messages import ModelDelivery
 
@@ -36,20 +36,23 @@ class ModelFollower(Struct):
     @property
     def digest(self) -> int:
         """The digest of the newest model, or 0 if there is none. It tells the sender which changes are missing."""
-        return self.full_model.digest if self.full_model else self.models[0].digest if self.models else 0
+        if self.full_model:
+            return self.full_model.digest
+        return self.models[0].digest if self.models else 0
 
     def on_first_model(self, refs: Mapping[str, Ref], metrics: Metrics) -> None:
         """Take the outputs of the op that draws the job's initial model."""
-        self.models, self.log.model_bytes = [HeldModel.from_op_outputs(refs, metrics)], int(metrics["bytes"])
+        self.models = [HeldModel.from_op_outputs(refs, metrics)]
+        self.log.model_bytes = int(metrics["bytes"])
 
     def record_delivery(self, delivery: ModelDelivery) -> None:
         """Store a delivery without applying it. Deliveries may be recorded in any order."""
         if delivery.full_model is not None:
             self.full_model = HeldModel(delivery.digest, delivery.full_model, delivery.last_change)
-        self.log.trim(2)
-        result_digests = [*(base for base, _ in delivery.changes[1:]), delivery.digest]
-        for (base, coded), result_digest in zip(delivery.changes, result_digests, strict=False):
-            self.log.add(result_digest, CodedChange(base, coded, coded.size if isinstance(coded, Blob) else 0))
+        self.log.trim(limit_factor=2)
+        result_digests = [*(base_digest for base_digest, _ in delivery.changes[1:]), delivery.digest]
+        for (base_digest, coded), result_digest in zip(delivery.changes, result_digests, strict=False):
+            self.log.add(result_digest, CodedChange(base_digest, coded, coded.size if isinstance(coded, Blob) else 0))
 
     def find_model(self, digest: int) -> HeldModel | None:
         return next((model for model in self.models if model.digest == digest), None)
@@ -63,28 +66,28 @@ class ModelFollower(Struct):
 
         Call `on_followed` or `on_follow_failed` when the op ends.
         """
-        for model in [*([self.full_model] if self.full_model else []), *self.models]:
+        starting_models = [self.full_model, *self.models] if self.full_model else self.models
+        for model in starting_models:
             if (delivery := self.log.delivery_between(model.digest, digest)) is not None:
                 changes = {f"change{index}": coded for index, (_, coded) in enumerate(delivery.changes)}
-                return RunOp(
-                    "follow_changes",
-                    model.op_inputs | changes,
-                    tag,
-                    {"digest": digest, "remember": int(self.keeps_last_change)},
-                )
+                # "remember" asks the op to output the model's last change too.
+                params: OpParams = {"digest": digest, "remember": int(self.keeps_last_change)}
+                return RunOp("follow_changes", model.op_inputs | changes, tag, params)
         return None
 
     def on_followed(self, refs: Mapping[str, Ref], metrics: Metrics) -> HeldModel:
         """Take the outputs of the op from `follow_op`, and return the new model."""
         model = HeldModel.from_op_outputs(refs, metrics)
-        self.models, self.full_model = [model, *self.models[:1]], None
+        self.models = [model, *self.models[:1]]
+        self.full_model = None
         if not self.relays_changes and model.digest in self.log.changes:
             digests = list(self.log.changes)
-            self.log.changes = {
-                digest: self.log.changes[digest] for digest in digests[digests.index(model.digest) + 1 :]
-            }
+            later_digests = digests[digests.index(model.digest) + 1 :]
+            self.log.changes = {digest: self.log.changes[digest] for digest in later_digests}
         return model
 
     def on_follow_failed(self) -> None:
         """Forget everything. The changes did not lead to the expected digest, so only a full model helps."""
-        self.models, self.full_model, self.log.changes = [], None, {}
+        self.models = []
+        self.full_model = None
+        self.log.changes = {}

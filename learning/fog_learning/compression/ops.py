@@ -53,11 +53,8 @@ def code_change(backend: ArrayBackend, task: str, inputs: dict[str, Any], params
     """
     weights, scheme = inputs["weights"], Scheme.parse(str(params["scheme"]))
     if scheme.codec == "none":
-        return {"reference": weights}, {
-            "digest": float(digest_of(weights)),
-            "bytes": float(weights.size_bytes),
-            "left": 0.0,
-        }
+        metrics = {"digest": float(digest_of(weights)), "bytes": float(weights.size_bytes), "left": 0.0}
+        return {"reference": weights}, metrics
     layout = VectorLayout(inputs["reference"], backend.untrained_tensors)
     target, start = layout.flatten(weights), layout.flatten(layout.template)
     coded = layout.pack(
@@ -115,14 +112,15 @@ def _apply_changes(
     layout: VectorLayout, vector: Array, last_change: Arrays | None, changes: list[Arrays], params: Arguments
 ) -> dict[str, Arrays]:
     """Add the changes to `vector` in place, and return the outputs `reference` and `known`."""
-    latest_vector, buffers = _decode_last_change(layout, last_change), Arrays()
+    latest_vector = _decode_last_change(layout, last_change)
+    buffers = Arrays()
     for coded in changes:
-        latest_vector, changed = layout.unpack(coded, None, latest_vector)
+        latest_vector, changed_buffers = layout.unpack(coded, None, latest_vector)
         vector += latest_vector
-        buffers.update(changed)
-    extra_outputs = (
-        {"known": layout.pack(latest_vector, UNION)} if latest_vector is not None and int(params["remember"]) else {}
-    )
+        buffers.update(changed_buffers)
+    extra_outputs = {}
+    if latest_vector is not None and int(params["remember"]):
+        extra_outputs["known"] = layout.pack(latest_vector, UNION)
     return {"reference": layout.unflatten(vector, buffers), **extra_outputs}
 
 
@@ -134,17 +132,14 @@ def code_update(backend: ArrayBackend, task: str, inputs: dict[str, Any], params
     metric `mark` is the update's fingerprint, which is computed from `coded` and the digest `base`.
     """
     layout = VectorLayout(inputs["reference"], backend.untrained_tensors)
-    last_change, total = (
-        _decode_last_change(layout, inputs.get("known")),
-        np.subtract(layout.flatten(inputs["weights"]), layout.flatten(layout.template), dtype=np.float64),
-    )
+    last_change = _decode_last_change(layout, inputs.get("known"))
+    total = np.subtract(layout.flatten(inputs["weights"]), layout.flatten(layout.template), dtype=np.float64)
     if "rest" in inputs:
         total += np.multiply(inputs["rest"][RESIDUAL_KEY], float(params.get("scale", 1)), dtype=np.float64)
     for index, returned_update in enumerate(_numbered_inputs(inputs, "back")):
-        total += (
-            float(params[f"sign{index}"])
-            * decode_update(layout, returned_update, _decode_last_change(layout, inputs.get(f"known{index}")))[0]
-        )
+        sign = float(params[f"sign{index}"])
+        known = inputs.get(f"known{index}")
+        total += sign * decode_update(layout, returned_update, _decode_last_change(layout, known))[0]
     coded = layout.pack(
         total.astype(layout.dtype),
         Scheme.parse(str(params["scheme"])),
@@ -160,10 +155,8 @@ def code_update(backend: ArrayBackend, task: str, inputs: dict[str, Any], params
     if not int(params["feedback"]):
         return {"coded": coded}, metrics
     total -= decode_update(layout, coded, last_change)[0]
-    return {"coded": coded, "rest": Arrays({RESIDUAL_KEY: total.astype(layout.dtype)})}, {
-        **metrics,
-        "left": _norm(total),
-    }
+    residual = Arrays({RESIDUAL_KEY: total.astype(layout.dtype)})
+    return {"coded": coded, "rest": residual}, {**metrics, "left": _norm(total)}
 
 
 def decode_update(
@@ -185,7 +178,8 @@ def accumulate_coded(backend: ArrayBackend, task: str, inputs: dict[str, Any], p
     The sum grows by n times the change of each trained tensor, and n times each buffer. If `vote` is 1, only the signs
     of the changes are added, and each update counts once. A refused update raises OpError and leaves the sum as it was.
     """
-    layout, vote = VectorLayout(inputs["like"], backend.untrained_tensors), int(params.get("vote", 0))
+    layout = VectorLayout(inputs["like"], backend.untrained_tensors)
+    vote = int(params.get("vote", 0))
     vector, buffers = decode_update(
         layout, inputs["add"], _decode_last_change(layout, inputs.get("known")), str(params["allowed"])
     )
@@ -199,8 +193,10 @@ def apply_sum(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: 
     With `step`, each weight moves by that amount in the direction of the majority (signSGD, Bernstein et al. 2018), and
     a coin drawn from `seed` breaks ties. Raise OpError if there is no update or the result is not finite.
     """
-    total, layout = inputs.get("sum"), VectorLayout(inputs["weights"], backend.untrained_tensors)
-    if total is None or not (n := float(total[EXAMPLE_COUNT_KEY])):
+    total = inputs.get("sum")
+    layout = VectorLayout(inputs["weights"], backend.untrained_tensors)
+    n = 0.0 if total is None else float(total[EXAMPLE_COUNT_KEY])
+    if total is None or not n:
         raise OpError("no update to average; the method should have kept the round open")
     change = np.concatenate([np.empty(0), *(total[name].reshape(-1) for name in layout.trained_names)]) / n
     if step := float(params.get("step", 0)):
@@ -209,11 +205,8 @@ def apply_sum(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: 
     vector = (change + layout.flatten(layout.template)).astype(layout.dtype)
     if not is_finite(vector):
         raise OpError("the mean of the updates is not finite")
-    return {
-        "weights": layout.unflatten(
-            vector, {name: _buffer_mean(total[name], n, layout.template[name]) for name in layout.buffer_names}
-        )
-    }, {"n": n}
+    buffers = {name: _buffer_mean(total[name], n, layout.template[name]) for name in layout.buffer_names}
+    return {"weights": layout.unflatten(vector, buffers)}, {"n": n}
 
 
 def expand_update(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:

@@ -42,9 +42,8 @@ class ReceiptTracker(Struct):
 
     late_rounds: int = 0
     """The number of rounds by which an update may be late and still count."""
-    newest: RoundReceipt = RoundReceipt(0, 1, 0, 0)
-    """The receipt of the last closed round, which is broadcast. Its `history_hash` covers all that was counted so far.
-    """
+    newest: RoundReceipt = RoundReceipt(previous_history_hash=0, history_hash=1, oldest_open_round=0, round=0)
+    """The broadcast receipt of the last closed round. Its `history_hash` covers all that was counted so far."""
     accounts: dict[int, SenderAccount] = field(default_factory=dict)
     """The account of each sender, by slot."""
     lost_residual_count: int = field(default=0, name="losses")
@@ -57,18 +56,21 @@ class ReceiptTracker(Struct):
         account = self.accounts.setdefault(slot, SenderAccount(update_id.residual_start_round))
         if update_id.residual_start_round != account.residual_start_round:
             self.record_lost_residual(account.residual_norm)
-        account.residual_start_round, account.residual_norm = update_id.residual_start_round, update_id.residual_norm
+        account.residual_start_round = update_id.residual_start_round
+        account.residual_norm = update_id.residual_norm
 
     def record_lost_residual(self, norm: float) -> None:
         if norm:
-            self.lost_residual_count, self.lost_norm = self.lost_residual_count + 1, self.lost_norm + norm
+            self.lost_residual_count += 1
+            self.lost_norm += norm
 
     def count_update(self, slot: int, update_round: int, fingerprint: int) -> None:
         """Record that the sender's update of round `update_round` has counted."""
         account = self.accounts.setdefault(slot, SenderAccount())
         account.counted = sorted([*account.counted, (update_round, fingerprint)])
         if len(account.counted) > MAX_REMEMBERED_UPDATES + self.late_rounds:
-            account.complete_from_round = max(account.complete_from_round, account.counted.pop(0)[0] + 1)
+            dropped_round, _ = account.counted.pop(0)
+            account.complete_from_round = max(account.complete_from_round, dropped_round + 1)
 
     def close_round(self, round_number: int, updates: Iterable[tuple[int, int, int]], oldest_open_round: int) -> None:
         """Record the updates that a round has counted, and make its `RoundReceipt`.
@@ -82,16 +84,11 @@ class ReceiptTracker(Struct):
         for slot, update_round, fingerprint in counted:
             self.count_update(slot, update_round, fingerprint)
             slots_by_age.setdefault(round_number - update_round, []).append(slot)
-        history_hash = (
-            int.from_bytes(
-                hashlib.blake2b(
-                    repr((self.newest.history_hash, round_number, counted)).encode(), digest_size=4
-                ).digest()
-            )
-            or 1
-        )
-        bits = tuple(Slots.of(*slots_by_age.get(age, ())).bits() for age in range(max(slots_by_age, default=-1) + 1))
-        self.newest = RoundReceipt(self.newest.history_hash, history_hash, oldest_open_round, round_number, bits)
+        history = repr((self.newest.history_hash, round_number, counted)).encode()
+        history_hash = int.from_bytes(hashlib.blake2b(history, digest_size=4).digest()) or 1  # 0 means unknown
+        ages = range(max(slots_by_age, default=-1) + 1)
+        bitmaps = tuple(Slots.of(*slots_by_age.get(age, ())).bits() for age in ages)
+        self.newest = RoundReceipt(self.newest.history_hash, history_hash, oldest_open_round, round_number, bitmaps)
 
     def receipt_for(self, slot: int) -> Receipt:
         account = self.accounts.get(slot, SenderAccount())
@@ -108,7 +105,5 @@ class ReceiptTracker(Struct):
         """Return a remark for the user if a residual is lost, and otherwise an empty string."""
         if not self.lost_residual_count:
             return ""
-        return (
-            f"{'1 residual was' if self.lost_residual_count == 1 else f'{self.lost_residual_count} residuals were'} "
-            f"lost with a disk or a node (total norm {self.lost_norm:.3g})"
-        )
+        subject = "1 residual was" if self.lost_residual_count == 1 else f"{self.lost_residual_count} residuals were"
+        return f"{subject} lost with a disk or a node (total norm {self.lost_norm:.3g})"

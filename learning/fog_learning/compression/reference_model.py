@@ -22,7 +22,7 @@ from fog_learning.job.compression_scheme import Scheme
 
 MAX_TRAIL_MODELS: Final = 4
 """A `ReplicaChangeLog` takes a new snapshot once its changes are as large as this many models."""
-MAX_TRAIL_PAGES: Final = 64
+MAX_REPLICA_LOG_PAGES: Final = 64
 """It also takes a new snapshot once its changes fill this many pages (bundles of changes)."""
 
 
@@ -79,11 +79,9 @@ class ReferenceModel(Struct):
         return RunOp("code_change", {"weights": weights, **self.current.op_inputs}, tag, params)
 
     def on_advanced(self, refs: Mapping[str, Ref], metrics: Metrics) -> None:
-        self.previous_digest, self.current, self.residual_norm = (
-            self.current.digest,
-            HeldModel.from_op_outputs(refs, metrics),
-            metrics["left"],
-        )
+        self.previous_digest = self.current.digest
+        self.current = HeldModel.from_op_outputs(refs, metrics)
+        self.residual_norm = metrics["left"]
         if "coded" in refs:
             self.log.add(self.current.digest, CodedChange(self.previous_digest, refs["coded"], int(metrics["bytes"])))
             self.log.trim()
@@ -129,12 +127,12 @@ class ReplicaChangeLog(Struct):
         """
         if len(self.changes) < MAX_KEPT_CHANGES:
             return []
-        return [
-            RunOp("bind_changes", {f"change{index}": change.coded for index, change in enumerate(self.changes)}, tag)
-        ]
+        refs = {f"change{index}": change.coded for index, change in enumerate(self.changes)}
+        return [RunOp("bind_changes", refs, tag)]
 
     def on_page_packed(self, refs: Mapping[str, Ref]) -> None:
-        self.pages, self.changes = [*self.pages, refs["page"]], []
+        self.pages = [*self.pages, refs["page"]]
+        self.changes = []
 
     def add(self, reference: ReferenceModel) -> None:
         """Append the reference's latest change, or take a new snapshot if that is impossible or the log is full."""
@@ -142,16 +140,18 @@ class ReplicaChangeLog(Struct):
         if reference.current.digest == self.digest:
             return
         # There is no change to append if the log has so far followed a different reference model.
-        change = (
-            reference.log.changes.get(reference.current.digest) if reference.previous_digest == self.digest else None
-        )
+        continues_log = reference.previous_digest == self.digest
+        change = reference.log.changes.get(reference.current.digest) if continues_log else None
         self.digest = reference.current.digest
         if (
             change is None
             or self.size_bytes + change.size_bytes > MAX_TRAIL_MODELS * self.model_bytes
-            or len(self.pages) >= MAX_TRAIL_PAGES
+            or len(self.pages) >= MAX_REPLICA_LOG_PAGES
         ):
-            self.snapshot, self.pages, self.changes, self.size_bytes = reference.current, [], [], 0
+            self.snapshot = reference.current
+            self.pages = []
+            self.changes = []
+            self.size_bytes = 0
         else:
             self.changes.append(change)
             self.size_bytes += change.size_bytes
@@ -166,16 +166,17 @@ class ReplicaChangeLog(Struct):
         has_last_change = keeps_last_change and bool(
             self.pages or self.changes or (self.snapshot and self.snapshot.last_change)
         )
-        output_handles = {
-            name: Handle(f"rebuilt-{name}") for name in ("reference", *(["known"] if has_last_change else []))
-        }
-        log, digests = ChangeLog(self.model_bytes), [*(change.base_digest for change in self.changes), self.digest]
+        output_names = ("reference", "known") if has_last_change else ("reference",)
+        output_handles = {name: Handle(f"rebuilt-{name}") for name in output_names}
+        log = ChangeLog(self.model_bytes)
+        digests = [*(change.base_digest for change in self.changes), self.digest]
         for change, digest in zip(self.changes, digests[1:], strict=True):
             log.add(digest, change)
         refs = {f"page{index}": page for index, page in enumerate(self.pages)}
         refs |= {f"change{index}": change.coded for index, change in enumerate(self.changes)}
-        refs |= {} if self.snapshot is None else self.snapshot.op_inputs
-        run = RunOp(
+        if self.snapshot is not None:
+            refs |= self.snapshot.op_inputs
+        rebuild_op = RunOp(
             "follow_changes",
             refs,
             tag,
@@ -183,4 +184,5 @@ class ReplicaChangeLog(Struct):
             output_handles,
         )
         current = HeldModel(self.digest, output_handles["reference"], output_handles.get("known"))
-        return ReferenceModel(scheme, current, log, keeps_last_change, digests[-2:][0]), run
+        previous_digest = self.changes[-1].base_digest if self.changes else self.digest
+        return ReferenceModel(scheme, current, log, keeps_last_change, previous_digest), rebuild_op

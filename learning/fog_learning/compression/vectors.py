@@ -38,14 +38,12 @@ class VectorLayout:
 
     def unflatten(self, vector: Array, buffers: Mapping[str, Array]) -> Arrays:
         """Return a model made of the vector and these buffers. Missing buffers are taken from `template`."""
-        tensors, offset = {}, 0
+        tensors = {}
+        offset = 0
         for name in self.trained_names:
             template_tensor = self.template[name]
-            tensors[name] = (
-                vector[offset : offset + template_tensor.size]
-                .reshape(template_tensor.shape)
-                .astype(template_tensor.dtype, copy=False)
-            )
+            values = vector[offset : offset + template_tensor.size]
+            tensors[name] = values.reshape(template_tensor.shape).astype(template_tensor.dtype, copy=False)
             offset += template_tensor.size
         return Arrays(
             {
@@ -68,13 +66,11 @@ class VectorLayout:
         `scheme` is the codec with its parameter. `last_change` is the model's previous change, from which one codec
         predicts the positions to send. Raise OpError if the vector is not finite.
         """
-        code = np.frombuffer(coding.encode(vector, self.shapes, scheme, seed, last_change), np.uint8)
-        changed = (
-            {name: model[name] for name in self.buffer_names if has_changed(model[name], self.template[name])}
-            if model
-            else {}
-        )
-        return Arrays({**changed, PAYLOAD_TENSOR: code}, frozen=True)
+        payload = np.frombuffer(coding.encode(vector, self.shapes, scheme, seed, last_change), np.uint8)
+        changed = {}
+        if model:
+            changed = {name: model[name] for name in self.buffer_names if has_changed(model[name], self.template[name])}
+        return Arrays({**changed, PAYLOAD_TENSOR: payload}, frozen=True)
 
     def unpack(
         self, coded: Mapping[str, Array], allowed: Collection[Scheme] | None = None, last_change: Array | None = None
@@ -83,16 +79,14 @@ class VectorLayout:
 
         Raise OpError unless the value fits the model, is finite and has an `allowed` scheme.
         """
-        code, buffers = (
-            coded.get(PAYLOAD_TENSOR),
-            Arrays({name: tensor for name, tensor in coded.items() if name != PAYLOAD_TENSOR}),
-        )
-        if code is None or code.dtype != np.uint8 or code.ndim != 1:
+        payload = coded.get(PAYLOAD_TENSOR)
+        buffers = Arrays({name: tensor for name, tensor in coded.items() if name != PAYLOAD_TENSOR})
+        if payload is None or payload.dtype != np.uint8 or payload.ndim != 1:
             raise OpError("it is not compressed, as the job's section `compression` requires")
         if unknown_names := sorted(buffers.keys() - set(self.buffer_names)):
             raise OpError(f"{unknown_names[0][:80]!r} is not a buffer of the model")
         try:
-            vector = coding.decode(code.data, self.shapes, self.dtype, allowed, last_change)
+            vector = coding.decode(payload.data, self.shapes, self.dtype, allowed, last_change)
         except WireError as error:
             raise OpError(str(error)) from None
         require_matching_tensors(buffers, Arrays({name: self.template[name] for name in buffers}))

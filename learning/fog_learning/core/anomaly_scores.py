@@ -82,10 +82,9 @@ def with_threshold(metrics: Metrics, false_alarm_share: float) -> Metrics:
     bins = sorted(
         ((_BIN_BY_NAME[name], count) for name, count in metrics.items() if name in _BIN_BY_NAME), reverse=True
     )
-    rank, other_metrics = (
-        math.floor(round(false_alarm_share * (math.fsum(count for _, count in bins) + 1), 9)),
-        without_histogram(metrics),
-    )
+    example_count = math.fsum(count for _, count in bins)
+    rank = math.floor(round(false_alarm_share * (example_count + 1), 9))  # rounding removes floating-point error
+    other_metrics = without_histogram(metrics)
     count_above = 0.0
     for bin_index, count in bins:
         count_above += count

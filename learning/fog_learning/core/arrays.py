@@ -89,14 +89,10 @@ class Arrays(dict[str, Array]):
         """Serialise the arrays. This copies them once, or not at all if they are packed and there is no metadata."""
         if self.content is not None and metadata is None:
             return self.content
-        if (
-            len(self) == 1
-            and metadata is None
-            and (payload := self.get(PAYLOAD_TENSOR)) is not None
-            and payload.dtype == np.uint8
-            and payload.ndim == 1
-        ):
-            return bytearray(BARE_PAYLOAD_MAGIC) + payload.tobytes()
+        if len(self) == 1 and metadata is None:
+            payload = self.get(PAYLOAD_TENSOR)
+            if payload is not None and payload.dtype == np.uint8 and payload.ndim == 1:
+                return bytearray(BARE_PAYLOAD_MAGIC) + payload.tobytes()
         return tensors.pack(
             (
                 (name, TYPE_NAMES[array.dtype], array.shape, array.ravel().view(np.uint8).data)

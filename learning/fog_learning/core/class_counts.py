@@ -75,7 +75,8 @@ def is_class_count(name: str) -> bool:
     """Whether this is the name of a class count in either form, with class numbers within the limits."""
     if cell := _CELL_PATTERN.fullmatch(name):
         return max(int(cell[1]), int(cell[2])) < MAX_MATRIX_CLASSES
-    return (total := _TOTAL_PATTERN.fullmatch(name)) is not None and int(total[2]) < MAX_CLASSES
+    total = _TOTAL_PATTERN.fullmatch(name)
+    return total is not None and int(total[2]) < MAX_CLASSES
 
 
 def are_counts_consistent(counts: Mapping[str, float]) -> bool:
@@ -83,10 +84,9 @@ def are_counts_consistent(counts: Mapping[str, float]) -> bool:
     if not all(is_class_count(name) and 0 <= value <= 2**53 and value == int(value) for name, value in counts.items()):
         return False
     totals = class_totals(counts).values()
-    is_balanced = math.fsum(class_total.labels for class_total in totals) == math.fsum(
-        class_total.predictions for class_total in totals
-    )
-    return is_balanced and all(
+    label_count = math.fsum(class_total.labels for class_total in totals)
+    prediction_count = math.fsum(class_total.predictions for class_total in totals)
+    return label_count == prediction_count and all(
         class_total.hits <= min(class_total.labels, class_total.predictions) for class_total in totals
     )
 
@@ -110,7 +110,8 @@ def class_totals(counts: Mapping[str, float]) -> dict[int, ClassTotals]:
         sums[true]["hits"] += value if true == predicted else 0.0
     for name, value in counts.items():
         if total := _TOTAL_PATTERN.fullmatch(name):
-            sums[int(total[2])][total[1]] += value
+            kind, class_number = total.groups()
+            sums[int(class_number)][kind] += value
     return {
         class_index: ClassTotals(**sums[class_index]) for class_index in sorted(sums) if any(sums[class_index].values())
     }

@@ -49,6 +49,7 @@ from fog_learning.core.noisy_accuracy import is_noisy, is_valid_noisy_result, no
 from fog_learning.core.source_contributions import MAX_REPORTED_SLOTS, without_breakdowns
 
 EXAMPLES: Final = "examples"
+_MAX_EXAMPLES: Final = 2.0**32
 MIN_RELATIVE_DEVIATION: Final = 1e-12
 """A target whose standard deviation is below this fraction of its mean counts as constant, apart from rounding."""
 ERROR_PREFIX, TARGET_PREFIX, VARIANCE_PREFIX = "error/", "target/", "variance/"
@@ -72,28 +73,30 @@ def is_plausible(value: float | None, minimum: float = -MAX_METRIC_VALUE, maximu
 
 def weighted_mean(pairs: Iterable[tuple[float, float | None]]) -> float:
     """Return the weighted mean of the (weight, value) pairs that have a plausible value, or 0 if none has."""
-    valid_pairs = [(n, x) for n, x in pairs if x is not None and is_plausible(x) and n > 0]
-    return math.fsum(n * x for n, x in valid_pairs) / math.fsum(n for n, _ in valid_pairs) if valid_pairs else 0.0
+    valid_pairs = [
+        (weight, value) for weight, value in pairs if value is not None and is_plausible(value) and weight > 0
+    ]
+    if not valid_pairs:
+        return 0.0
+    return math.fsum(weight * value for weight, value in valid_pairs) / math.fsum(weight for weight, _ in valid_pairs)
 
 
 def _is_valid_partial_result(partial_result: Metrics) -> bool:
     """Whether another node's partial result is well formed. A hostile node may send anything."""
     if is_noisy(partial_result):
         return is_valid_noisy_result(partial_result)
-    is_in_range = is_plausible(partial_result.get("accuracy", 0.0), 0.0, 1.0) and is_plausible(
-        partial_result.get(EXAMPLES), 1.0, 2.0**32
-    )
-    is_in_range = is_in_range and is_histogram_consistent(partial_result, partial_result[EXAMPLES])
+    if not is_plausible(partial_result.get("accuracy", 0.0), 0.0, 1.0):
+        return False
+    if not is_plausible(partial_result.get(EXAMPLES), 1.0, _MAX_EXAMPLES):
+        return False
+    if not is_histogram_consistent(partial_result, partial_result[EXAMPLES]):
+        return False
     errors, targets, variances = (
         {name.removeprefix(prefix) for name in partial_result if name.startswith(prefix)}
         for prefix in (ERROR_PREFIX, TARGET_PREFIX, VARIANCE_PREFIX)
     )
-    return (
-        is_in_range
-        and errors == targets == variances
-        and not any(
-            value < 0 for name, value in partial_result.items() if name.startswith((ERROR_PREFIX, VARIANCE_PREFIX))
-        )
+    return errors == targets == variances and not any(
+        value < 0 for name, value in partial_result.items() if name.startswith((ERROR_PREFIX, VARIANCE_PREFIX))
     )
 
 
@@ -101,18 +104,14 @@ def sanitise_evaluation(partial_result: Metrics, job_metrics: JobMetrics | Unset
     """Return another node's evaluation of the test set without unexpected names, or {} if it is invalid."""
     if job_metrics is not UNSET:
         return _sanitise_partial_result(partial_result, job_metrics)
-    scalar_names, prefixes = (
-        ("accuracy", "loss", MEAN_SCORE, EXAMPLES),
-        (ERROR_PREFIX, TARGET_PREFIX, VARIANCE_PREFIX, SCORES_PREFIX),
-    )
+    scalar_names = ("accuracy", "loss", MEAN_SCORE, EXAMPLES)
+    prefixes = (ERROR_PREFIX, TARGET_PREFIX, VARIANCE_PREFIX, SCORES_PREFIX)
     known_values = {
         name: value for name, value in partial_result.items() if name in scalar_names or name.startswith(prefixes)
     }
-    return (
-        known_values
-        if _is_valid_partial_result({EXAMPLES: 1.0, **known_values}) and all(map(is_plausible, known_values.values()))
-        else {}
-    )
+    if _is_valid_partial_result({EXAMPLES: 1.0, **known_values}) and all(map(is_plausible, known_values.values())):
+        return known_values
+    return {}
 
 
 def _sanitise_partial_result(partial_result: Metrics, job_metrics: JobMetrics) -> Metrics:
@@ -120,7 +119,7 @@ def _sanitise_partial_result(partial_result: Metrics, job_metrics: JobMetrics) -
     if is_noisy(partial_result):
         return partial_result if is_valid_noisy_result(partial_result) else {}
     class_counts = {name: value for name, value in extract_counts(partial_result).items() if "/" in name}
-    if not is_plausible(partial_result.get(EXAMPLES), 1.0, 2.0**32) or not are_counts_consistent(class_counts):
+    if not is_plausible(partial_result.get(EXAMPLES), 1.0, _MAX_EXAMPLES) or not are_counts_consistent(class_counts):
         return {}
     if job_metrics.has_learner:
         scalar_metrics = {
@@ -131,20 +130,14 @@ def _sanitise_partial_result(partial_result: Metrics, job_metrics: JobMetrics) -
         is_valid = len(scalar_metrics) <= MAX_METRICS_PER_CALL and all(map(is_plausible, scalar_metrics.values()))
     else:  # a loss that is NaN is passed on, so that the user sees it
         scalar_metrics = {name: partial_result[name] for name in ("accuracy", "loss") if name in partial_result}
-        is_valid = _is_valid_partial_result(partial_result) and (
-            not class_counts
-            or math.fsum(class_total.labels for class_total in class_totals(class_counts).values())
-            == partial_result[EXAMPLES]
-        )
-    return (
-        {
-            **scalar_metrics,
-            **with_count_prefix(canonical_class_counts(class_counts)),
-            EXAMPLES: partial_result[EXAMPLES],
-        }
-        if is_valid
-        else {}
-    )
+        is_valid = _is_valid_partial_result(partial_result)
+        if is_valid and class_counts:
+            label_count = math.fsum(class_total.labels for class_total in class_totals(class_counts).values())
+            is_valid = label_count == partial_result[EXAMPLES]
+    if not is_valid:
+        return {}
+    prefixed_counts = with_count_prefix(canonical_class_counts(class_counts))
+    return {**scalar_metrics, **prefixed_counts, EXAMPLES: partial_result[EXAMPLES]}
 
 
 def _is_metric_name(name: str) -> bool:
@@ -176,37 +169,30 @@ def pool_partial_results(partial_results: Iterable[Metrics]) -> Metrics:
 
     Results whose set of names differs from the most common one are left out.
     """
-    valid_results = [partial_result for partial_result in partial_results if _is_valid_partial_result(partial_result)]
+    valid_results = [result for result in partial_results if _is_valid_partial_result(result)]
     if not valid_results:
         return {}
-    most_common_names = Counter(
-        tuple(sorted(without_histogram(partial_result))) for partial_result in valid_results
-    ).most_common(1)[0][0]
-    valid_results = [
-        partial_result
-        for partial_result in valid_results
-        if tuple(sorted(without_histogram(partial_result))) == most_common_names
-    ]
-    valid_results = [
-        partial_result for partial_result in valid_results if all(map(is_plausible, partial_result.values()))
-    ] or valid_results
-    total_examples = math.fsum(partial_result[EXAMPLES] for partial_result in valid_results)
+    most_common_names, _ = Counter(map(_sorted_names, valid_results)).most_common(1)[0]
+    valid_results = [result for result in valid_results if _sorted_names(result) == most_common_names]
+    # Results with an implausible value, such as NaN, are used only if there are no others.
+    plausible_results = [result for result in valid_results if all(map(is_plausible, result.values()))]
+    valid_results = plausible_results or valid_results
+    total_examples = math.fsum(result[EXAMPLES] for result in valid_results)
     total = {
-        name: _mean_by_examples(
-            valid_results, [partial_result[name] for partial_result in valid_results], total_examples
-        )
+        name: _mean_by_examples(valid_results, [result[name] for result in valid_results], total_examples)
         for name in without_histogram(valid_results[0])
         if name != EXAMPLES
     }
     # The pooled variance is the mean of the variances plus the variance of the means.
     for name in [name for name in total if name.startswith(VARIANCE_PREFIX)]:
         mean_name = TARGET_PREFIX + name.removeprefix(VARIANCE_PREFIX)
-        total[name] += _mean_by_examples(
-            valid_results,
-            [(partial_result[mean_name] - total[mean_name]) ** 2 for partial_result in valid_results],
-            total_examples,
-        )
+        squared_deviations = [(result[mean_name] - total[mean_name]) ** 2 for result in valid_results]
+        total[name] += _mean_by_examples(valid_results, squared_deviations, total_examples)
     return {**total, **sum_histograms(valid_results), EXAMPLES: total_examples}
+
+
+def _sorted_names(partial_result: Metrics) -> tuple[str, ...]:
+    return tuple(sorted(without_histogram(partial_result)))
 
 
 def pool_into_subtotals(
@@ -218,11 +204,13 @@ def pool_into_subtotals(
     of the results that have it.
     """
     if job_metrics is UNSET:
-        return [total] if (total := pool_partial_results(partial_results)) else []
+        total = pool_partial_results(partial_results)
+        return [total] if total else []
     groups: dict[frozenset[str], list[Metrics]] = defaultdict(list)
-    for partial_result in filter(
-        None, (_sanitise_partial_result(partial_result, job_metrics) for partial_result in partial_results)
-    ):
+    for received_result in partial_results:
+        partial_result = _sanitise_partial_result(received_result, job_metrics)
+        if not partial_result:
+            continue
         # All class counts stand under one name, because a count that is absent is just 0.
         names = (
             COUNT_PREFIX if "/" in name.removeprefix(COUNT_PREFIX) else name
@@ -262,13 +250,12 @@ def evaluation_metrics(partial_result: Metrics) -> Metrics:
     }
     if errors:
         metrics["rmse"] = math.sqrt(sum(errors.values()) / len(errors))
-    varying_targets = [
-        k
-        for k in errors
-        if math.sqrt(partial_result[VARIANCE_PREFIX + k])
-        > MIN_RELATIVE_DEVIATION * abs(partial_result[TARGET_PREFIX + k])
-    ]
-    if r2_per_target := [1.0 - errors[k] / partial_result[VARIANCE_PREFIX + k] for k in varying_targets]:
+    r2_per_target = []
+    for target, error in errors.items():
+        variance = partial_result[VARIANCE_PREFIX + target]
+        if math.sqrt(variance) > MIN_RELATIVE_DEVIATION * abs(partial_result[TARGET_PREFIX + target]):
+            r2_per_target.append(1.0 - error / variance)
+    if r2_per_target:
         metrics["r2"] = sum(r2_per_target) / len(r2_per_target)
     return metrics
 
@@ -295,12 +282,8 @@ def federated_metrics(partial_results: Mapping[int, Metrics], job_metrics: JobMe
             for slot, partial_result in valid_results.items()
             if not is_noisy(partial_result)
         )
-    return overall_metrics | dict(
-        islice(
-            ((f"{PER_SLOT_PREFIX}{slot}", value) for slot, value in slot_values if value is not None),
-            MAX_REPORTED_SLOTS,
-        )
-    )
+    slot_metrics = ((f"{PER_SLOT_PREFIX}{slot}", value) for slot, value in slot_values if value is not None)
+    return overall_metrics | dict(islice(slot_metrics, MAX_REPORTED_SLOTS))
 
 
 def primary_metric_value(partial_result: Metrics) -> float | None:
@@ -308,8 +291,6 @@ def primary_metric_value(partial_result: Metrics) -> float | None:
     if not _is_valid_partial_result(partial_result):
         return None
     errors = [value for name, value in partial_result.items() if name.startswith(ERROR_PREFIX)]
-    return (
-        math.sqrt(sum(errors) / len(errors))
-        if errors
-        else partial_result.get("accuracy", partial_result.get(MEAN_SCORE))
-    )
+    if errors:
+        return math.sqrt(sum(errors) / len(errors))
+    return partial_result.get("accuracy", partial_result.get(MEAN_SCORE))

@@ -18,7 +18,8 @@ def init(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Argum
     `!NAME` excludes a block. The param `slot` is the number of this node's part of the training data. If it is given,
     the metric `examples` is the size of that part. `task` and `inputs` are unused, but all ops have this signature.
     """
-    layers, full_weights = parse_block_names(params.get("layers")), backend.initial_arrays()
+    layers = parse_block_names(params.get("layers"))
+    full_weights = backend.initial_arrays()
     weights = full_weights.only(shared_blocks(layers, full_weights)) if layers else full_weights
     example_count = {"examples": float(backend.count_rows(int(params["slot"])))} if "slot" in params else {}
     return {"weights": weights}, {"bytes": float(weights.size_bytes), **example_count}

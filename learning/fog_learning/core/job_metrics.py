@@ -65,7 +65,8 @@ class JobMetrics(Struct, frozen=True):
     def from_job(cls, job: JobFile) -> JobMetrics | UnsetType:
         """Return the job's metrics, or UNSET if it has only the default metrics of its loss."""
         formulas = {recorded_name(name): metric.formula for name, metric in configured_metrics(job).items()}
-        return cls(formulas, job.learner is not UNSET) if formulas or job.learner is not UNSET else UNSET
+        has_learner = job.learner is not UNSET
+        return cls(formulas, has_learner) if formulas or has_learner else UNSET
 
     def primary_name(self, evaluation: Metrics) -> str:
         """Return the name of the most important metric.
@@ -79,7 +80,8 @@ class JobMetrics(Struct, frozen=True):
 
         `evaluation` is what `evaluation_sums.evaluation_metrics` returns.
         """
-        values, counts = self.formula_inputs(evaluation), extract_counts(evaluation)
+        values = self.formula_inputs(evaluation)
+        counts = extract_counts(evaluation)
         configured_values = {
             name: evaluate_formula(formula, values) if formula else values.get(name)
             for name, formula in self.formulas.items()
@@ -93,7 +95,8 @@ class JobMetrics(Struct, frozen=True):
             if name in values and name not in configured_values
         )
         metrics = {name: value for name, value in configured_values.items() if value is not None}
-        metrics |= {name: values[name] for name in islice(dict.fromkeys(other_names), MAX_METRICS_PER_CALL + 2)}
+        max_other_metrics = MAX_METRICS_PER_CALL + 2  # the two derived ones, and those that the evaluation returned
+        metrics |= {name: values[name] for name in islice(dict.fromkeys(other_names), max_other_metrics)}
         return metrics | {
             name: value for name, value in evaluation.items() if "/" in name and not name.startswith(COUNT_PREFIX)
         }
@@ -114,17 +117,18 @@ class JobMetrics(Struct, frozen=True):
 
         As in scikit-learn, the macro average is over the classes that occur as a label or a prediction.
         """
-        if not (rows := math.fsum(class_total.labels for class_total in totals.values())):
+        example_count = math.fsum(class_total.labels for class_total in totals.values())
+        if not example_count:
             return {}
         derived_metrics = {
-            "accuracy": math.fsum(class_total.hits for class_total in totals.values()) / rows,
+            "accuracy": math.fsum(class_total.hits for class_total in totals.values()) / example_count,
             "macro_f1": math.fsum(class_total.f1 for class_total in totals.values()) / len(totals),
         }
         for name, formula in self.formulas.items():
-            for name_match in map(PER_CLASS_METRIC.fullmatch, formula_variables(formula) if formula else [name]):
-                if (
-                    name_match
-                    and (value := getattr(totals.get(int(name_match[2]), ClassTotals()), name_match[1])) is not None
-                ):
-                    derived_metrics[name_match[0]] = value
+            for variable in formula_variables(formula) if formula else [name]:
+                if name_match := PER_CLASS_METRIC.fullmatch(variable):
+                    kind, class_number = name_match.groups()
+                    value = getattr(totals.get(int(class_number), ClassTotals()), kind)
+                    if value is not None:
+                        derived_metrics[variable] = value
         return derived_metrics

@@ -167,9 +167,11 @@ def evaluation_metrics_of(job: JobFile) -> tuple[PrimaryMetric, ...]:
                 name, f"{name} on held-out data", most=1.0 if job.learner is UNSET else None, metric=gauge
             )
         primary_metrics.append(replace(primary_metric, better="more" if metric.goal == "max" else "less"))
-    return tuple(primary_metrics) or (
-        METRICS_BY_LOSS[job.loss] if job.learner is UNSET else (replace(ACCURACY, most=None), HELD_OUT_LOSS)
-    )
+    if primary_metrics:
+        return tuple(primary_metrics)
+    if job.learner is UNSET:
+        return METRICS_BY_LOSS[job.loss]
+    return replace(ACCURACY, most=None), HELD_OUT_LOSS
 
 
 def round_log_of(job: JobFile) -> RoundLog:
@@ -236,11 +238,9 @@ class ModelFacts(Struct, frozen=True):
     def unknown_block_errors(self, key: str, names: Sequence[str]) -> list[str]:
         """Return an error message if `names`, the value of `method.KEY`, has blocks that the model lacks."""
         unknown = sorted(set(names) - set(self.weighted_blocks))
-        return (
-            [f"method.{key} names {', '.join(unknown)}; model {self.name} has {', '.join(self.weighted_blocks)}"]
-            if unknown
-            else []
-        )
+        if not unknown:
+            return []
+        return [f"method.{key} names {', '.join(unknown)}; model {self.name} has {', '.join(self.weighted_blocks)}"]
 
 
 def no_rounds(job: JobFile, plan: Struct) -> int:
@@ -276,13 +276,11 @@ class Method(Struct, frozen=True):
     slots: Callable[[JobFile, AnyPlan], int | None] = lambda job, plan: None
     """Returns the exact number of slots, which validation writes into `nodes.count`, or None to leave it to the job."""
     rows: tuple[Literal["arrive", "shared", "public"], ...] = ()
-    """The keys of `data` that it supports, among those that move examples or make them public. The others are refused.
-    """
+    """The keys of `data` that it supports, among those that move examples or make them public. Others are refused."""
     headline: tuple[PrimaryMetric, ...] = ()
     """The primary metrics of its rounds, the most important first. EVALUATION_METRICS stands for those of the job."""
     pairs: str = ""
-    """If its rounds report a value for each pair of nodes, the title of that heat map, such as 'nodes that are alike'.
-    """
+    """If its rounds report a value for each pair of nodes, the title of that heat map, e.g. 'nodes that are alike'."""
     check: Callable[[JobFile, AnyPlan], None] = lambda job, plan: None
     """Raises ConfigError for a job that this method cannot run. It has no side effects, and does not import torch."""
     preflight: Callable[[ModelFacts, AnyPlan], list[str]] = lambda model, plan: []
@@ -333,8 +331,7 @@ class Method(Struct, frozen=True):
     does so on the test set, and the root needs no data.
     """
     side_heads: bool = False
-    """Whether its ops train the whole model on one node, so that early-exit classifiers (`model.exits`) learn with it.
-    """
+    """Whether its ops train the whole model on one node, so that early exits (`model.exits`) learn with it."""
     summed: str = ""
     """The op, if any, that turns its input `weights` into an update `weights` of which the root needs only the weighted
     mean. A simulated radio cell can add such updates over the air.
@@ -374,8 +371,7 @@ class Method(Struct, frozen=True):
     a sentence that begins with "method NAME".
     """
     secure: bool = False
-    """Whether its trainers mask their updates. A method that supports `privacy.secure_aggregation` has such a variant.
-    """
+    """Whether its trainers mask their updates, as in the variant of a method for `privacy.secure_aggregation`."""
     contacts: bool = False
     """Whether its state machines are told which tasks are in direct reach (the event Nearby) when their nodes move."""
 
@@ -402,28 +398,24 @@ class Method(Struct, frozen=True):
             if self.autoencoders or loss != "reconstruction"
             for metric in METRICS_BY_LOSS[loss]
         ]
-        return tuple(
-            dict.fromkeys(
-                primary_metric
-                for declared_metric in self.headline
-                for primary_metric in (loss_metrics if declared_metric == EVALUATION_METRICS else [declared_metric])
-            )
-        )
+        primary_metrics: list[PrimaryMetric] = []
+        for declared_metric in self.headline:
+            primary_metrics += loss_metrics if declared_metric == EVALUATION_METRICS else [declared_metric]
+        return tuple(dict.fromkeys(primary_metrics))
 
     def headline_of(self, job: JobFile) -> tuple[PrimaryMetric, ...]:
         """Return the primary metrics of one job. Under differential privacy, training metrics are left out."""
         primary_metrics: dict[str, PrimaryMetric] = {}
         for declared_metric in self.headline:
-            for primary_metric in (
-                evaluation_metrics_of(job) if declared_metric == EVALUATION_METRICS else [declared_metric]
-            ):
+            metrics = evaluation_metrics_of(job) if declared_metric == EVALUATION_METRICS else (declared_metric,)
+            for primary_metric in metrics:
                 primary_metrics.setdefault(primary_metric.name, primary_metric)
+        if not job.privacy.dp:
+            return tuple(primary_metrics.values())
         return tuple(
-            primary_metric
-            for primary_metric in primary_metrics.values()
-            if not (
-                job.privacy.dp and (primary_metric.name == LOSS.name or primary_metric.name.startswith(TRAIN_PREFIX))
-            )
+            metric
+            for name, metric in primary_metrics.items()
+            if name != LOSS.name and not name.startswith(TRAIN_PREFIX)
         )
 
     def light_roles(self, job: JobFile) -> list[str]:
@@ -433,9 +425,10 @@ class Method(Struct, frozen=True):
         """
         if job.learner is not UNSET:  # a Learner runs in a process of its own, whose preflight names what it lacks
             return [role.name for role in self.roles]
-        if (is_custom_model(job.model) and not job.model.get("weights")) or needs_torch_to_export(
-            (job.model.get("card") or {}).get("model", {})
-        ):
+        if is_custom_model(job.model) and not job.model.get("weights"):
+            return []
+        model_card = job.model.get("card") or {}
+        if needs_torch_to_export(model_card.get("model", {})):
             return []
         root_evaluates = "evaluation" in self.sections and job.evaluation.at_root and not self.rates_at_slots
         return [role.name for role in self.roles if role.light and not (root_evaluates and role.name == self.root)]

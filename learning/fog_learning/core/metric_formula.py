@@ -53,15 +53,10 @@ def evaluate_formula(formula: str, values: Mapping[str, float]) -> float | None:
 def _parse(formula: str) -> ast.expr:
     if len(formula) > MAX_FORMULA_LENGTH:
         raise ValueError(f"it has {len(formula)} characters, and the limit is {MAX_FORMULA_LENGTH}")
-    if invalid_character := next(
-        (
-            character
-            for character in formula
-            if not (character.isascii() and (character.isalnum() or character in "_.+-*/() \t\n"))
-        ),
-        "",
-    ):
-        raise ValueError(f"{invalid_character!r} is not allowed; {_SYNTAX_HINT}")
+    for character in formula:
+        is_allowed = character.isascii() and (character.isalnum() or character in "_.+-*/() \t\n")
+        if not is_allowed:
+            raise ValueError(f"{character!r} is not allowed; {_SYNTAX_HINT}")
     try:
         tree = ast.parse(" ".join(formula.split()), mode="eval").body
     except (SyntaxError, MemoryError, RecursionError):

@@ -114,6 +114,7 @@ def job_card(
         unscaled_inputs = Inputs(tuple(job.model["input_shape"]), IDENTITY_SCALE.shift, IDENTITY_SCALE.divide)
         return ModelCard(job=name, model=job.model, outputs=job.model["classes"], inputs=unscaled_inputs, scale="none")
     is_scale_measured = job.data.scale in ("shared", "per_node")
+    # A job that began under format version 1 stored no inputs.
     if (
         inputs is None
         and outputs is not None
@@ -167,10 +168,8 @@ def pack_personalised_model(
     Raises:
         WireError: The weights are not encoded tensors.
     """
-    scale, card = (
-        card.scales.get(node),
-        replace(card, model=with_encoded_input_shape(model, card.inputs), owner=node, scales={}),
-    )
+    scale = card.scales.get(node)
+    card = replace(card, model=with_encoded_input_shape(model, card.inputs), owner=node, scales={})
     if card.scale == "per_node" and card.inputs is not None and scale is not None:
         card = replace(card, scale="given", inputs=replace(card.inputs, shift=scale.shift, divide=scale.divide))
     return bytes(tensors.pack(overlay_tensors(personalised_weights, shared_weights), result_metadata(card)))
@@ -189,9 +188,8 @@ def personalised_model_path(result: Path, node: str) -> Path:
 def check_format_version(path: str, metadata: Mapping[str, str]) -> None:
     """Raise FormatError if the metadata of a result names an unknown format version."""
     if (format_version := metadata.get(FORMAT_KEY)) is not None:
-        check_format(
-            path, int(format_version) if format_version.isdecimal() and len(format_version) < 10 else format_version
-        )
+        is_number = format_version.isdecimal() and len(format_version) < 10
+        check_format(path, int(format_version) if is_number else format_version)
 
 
 def stored_card(path: str, content: tensors.Buffer, card: ModelCard | None = None) -> ModelCard | None:
@@ -205,11 +203,9 @@ def stored_card(path: str, content: tensors.Buffer, card: ModelCard | None = Non
         metadata = tensors.metadata(content)
         check_format_version(path, metadata)
         tensors.unpack(content)
-        return (
-            msgspec.json.decode(metadata[MODEL_CARD_KEY], type=ModelCard)
-            if card is None and MODEL_CARD_KEY in metadata
-            else card
-        )
+        if card is None and MODEL_CARD_KEY in metadata:
+            return msgspec.json.decode(metadata[MODEL_CARD_KEY], type=ModelCard)
+        return card
     except (msgspec.MsgspecError, RecursionError, UnicodeError) as error:
         raise ConfigError(f"{path}: the description of its model is damaged: {error}; fetch the result again") from None
     except WireError:
@@ -249,16 +245,12 @@ def missing_model_error(path: str) -> ConfigError:
 def missing_scale_error(path: str, card: ModelCard) -> ConfigError:
     """Return the error for a result that does not say how its inputs were scaled."""
     data = card.version1 or Version1Data()
-    files = (
-        f"one node's files of {data.name}, since each had its own scale"
-        if data.local
-        else f"the files of data set {data.name}"
-    )
-    trained_on_hint = (
-        f"PATH ({files})"
-        if data.name
-        else "NAME (digits, mnist …), --trained-on NAME=PATH (the job's data.name and its files)"
-    )
+    if not data.name:
+        trained_on_hint = "NAME (digits, mnist …), --trained-on NAME=PATH (the job's data.name and its files)"
+    elif data.local:
+        trained_on_hint = f"PATH (one node's files of {data.name}, since each had its own scale)"
+    else:
+        trained_on_hint = f"PATH (the files of data set {data.name})"
     return ConfigError(
         f"{path}: the scale of its inputs was never stored (format version 1). "
         f"Give it to `fogctl predict` or `fogctl model push`: --trained-on {trained_on_hint} or --scale '{{shift: "
@@ -275,14 +267,11 @@ def served_model(card: ModelCard, inputs: Inputs) -> tuple[ModelSpec, Inputs]:
     if (section := pretrained_of(card.model)) is None:
         partial_view = inputs.image and inputs.image.shape != inputs.shape  # it has some of the channels only
         return spec, replace(inputs, image=msgspec.UNSET) if partial_view else inputs
-    text = (
-        msgspec.UNSET
-        if section.pinned.image
-        else TextInput(section.max_tokens, inputs.text.column if inputs.text else "")
-    )
-    return full_network_spec(section, spec.classes), replace(
-        inputs, shape=section.raw_shape, image=section.pinned.image or msgspec.UNSET, text=text
-    )
+    text: TextInput | msgspec.UnsetType = msgspec.UNSET
+    if not section.pinned.image:
+        text = TextInput(section.max_tokens, inputs.text.column if inputs.text else "")
+    full_spec = full_network_spec(section, spec.classes)
+    return full_spec, replace(inputs, shape=section.raw_shape, image=section.pinned.image or msgspec.UNSET, text=text)
 
 
 def needs_float64(scale: Inputs | Scale) -> bool:
@@ -305,19 +294,17 @@ def card_for_exporter(card: ModelCard, node: str) -> ModelCard:
     card = without_vocabulary(card)
     if card.sources or not card.scales:
         return card
-    placeholder_scale = Scale(
-        (2 * MAX_FLOAT32_OFFSET if any(map(needs_float64, card.scales.values())) else 0.0,), (1.0,)
-    )
-    return replace(
-        card, scales={"": placeholder_scale} | {name: scale for name, scale in card.scales.items() if name == node}
-    )
+    placeholder_shift = 2 * MAX_FLOAT32_OFFSET if any(map(needs_float64, card.scales.values())) else 0.0
+    scales = {"": Scale(shift=(placeholder_shift,), divide=(1.0,))}
+    if node in card.scales:
+        scales[node] = card.scales[node]
+    return replace(card, scales=scales)
 
 
 def class_names(card: ModelCard, inputs: Inputs) -> tuple[str, ...]:
     """Return the names of the classes in the order of the outputs. A regression has none."""
-    return inputs.classes or tuple(
-        str(class_index) for class_index in range(card.outputs or 0 if card.loss == "cross_entropy" else 0)
-    )
+    class_count = (card.outputs or 0) if card.loss == "cross_entropy" else 0
+    return inputs.classes or tuple(str(class_index) for class_index in range(class_count))
 
 
 def anomaly_threshold(path: str, card: ModelCard, spec: ModelSpec) -> float | None:
@@ -366,17 +353,12 @@ def joint_spec(
             raise Refused(f"model {full_spec.factory} is a custom module, which only a node with torch can export")
         full_spec = outline(full_spec)
     stored_blocks = {name.partition(".")[0] for name in weights}
-    first_shared_block = max(
-        1,
-        next(
-            (
-                index
-                for index, block in enumerate(full_spec.block_names)
-                if any(name.startswith(f"{block}.") for name in weights)
-            ),
-            0,
-        ),
+    stored_block_indices = (
+        index
+        for index, block in enumerate(full_spec.block_names)
+        if any(name.startswith(f"{block}.") for name in weights)
     )
+    first_shared_block = max(1, next(stored_block_indices, 0))
     branches = (
         branch_spec(View(model=source.model), model, full_spec, sources[name].shape, first_shared_block)
         for name, source in card.sources.items()
@@ -390,11 +372,9 @@ def joint_spec(
 
 def check_no_missing_blocks(path: str, card: ModelCard, spec: ModelSpec, weights: Mapping[str, Any]) -> None:
     """Raise ConfigError if a result of format version 1 lacks blocks of a built-in model."""
-    if (
-        card.version1
-        and not spec.factory
-        and (missing_blocks := sorted({name.split(".")[0] for name in spec.parameter_shapes().keys() - weights.keys()}))
-    ):
+    if not card.version1 or spec.factory:
+        return
+    if missing_blocks := sorted({name.split(".")[0] for name in spec.parameter_shapes().keys() - weights.keys()}):
         raise ConfigError(
             f"{path} lacks blocks of model {spec.name}: {', '.join(missing_blocks)}. "
             "With method.layers each node had its own, which a result of format version 1 does not hold; "
@@ -410,9 +390,8 @@ def check_shapes(path: str, spec: ModelSpec, shapes: Mapping[str, Shape], weight
             f"{PERSONALISED_MODEL_HINT}"
         )
     stored_shapes = {name: tuple(tensor.shape) for name, tensor in weights.items()}
-    if mismatched_tensor := next(
-        (name for name in sorted(stored_shapes) if stored_shapes[name] != shapes.get(name)), None
-    ):
+    mismatched_tensors = (name for name in sorted(stored_shapes) if stored_shapes[name] != shapes.get(name))
+    if mismatched_tensor := next(mismatched_tensors, None):
         raise ConfigError(
             f"{path}: its weights do not fit model {spec.name} here: {mismatched_tensor} is "
             f"{stored_shapes[mismatched_tensor]}, the model has {shapes.get(mismatched_tensor, 'none')}"
@@ -428,10 +407,8 @@ def source_inputs(path: str, card: ModelCard, inputs: Inputs, node: str) -> dict
     for name, source in card.sources.items():
         if (dataset_inputs := inputs.for_dataset(source.data)) is None:
             raise ConfigError(f"{path}: its source {name} sees {source.data}, which the file does not describe")
-        view, full_inputs = (
-            View(channels=list(source.channels)),
-            node_inputs(path, card, dataset_inputs, node or source.node),
-        )
+        view = View(channels=list(source.channels))
+        full_inputs = node_inputs(path, card, dataset_inputs, node or source.node)
         if mismatch := view.mismatch_reason(full_inputs.shape):
             raise ConfigError(f"{path}: its source {name} sees {mismatch}")
         inputs_by_source[name] = view.inputs(full_inputs)
@@ -454,7 +431,8 @@ def node_inputs(path: str, card: ModelCard, inputs: Inputs, node: str) -> Inputs
         inputs = replace(inputs, shift=card.scales[node].shift, divide=card.scales[node].divide)
     if not min(inputs.shape, default=0):
         raise ConfigError(f"{path}: its examples have shape {inputs.shape}, which holds no values")
-    if {len(inputs.shift), len(inputs.divide)} - {1, inputs.shape[0]} or not _columns_fit(inputs):
+    scale_fits = {len(inputs.shift), len(inputs.divide)} <= {1, inputs.shape[0]}
+    if not scale_fits or not _columns_fit(inputs):
         raise ConfigError(f"{path}: its scale or its columns are not those of examples of shape {inputs.shape}")
     if 0 in inputs.divide:
         raise ConfigError(f"{path}: its scale divides by 0")

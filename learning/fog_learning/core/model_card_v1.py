@@ -25,7 +25,8 @@ def job_card(job: str, model: dict[str, Any], outputs: int | None, data: Version
     The card has inputs only if they follow from the name of its data set.
     """
     card = ModelCard(job=job, model=model, outputs=outputs, version1=data)
-    inputs, dataset = default_inputs(data.name), find_known_dataset(data.name)
+    inputs = default_inputs(data.name)
+    dataset = find_known_dataset(data.name)
     if inputs is None or dataset is None or tuple(model.get("input_shape") or inputs.shape) != inputs.shape:
         return card
     return replace(
@@ -69,9 +70,8 @@ def infer_card_from_shapes(job: str, shapes: Mapping[str, Shape]) -> ModelCard |
         model = {"name": "vgg16", "norm": "group" if "c1_1.norm.weight" in shapes else "none"}
     else:
         return None
-    return ModelCard(
-        job=job, model=model, outputs=block_shapes.get("head", block_shapes.get("f2", (0,)))[0], version1=Version1Data()
-    )
+    output_weight_shape = block_shapes.get("head", block_shapes.get("f2", (0,)))
+    return ModelCard(job=job, model=model, outputs=output_weight_shape[0], version1=Version1Data())
 
 
 def mlp_input_shape(model: Mapping[str, Any], shapes: Mapping[str, Shape]) -> Shape | None:

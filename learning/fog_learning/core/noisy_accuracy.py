@@ -40,9 +40,9 @@ def is_noisy(partial_result: Metrics) -> bool:
 
 def is_valid_noisy_result(partial_result: Metrics) -> bool:
     """Whether another node's noisy result is well formed and within the range that the noise allows."""
-    if partial_result.keys() != {"examples", ACCURACY, VARIANCE} or not (
-        1 <= partial_result["examples"] <= 2**32 and 0 < partial_result[VARIANCE] <= MAX_VARIANCE
-    ):
+    if partial_result.keys() != {"examples", ACCURACY, VARIANCE}:
+        return False
+    if not (1 <= partial_result["examples"] <= 2**32 and 0 < partial_result[VARIANCE] <= MAX_VARIANCE):
         return False
     slack = MAX_DEVIATIONS * _standard_deviation(partial_result)
     return -slack <= partial_result[ACCURACY] <= 1 + slack

@@ -18,7 +18,9 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from fog_learning.core.op import (
+    Arguments,
     Op,
+    Workload,
     adaptation_flops,
     codec_flops,
     one_step,
@@ -37,6 +39,21 @@ def op_from_function(function: str, family: str, dry_run: str = "", **op_fields:
     return Op(
         name=name, function=f"{module}:{name}", family=family, trial=dry_run and f"{module}:{dry_run}", **op_fields
     )
+
+
+def _shapley_flops(workload: Workload, params: Arguments) -> float:
+    """Return the FLOPs of averaging a subset of the updates and testing the result, `evaluations` times."""
+    test_flops = workload.forward * workload.test_examples
+    averaging_flops = weight_pass_flops(workload, params) * float(params["updates"])
+    return float(params["evaluations"]) * (test_flops + averaging_flops)
+
+
+def _buffered_round_flops(workload: Workload, params: Arguments) -> float:
+    updates = float(params["updates"])
+    averaging_flops = weight_pass_flops(workload, params) * (1.0 + updates)
+    if params["rule"] == "mean":
+        return averaging_flops
+    return averaging_flops + robust_rule_flops(workload.parameters, updates, str(params["rule"]))
 
 
 _SHARED_OPS: Final = (
@@ -85,13 +102,7 @@ _SHARED_OPS: Final = (
         "strategies.shapley:value_updates",
         "evaluate",
         engine="plain",
-        flops=lambda workload, params: (
-            float(params["evaluations"])
-            * (
-                workload.forward * workload.test_examples
-                + weight_pass_flops(workload, params) * float(params["updates"])
-            )
-        ),
+        flops=_shapley_flops,
     ),
     op_from_function("strategies.server_optimizers:server_opt", "average", engine="plain"),
     op_from_function("strategies.custom:aggregate", "average", engine="plain", strategy=True),
@@ -109,14 +120,7 @@ _SHARED_OPS: Final = (
         "protocols.buffered.ops:advance",
         "average",
         engine="plain",
-        flops=lambda workload, params: (
-            weight_pass_flops(workload, params) * (1.0 + float(params["updates"]))
-            + (
-                0.0
-                if params["rule"] == "mean"
-                else robust_rule_flops(workload.parameters, float(params["updates"]), str(params["rule"]))
-            )
-        ),
+        flops=_buffered_round_flops,
     ),
     # Compression of models and updates.
     op_from_function("compression.ops:first_reference", "train", engine="plain", strategy=True),

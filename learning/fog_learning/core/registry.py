@@ -62,11 +62,10 @@ class MethodRegistry(Mapping[str, Method]):
         for name in new_names:
             targets = {entry_point.value for entry_point in installed_entry_points if entry_point.name == name}
             if len(targets) != 1:
-                problem = (
-                    f"is offered by several packages ({', '.join(sorted(targets))})"
-                    if targets
-                    else "is offered by no installed package"
-                )
+                if targets:
+                    problem = f"is offered by several packages ({', '.join(sorted(targets))})"
+                else:
+                    problem = "is offered by no installed package"
                 raise ConfigError(f"methods: {name!r} {problem} (entry points of the group {ENTRY_POINT_GROUP})")
             self._targets[name] = targets.pop()
 
@@ -97,9 +96,8 @@ class MethodRegistry(Mapping[str, Method]):
                     f"methods: {name!r} names the metric {unknown_gauges[0]!r} in its headline, "
                     "which is not a metric of jobs; leave it out"
                 )
-            if reserved_names := sorted(
-                {primary_metric.name for primary_metric in method.headline} & RESERVED_METRIC_NAMES
-            ):
+            primary_metric_names = {primary_metric.name for primary_metric in method.headline}
+            if reserved_names := sorted(primary_metric_names & RESERVED_METRIC_NAMES):
                 raise ConfigError(
                     f"methods: {name!r} calls a headline number {reserved_names[0]!r}, "
                     "which means something else in a status; rename it"
@@ -145,20 +143,26 @@ def plan_of(job: JobFile) -> tuple[Method, Struct]:
     The plan is not checked against the rest of the job. A ConfigError names the key at fault.
     """
     method = method_of(job)
-    return method, config.convert(
-        {key: value for key, value in job.method.items() if key != "name"}, method.plan, key="method"
-    )
+    settings = {key: value for key, value in job.method.items() if key != "name"}
+    return method, config.convert(settings, method.plan, key="method")
 
 
 def personalised_model_terms(job: JobFile) -> CollectionPolicy | None:
     """Return how the job collects the personalised models of its nodes, or None if it does not."""
+    method, plan = plan_of(job)
     # In the names of job keys and descriptor fields, "own" means personalised.
-    (method, plan), section = plan_of(job), job.own_models or PersonalisedModelsSection()
-    kind, destination = method.own(plan), section.to or method.own_to
+    section = job.own_models or PersonalisedModelsSection()
+    kind = method.own(plan)
+    destination = section.to or method.own_to
     if kind == "none" or destination == "nowhere":
         return None
     # The models are with the role (such as "trainer") that runs once for each slot, a node's part of the data.
     role = next(role.name for role in method.roles if role.bound == "slot")
     return CollectionPolicy(
-        role, kind == "derived", method.gives_model, destination == "nodes", section.wait_s, section.most_mb * 1_000_000
+        role=role,
+        derived_from_shared=kind == "derived",
+        overlays_shared=method.gives_model,
+        stays_on_node=destination == "nodes",
+        wait_s=section.wait_s,
+        max_total_bytes=section.most_mb * 1_000_000,
     )

@@ -126,10 +126,19 @@ class RoundLog(Struct):
 
     def hold_model(self, round_number: int, weights: Ref | None) -> None:
         """Hold the model of a round until its evaluation shows whether the job keeps it."""
-        if weights is not None and round_number < self.rounds and (self.judge or self._is_kept(round_number)):
+        if (
+            weights is not None
+            and round_number < self.rounds
+            and (self.judge or self._is_periodically_kept(round_number))
+        ):
             self.held[round_number] = weights
 
-    def record_evaluation(self, round_number: int, metrics: Metrics = {}, weights: Ref | None = None) -> list[Command]:  # noqa: B006 - never changed
+    def record_evaluation(
+        self,
+        round_number: int,
+        metrics: Metrics = {},  # noqa: B006 - never changed
+        weights: Ref | None = None,
+    ) -> list[Command]:
         """Add the evaluation of a closed round, and return the commands that close rounds and report its metrics.
 
         `weights` is the round's model, if it is not held already. No commands are returned for a round that does not
@@ -138,11 +147,9 @@ class RoundLog(Struct):
         # An anomaly detector's histogram of scores is replaced by the threshold that follows from it.
         metrics = with_threshold(metrics, self.evaluation.false_alarm_share)
         if self.metrics is not UNSET:
-            if (
-                (class_counts := canonical_class_counts(extract_counts(metrics)))
-                and round_number in self.unrated
-                and (self.classes is UNSET or round_number >= self.classes[0])
-            ):
+            class_counts = canonical_class_counts(extract_counts(metrics))
+            is_newest_with_counts = self.classes is UNSET or round_number >= self.classes[0]
+            if class_counts and round_number in self.unrated and is_newest_with_counts:
                 self.classes = (round_number, class_counts)
             metrics = self.metrics.for_round_record(metrics)
         self.hold_model(round_number, weights)
@@ -172,16 +179,17 @@ class RoundLog(Struct):
             for other_round, record in sorted((self.rated | self.unrated).items())
             if other_round != round_number
         ]
-        self.unrated, self.rated, self.held = (
-            {round_number: self.record(round_number) or RoundRecord(round_number, now)},
-            {},
-            {},
-        )
+        self.unrated = {round_number: self.record(round_number) or RoundRecord(round_number, now)}
+        self.rated = {}
+        self.held = {}
         return close_commands
 
     def skip_evaluations(self) -> list[Command]:
         """Stop waiting for evaluations, and complete the waiting rounds without one."""
-        return [command for round_number in sorted(self.unrated) for command in self.record_evaluation(round_number)]
+        commands: list[Command] = []
+        for round_number in sorted(self.unrated):
+            commands += self.record_evaluation(round_number)
+        return commands
 
     def awaits_evaluation(self, round_number: int) -> bool:
         return round_number in self.unrated
@@ -196,16 +204,14 @@ class RoundLog(Struct):
         self.over = True
         metrics = self.latest_metrics
         if self.classes is not UNSET:
-            counts = {CLASS_COUNTS_ROUND: float(self.classes[0]), **with_count_prefix(self.classes[1])}
-            configured_values = (
-                {}
-                if self.metrics is UNSET
-                else {name: metrics[name] for name in self.metrics.formulas if name in metrics}
-            )
-            metrics = (
-                dict(islice((configured_values | without_breakdowns(metrics)).items(), MAX_ITEMS - len(counts)))
-                | counts
-            )
+            counts_round, class_counts = self.classes
+            counts = {CLASS_COUNTS_ROUND: float(counts_round), **with_count_prefix(class_counts)}
+            configured_values = {}
+            if self.metrics is not UNSET:
+                configured_values = {name: metrics[name] for name in self.metrics.formulas if name in metrics}
+            # A message holds only MAX_ITEMS values, so the metrics that the job has chosen go first.
+            by_priority = configured_values | without_breakdowns(metrics)
+            metrics = dict(islice(by_priority.items(), MAX_ITEMS - len(counts))) | counts
         return [Finish({"weights": weights}, metrics)]
 
     def fail(self, why: str) -> list[Command]:
@@ -213,26 +219,28 @@ class RoundLog(Struct):
         self.over = True
         return [Finish(why=why)]
 
-    def _is_kept(self, round_number: int) -> bool:
+    def _is_periodically_kept(self, round_number: int) -> bool:
         return self.evaluation.keep_every is not None and round_number % self.evaluation.keep_every == 0
 
     def _keep_if_wanted(self, round_number: int, score: float | None) -> None:
         """Keep the held model of a round if it is the best so far, or one of `keep_every`."""
-        weights, previous_best = self.held.pop(round_number, None), self.best
-        has_model = weights is not None or round_number >= self.rounds
-        if (
-            has_model
-            and score is not None
-            and isfinite(score)
-            and (previous_best is None or (score > previous_best[1] if self.more else score < previous_best[1]))
-        ):
+        weights = self.held.pop(round_number, None)
+        has_model = weights is not None or round_number >= self.rounds  # the last round's model is the result
+        if has_model and score is not None and isfinite(score) and self._beats_best(score):
+            if self.best is not None:
+                previous_best_round, _ = self.best
+                if not self._is_periodically_kept(previous_best_round):
+                    self.kept.pop(previous_best_round, None)
             self.best = (round_number, score)
-            if previous_best is not None and not self._is_kept(previous_best[0]):
-                self.kept.pop(previous_best[0], None)
-        if weights is not None and (
-            self._is_kept(round_number) or (self.best is not None and self.best[0] == round_number)
-        ):
+        is_best = self.best is not None and self.best[0] == round_number
+        if weights is not None and (self._is_periodically_kept(round_number) or is_best):
             self.kept[round_number] = weights
+
+    def _beats_best(self, score: float) -> bool:
+        if self.best is None:
+            return True
+        _, best_score = self.best
+        return score > best_score if self.more else score < best_score
 
     def _add_complete_record(self, record: RoundRecord) -> list[Command]:
         """Add a complete record, and return a CloseRound for each round before the oldest unevaluated one."""

@@ -76,14 +76,12 @@ def as_weights(value: Arrays) -> Weights:
 
 
 def _to_array(tensor: Tensor) -> Array:
-    return (
-        tensor.view(torch.uint16).numpy().view(BFLOAT16) if tensor.dtype == torch.bfloat16 else tensor.numpy(force=True)
-    )
+    if tensor.dtype == torch.bfloat16:
+        return tensor.view(torch.uint16).numpy().view(BFLOAT16)
+    return tensor.numpy(force=True)
 
 
 def _to_tensor(array: Array) -> Tensor:
-    return (
-        torch.from_numpy(array.view(np.uint16)).view(torch.bfloat16)
-        if array.dtype == BFLOAT16
-        else torch.from_numpy(array)
-    )
+    if array.dtype == BFLOAT16:
+        return torch.from_numpy(array.view(np.uint16)).view(torch.bfloat16)
+    return torch.from_numpy(array)

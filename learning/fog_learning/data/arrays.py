@@ -77,14 +77,9 @@ def to_torch_compatible(location: object, array: Array) -> Array:
     import numpy as np
 
     check_numeric_dtype(location, array.dtype)
-    promoted_dtype = next(
-        (
-            np.dtype(target)
-            for name, target in TORCH_DTYPE_PROMOTIONS.items()
-            if array.dtype.newbyteorder("=") == np.dtype(name)
-        ),
-        None,
-    )
+    native_dtype = array.dtype.newbyteorder("=")
+    promotions = (np.dtype(target) for name, target in TORCH_DTYPE_PROMOTIONS.items() if native_dtype == np.dtype(name))
+    promoted_dtype = next(promotions, None)
     if (
         promoted_dtype is not None
         and array.dtype.kind == "u"
@@ -96,7 +91,7 @@ def to_torch_compatible(location: object, array: Array) -> Array:
             "an array holds a whole number that is too large",
         )
     with np.errstate(over="ignore", invalid="ignore"):  # a value that becomes infinite is reported by a later check
-        return np.ascontiguousarray(array, dtype=promoted_dtype or array.dtype.newbyteorder("="))
+        return np.ascontiguousarray(array, dtype=promoted_dtype or native_dtype)
 
 
 def fits_float32(x: Array) -> bool:
@@ -144,7 +139,8 @@ def smallest_float_dtype(x: Array) -> str:
 
     low, high = x.min(0), x.max(0)
     step = np.maximum(np.abs(low), np.abs(high)) * np.finfo(np.float32).eps
-    return "float64" if ((high > low) & (high - low < MIN_FLOAT32_STEPS * step)).any() else "float32"
+    loses_differences = (high > low) & (high - low < MIN_FLOAT32_STEPS * step)
+    return "float64" if loses_differences.any() else "float32"
 
 
 def transpose_in_place(x: Array, axes: Sequence[int]) -> Array:

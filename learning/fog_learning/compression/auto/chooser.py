@@ -85,8 +85,9 @@ class LinkEstimator(Struct, array_like=True):
     @classmethod
     def from_link(cls, link: NodeLink) -> LinkEstimator:
         """Return a first estimate from the bandwidth and round-trip time that a node announces."""
-        byte_s, rtt_s = 1 / max(1.0, link.bandwidth_bytes_s or DEFAULT_BANDWIDTH_BYTES_S), link.rtt_s or 0.0
-        return cls(byte_s, rtt_s + HANDLING_S, rtt_s + MAX_HANDLING_S, byte_s, not link.bandwidth_bytes_s)
+        byte_s = 1 / max(1.0, link.bandwidth_bytes_s or DEFAULT_BANDWIDTH_BYTES_S)
+        rtt_s = link.rtt_s or 0.0
+        return cls(byte_s, rtt_s + HANDLING_S, rtt_s + MAX_HANDLING_S, byte_s, is_guess=not link.bandwidth_bytes_s)
 
     def fixed_s(self, busy_s: float) -> float:
         """Return the response time without any payload. `busy_s` is the compute time to assume if none is measured."""
@@ -94,22 +95,25 @@ class LinkEstimator(Struct, array_like=True):
 
     def record_answer(self, seconds: float, busy_s: float, size_bytes: int) -> None:
         """Learn from an answer that came `seconds` after its call, of which the node computed for `busy_s`."""
-        transfer_s, size, noise = (
-            seconds - busy_s,
-            float(max(1, size_bytes)),
-            max(MIN_NOISE_S, RELATIVE_NOISE * seconds),
-        )
+        transfer_s = seconds - busy_s
+        size = float(max(1, size_bytes))
+        noise = max(MIN_NOISE_S, RELATIVE_NOISE * seconds)
         self.recent_compute_s = [*self.recent_compute_s, busy_s][-RECENT_ANSWERS:]
         if self.recent_transfer_s and not 1 / DISTINCT_SIZE_RATIO < size / self.size_bytes < DISTINCT_SIZE_RATIO:
+            # The size differs clearly from the last one, so the two times give both the rate and the base.
             extra_bytes = size - self.size_bytes
             self._update_rate((transfer_s - median_low(self.recent_transfer_s)) / extra_bytes, noise / abs(extra_bytes))
-            base_s, is_significant = max(0.0, transfer_s - size * self.byte_s), abs(extra_bytes) * self.byte_s > noise
-            self.max_base_s, self.recent_transfer_s = base_s if is_significant else max(base_s, self.max_base_s), []
-        self.size_bytes, self.recent_transfer_s = size, [*self.recent_transfer_s, transfer_s][-RECENT_ANSWERS:]
+            base_s = max(0.0, transfer_s - size * self.byte_s)
+            is_significant = abs(extra_bytes) * self.byte_s > noise
+            self.max_base_s = base_s if is_significant else max(base_s, self.max_base_s)
+            self.recent_transfer_s = []
+        self.size_bytes = size
+        self.recent_transfer_s = [*self.recent_transfer_s, transfer_s][-RECENT_ANSWERS:]
         transfer_s = median_low(self.recent_transfer_s)
-        if self.is_guess or transfer_s - size * self.byte_s > self.max_base_s:
+        implied_base_s = transfer_s - size * self.byte_s
+        if self.is_guess or implied_base_s > self.max_base_s:
             self._update_rate((transfer_s - self.max_base_s) / size, noise / size)
-        elif transfer_s - size * self.byte_s < self.base_s - noise:
+        elif implied_base_s < self.base_s - noise:
             self._update_rate((transfer_s - min(self.base_s, transfer_s)) / size, noise / size)
         self.base_s = max(0.0, transfer_s - size * self.byte_s)
 
@@ -119,7 +123,8 @@ class LinkEstimator(Struct, array_like=True):
             floor_byte_s = min(
                 error / UNMEASURED_SPEED_FACTOR, self.announced_byte_s, self.byte_s / UNMEASURED_SPEED_GROWTH
             )
-            self.byte_s, self.is_guess = max(MIN_BYTE_S, byte_s, floor_byte_s), byte_s < error
+            self.byte_s = max(MIN_BYTE_S, byte_s, floor_byte_s)
+            self.is_guess = byte_s < error
 
 
 TREND_WINDOW_ROUNDS: Final = 6
@@ -161,34 +166,29 @@ class LossTrend(Struct, omit_defaults=True):
         """Record the loss of a round that ran under a choice with this round multiple."""
         # The first round of a new choice is skipped, because it still carries the old one's error-feedback residuals.
         if max(round_multiple / self.round_multiple, self.round_multiple / round_multiple) >= MIN_COMPARABLE_RATIO:
-            self.round_multiple, self.log_losses = round_multiple, []
+            self.round_multiple = round_multiple
+            self.log_losses = []
         elif isfinite(loss) and loss > 0:
             self.log_losses.append(log(loss))
         if len(self.log_losses) < TREND_WINDOW_ROUNDS:
             return
-        log_loss_drop = fmean(self.log_losses[: TREND_WINDOW_ROUNDS // 2]) - fmean(
-            self.log_losses[TREND_WINDOW_ROUNDS // 2 :]
-        )
+        middle = TREND_WINDOW_ROUNDS // 2
+        log_loss_drop = fmean(self.log_losses[:middle]) - fmean(self.log_losses[middle:])
         scaled_drop = log_loss_drop * (round_number - TREND_WINDOW_ROUNDS / 2)
-        if log_loss_drop < -LOG_LOSS_NOISE and self.round_multiple >= MIN_COMPARABLE_RATIO:
+        loss_rose = log_loss_drop < -LOG_LOSS_NOISE
+        loss_fell = log_loss_drop > LOG_LOSS_NOISE
+        if loss_rose and self.round_multiple >= MIN_COMPARABLE_RATIO:
             self._update_exponent(MAX_PENALTY_EXPONENT)
-        elif (
-            log_loss_drop > LOG_LOSS_NOISE
-            and self.previous_window is not None
-            and self.previous_window[0] != self.round_multiple
-        ):
-            self._update_exponent(
-                log(scaled_drop / self.previous_window[1]) / log(self.previous_window[0] / self.round_multiple)
-            )
-        self.log_losses, self.previous_window = (
-            [],
-            (self.round_multiple, scaled_drop) if log_loss_drop > LOG_LOSS_NOISE else None,
-        )
+        elif loss_fell and self.previous_window is not None:
+            previous_multiple, previous_drop = self.previous_window
+            if previous_multiple != self.round_multiple:
+                self._update_exponent(log(scaled_drop / previous_drop) / log(previous_multiple / self.round_multiple))
+        self.log_losses = []
+        self.previous_window = (self.round_multiple, scaled_drop) if loss_fell else None
 
     def _update_exponent(self, penalty_exponent: float) -> None:
-        self.penalty_exponent += EVIDENCE_WEIGHT * (
-            min(max(penalty_exponent, MIN_PENALTY_EXPONENT), MAX_PENALTY_EXPONENT) - self.penalty_exponent
-        )
+        clamped = min(max(penalty_exponent, MIN_PENALTY_EXPONENT), MAX_PENALTY_EXPONENT)
+        self.penalty_exponent += EVIDENCE_WEIGHT * (clamped - self.penalty_exponent)
 
 
 UNIT_COSTS: Final = (Cost(1.0, 0.0, 0.0), Cost(0.0, 1.0, 0.0), Cost(0.0, 0.0, 1e6))
@@ -297,12 +297,14 @@ class SchemeChooser(Struct, omit_defaults=True):
         """Register a live trainer. A slot keeps its measurements for as long as it stays on its node."""
         existing = self.slots.get(peer.slot)
         if existing is None or existing.node != peer.node:
-            board, link = resolve_board(None, peer.tier, core_w=peer.link.core_w), peer.link
+            link = peer.link
+            board = resolve_board(None, peer.tier, core_w=link.core_w)  # the power figures of this kind of node
             byte_j = DEFAULT_BYTE_J if link.byte_j is None else link.byte_j
             self.slots[peer.slot] = SlotState(
                 peer.node, LinkEstimator.from_link(link), peer.examples or 1, (board.idle_w, board.core_w), byte_j
             )
-            self.unassigned_slots += [peer.slot] if existing is None or existing.level >= 0 else []
+            if existing is None or existing.level >= 0:
+                self.unassigned_slots.append(peer.slot)
 
     def schemes_for(self, slot: int) -> tuple[Scheme, Scheme]:
         """Return the (up, down) schemes of a slot that has a level."""
@@ -311,7 +313,8 @@ class SchemeChooser(Struct, omit_defaults=True):
 
     def assign_new_slots(self) -> list[int]:
         """Give a level to the slots that have none, and return them, slowest first. Other slots keep theirs."""
-        slots, self.unassigned_slots = self.slowest_first(self.unassigned_slots), []
+        slots = self.slowest_first(self.unassigned_slots)
+        self.unassigned_slots = []
         cost_model = self._cost_model(slots)
         choice = cost_model.best_choice()
         if not self.round_s:
@@ -327,35 +330,36 @@ class SchemeChooser(Struct, omit_defaults=True):
         slot_state = self.slots[slot]
         slot_state.misses = 0
         if slot_state.down_bytes is not None:
-            slot_state.link.record_answer(
-                seconds,
-                min(busy_s, seconds) if busy_s is not None and busy_s >= 0 else 0.0,
-                HEADER_BYTES + up_bytes + slot_state.down_bytes,
-            )
+            compute_s = min(busy_s, seconds) if busy_s is not None and busy_s >= 0 else 0.0
+            slot_state.link.record_answer(seconds, compute_s, HEADER_BYTES + up_bytes + slot_state.down_bytes)
 
     def close_round(self, round_number: int, loss: float, live: Collection[int], missed: Collection[int]) -> None:
         """Choose the next round's levels. `missed` are the live slots that were called and did not answer in time."""
-        for slot_state in map(self.slots.__getitem__, missed):
+        for slot in missed:
+            slot_state = self.slots[slot]
             slot_state.misses += 1
             if slot_state.misses >= MAX_MISSED_ROUNDS:
-                slot_state.level, slot_state.reason = len(self.level_schemes) - 1, "late"
-        if not (slots := sorted(slot for slot in live if self.slots[slot].misses < MAX_MISSED_ROUNDS)):
+                slot_state.level = len(self.level_schemes) - 1
+                slot_state.reason = "late"
+        slots = sorted(slot for slot in live if self.slots[slot].misses < MAX_MISSED_ROUNDS)
+        if not slots:
             return
-        self.busy_s = median(
-            [busy[-1] for slot in slots if (busy := self.slots[slot].link.recent_compute_s)] or [self.busy_s]
-        )
+        links = [self.slots[slot].link for slot in slots]
+        latest_compute_s = [link.recent_compute_s[-1] for link in links if link.recent_compute_s]
+        self.busy_s = median(latest_compute_s or [self.busy_s])
         current_choice = [self.slots[slot].level for slot in slots]
-        self.trend.record_loss(round_number, loss, self._cost_model(slots, 1.0).round_multiple(current_choice))
+        predicted_multiple = self._cost_model(slots, penalty_exponent=1.0).round_multiple(current_choice)
+        self.trend.record_loss(round_number, loss, predicted_multiple)
         cost_model = self._cost_model(slots)
-        if (best_choice := cost_model.best_choice()) != current_choice and self._is_change_worthwhile(
+        best_choice = cost_model.best_choice()
+        if best_choice != current_choice and self._is_change_worthwhile(
             round_number, slots, cost_model, current_choice, best_choice
         ):
-            current_choice, self.last_change_round = best_choice, round_number
+            current_choice = best_choice
+            self.last_change_round = round_number
         self._apply_choice(slots, cost_model, current_choice)
-        self.round_s, self.round_multiple = (
-            cost_model.round_s(current_choice),
-            cost_model.round_multiple(current_choice),
-        )
+        self.round_s = cost_model.round_s(current_choice)
+        self.round_multiple = cost_model.round_multiple(current_choice)
 
     def slowest_first(self, slots: Iterable[int]) -> list[int]:
         """Return the slots by the speed of their links, slowest first.
@@ -380,34 +384,32 @@ class SchemeChooser(Struct, omit_defaults=True):
         current_cost, best_cost = cost_model.cost(current_choice), cost_model.cost(best_choice)
         if round_number == 1:
             return True
-        if best_cost > (1 - MIN_SAVING) * current_cost or (
-            round_number - self.last_change_round < MIN_ROUNDS_BETWEEN_CHANGES and best_cost > current_cost / 2
-        ):
+        if best_cost > (1 - MIN_SAVING) * current_cost:
             return False
-        new_levels, source_levels, model_bytes = (
-            dict(zip(slots, best_choice, strict=True)),
-            dict[int, int](),
-            self.value_count * self.value_bytes,
-        )
-        needing_full_model = [
-            slot
-            for slot in self.slowest_first(slots)
-            if source_levels.setdefault(new_levels[slot], self.slots[slot].level) != self.slots[slot].level
-        ]
+        changed_recently = round_number - self.last_change_round < MIN_ROUNDS_BETWEEN_CHANGES
+        if changed_recently and best_cost > current_cost / 2:
+            return False
+        new_levels = dict(zip(slots, best_choice, strict=True))
+        model_bytes = self.value_count * self.value_bytes
+        # Each new level continues from the model of its slowest slot. Slots from another old level need a full model.
+        continued_level_by_new_level: dict[int, int] = {}
+        needing_full_model = []
+        for slot in self.slowest_first(slots):
+            old_level = self.slots[slot].level
+            continued_level = continued_level_by_new_level.setdefault(new_levels[slot], old_level)
+            if continued_level != old_level:
+                needing_full_model.append(slot)
         full_model_nodes = [] if self.down_scheme else self._node_costs(needing_full_model)
-        waiting_cost = (
-            cost_model.price_per_second * model_bytes * max((node.byte_s for node in full_model_nodes), default=0.0)
-        )
-        saving = (
-            min(PAYBACK_ROUNDS, self.rounds - round_number)
-            * (current_cost - best_cost)
-            / cost_model.round_multiple(best_choice)
-        )
+        slowest_byte_s = max((node.byte_s for node in full_model_nodes), default=0.0)
+        waiting_cost = cost_model.price_per_second * model_bytes * slowest_byte_s
+        payback_rounds = min(PAYBACK_ROUNDS, self.rounds - round_number)
+        saving = payback_rounds * (current_cost - best_cost) / cost_model.round_multiple(best_choice)
         return saving > waiting_cost + model_bytes * sum(map(cost_model.price_per_byte, full_model_nodes))
 
     def _apply_choice(self, slots: Sequence[int], cost_model: CostModel, choice: Sequence[int]) -> None:
         for slot, level, reason in zip(slots, choice, cost_model.reasons(choice), strict=True):
-            self.slots[slot].level, self.slots[slot].reason = level, reason
+            self.slots[slot].level = level
+            self.slots[slot].reason = reason
 
     def _cost_model(self, slots: Sequence[int], penalty_exponent: float | None = None) -> CostModel:
         """Build the cost model for these slots.
@@ -418,9 +420,9 @@ class SchemeChooser(Struct, omit_defaults=True):
         def size(scheme: Scheme) -> int:
             return payload_bytes(scheme, [(self.value_count,)], self.value_bytes)
 
-        rounds_between_calls = (
-            1.0 if self.participation is None else len(self.slots) / self.participation.sample_size(len(self.slots))
-        )
+        rounds_between_calls = 1.0
+        if self.participation is not None:
+            rounds_between_calls = len(self.slots) / self.participation.sample_size(len(self.slots))
         exponent = self.trend.penalty_exponent if penalty_exponent is None else penalty_exponent
         levels = [
             CompressionLevel(
@@ -433,17 +435,14 @@ class SchemeChooser(Struct, omit_defaults=True):
         return CostModel(levels, self._node_costs(slots), self.prices)
 
     def _node_costs(self, slots: Sequence[int]) -> list[NodeCosts]:
-        return [
-            NodeCosts(
-                slot_state.link.fixed_s(self.busy_s),
-                slot_state.link.byte_s,
-                slot_state.rows,
-                slot_state.watts[0],
-                slot_state.watts[1] * self.busy_s,
-                slot_state.byte_j,
-            )
-            for slot_state in map(self.slots.__getitem__, slots)
-        ]
+        costs = []
+        for slot in slots:
+            slot_state = self.slots[slot]
+            idle_w, core_w = slot_state.watts
+            fixed_s = slot_state.link.fixed_s(self.busy_s)
+            work_j = core_w * self.busy_s
+            costs.append(NodeCosts(fixed_s, slot_state.link.byte_s, slot_state.rows, idle_w, work_j, slot_state.byte_j))
+        return costs
 
     # -- reporting -------------------------------------------------------------------------
 
@@ -462,33 +461,28 @@ class SchemeChooser(Struct, omit_defaults=True):
         lines = []
         for (level, reason), group in sorted(self._group_by_level(live).items()):
             names = format_list([slot_state.node for slot_state in group], MAX_NAMED_NODES)
-            rate = (
-                f" ({'from ' * (len(group) > 1)}{1e-3 / max(slot_state.link.byte_s for slot_state in group):,.0f} kB/s)"
-                if reason == "time"
-                else ""
-            )
+            rate = ""
+            if reason == "time":
+                slowest_kb_s = 1e-3 / max(slot_state.link.byte_s for slot_state in group)
+                prefix = "from " if len(group) > 1 else ""
+                rate = f" ({prefix}{slowest_kb_s:,.0f} kB/s)"
             lines.append(f"{self.level_schemes[level]} for {names}{rate}: {REASON_TEXTS[reason]}")
-        penalty_exponent = self.trend.penalty_exponent
-        evidence = (
-            ""
-            if penalty_exponent == 1.0
-            else f", and the job's loss suggests {'more' if penalty_exponent > 1 else 'fewer'} than usual"
+        if not lines:
+            return []
+        evidence = ""
+        if self.trend.penalty_exponent != 1.0:
+            comparison = "more" if self.trend.penalty_exponent > 1 else "fewer"
+            evidence = f", and the job's loss suggests {comparison} than usual"
+        summary = (
+            f"modelled: {self.round_s:.2g} s a round, "
+            f"{self.round_multiple:.2f} times the rounds without compression{evidence}"
         )
-        return (
-            [
-                *lines,
-                (
-                    f"modelled: {self.round_s:.2g} s a round, "
-                    f"{self.round_multiple:.2f} times the rounds without compression{evidence}"
-                ),
-            ]
-            if lines
-            else []
-        )
+        return [*lines, summary]
 
     def _group_by_level(self, live: Iterable[int]) -> Mapping[tuple[int, CodecReason], list[SlotState]]:
         groups: dict[tuple[int, CodecReason], list[SlotState]] = {}
-        for slot_state in map(self.slots.__getitem__, sorted(live)):
+        for slot in sorted(live):
+            slot_state = self.slots[slot]
             if slot_state.level >= 0:
                 groups.setdefault((slot_state.level, slot_state.reason), []).append(slot_state)
         return groups

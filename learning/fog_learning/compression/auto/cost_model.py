@@ -133,13 +133,9 @@ class CostModel(Struct, frozen=True):
         def reason(node: NodeCosts, level_index: int, cheapest: int) -> CodecReason:
             if not level_index:
                 return "free"
-            return (
-                "time"
-                if node.response_s(self.levels[level_index - 1]) > seconds
-                else "steady"
-                if cheapest < level_index
-                else "price"
-            )
+            if node.response_s(self.levels[level_index - 1]) > seconds:
+                return "time"
+            return "steady" if cheapest < level_index else "price"
 
         return list(map(reason, self.nodes, choice, self.best_choice_within(seconds)))
 
@@ -157,28 +153,25 @@ class CostModel(Struct, frozen=True):
         """Improve a choice in three passes. Each linearises the log of the cost and minimises it node by node."""
         rows = sum(node.rows for node in self.nodes)
         for _ in range(3):
-            price, choice = self._round_price(choice, seconds), []
+            price = self._round_price(choice, seconds)
+            choice = []
             for node, first_allowed in zip(self.nodes, least_compressed, strict=True):
-                round_weight, byte_weight = price * node.rows / rows, self.price_per_byte(node)
-                choice.append(
-                    min(
-                        (round_weight * log(level.round_multiple) + byte_weight * level.size_bytes, level_index)
-                        for level_index, level in enumerate(self.levels)
-                        if level_index >= first_allowed
-                    )[1]
+                round_weight = price * node.rows / rows
+                byte_weight = self.price_per_byte(node)
+                _, best_level = min(
+                    (round_weight * log(level.round_multiple) + byte_weight * level.size_bytes, level_index)
+                    for level_index, level in enumerate(self.levels)
+                    if level_index >= first_allowed
                 )
+                choice.append(best_level)
         return choice
 
     def _candidate_durations(self) -> list[float]:
         """Return round durations at which some node can move to a less compressed level."""
         uniform_durations = [max(node.response_s(level) for node in self.nodes) for level in self.levels]
-        longest = min(uniform_durations) * max(level.round_multiple for level in self.levels)
-        between = sorted(
-            {
-                seconds
-                for node in self.nodes
-                for level in self.levels
-                if min(uniform_durations) < (seconds := node.response_s(level)) < longest
-            }
-        )
-        return sorted({*uniform_durations, *between[:: len(between) // MAX_TRIED_DURATIONS + 1]})
+        shortest = min(uniform_durations)
+        longest = shortest * max(level.round_multiple for level in self.levels)
+        response_times = (node.response_s(level) for node in self.nodes for level in self.levels)
+        between = sorted({seconds for seconds in response_times if shortest < seconds < longest})
+        stride = len(between) // MAX_TRIED_DURATIONS + 1
+        return sorted({*uniform_durations, *between[::stride]})

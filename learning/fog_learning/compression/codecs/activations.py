@@ -49,20 +49,19 @@ def encode_rows(rows: Array, scheme: Scheme) -> Array | None:
     if not rows.size or not is_encodable(rows):
         return None
     rows = rows.astype(np.float32, copy=False)
-    return np.hstack(
-        _encode_quantized(rows, int(scheme.amount)) if scheme.codec == "quantize" else _encode_sparse(rows, scheme)
-    )
+    if scheme.codec == "quantize":
+        return np.hstack(_encode_quantized(rows, int(scheme.amount)))
+    return np.hstack(_encode_sparse(rows, scheme))
 
 
 def decode_rows(content: Array, size: int, scheme: Scheme) -> Array:
     """Decode (R, bytes per row) uint8 to (R, size) float32. The caller must check the row length and bound R x size."""
     header, body = content[:, :SCALE_BYTES].copy(), content[:, SCALE_BYTES:]
     with np.errstate(all="ignore"):
-        rows, valid = (
-            _decode_quantized(header, body, size, int(scheme.amount))
-            if scheme.codec == "quantize"
-            else _decode_sparse(header, body, size, scheme)
-        )
+        if scheme.codec == "quantize":
+            rows, valid = _decode_quantized(header, body, size, int(scheme.amount))
+        else:
+            rows, valid = _decode_sparse(header, body, size, scheme)
     rows[~valid] = np.nan
     return rows
 
@@ -79,7 +78,9 @@ def normalise_rows(rows: Array, as_int8: bool = False) -> tuple[Array, Array]:
     with np.errstate(all="ignore"):
         scale = np.maximum(np.maximum(rows.max(1), -rows.min(1)) / (127 if as_int8 else 1), TINY)
         values = rows / scale[:, None]
-        return np.rint(values, out=values).astype(np.int8) if as_int8 else values, scale.astype(np.float32)
+        if as_int8:
+            return np.rint(values, out=values).astype(np.int8), scale.astype(np.float32)
+        return values, scale.astype(np.float32)
 
 
 def encode_float16_rows(rows: Array) -> bytes | None:
@@ -116,17 +117,19 @@ def decode_min_max_rows(content: bytes, count: int) -> Array:
 
 
 def _encode_quantized(rows: Array, bits: int) -> list[Array]:
-    count, size = rows.shape
-    codes, scales = np.zeros((count, size + -size % (8 // bits)), np.uint8), np.zeros((count, 2), np.float32)
+    row_count, size = rows.shape
+    padded_size = size + -size % (8 // bits)  # so that a row's codes fill whole bytes
+    codes = np.zeros((row_count, padded_size), np.uint8)
+    scales = np.zeros((row_count, 2), np.float32)
     unsigned = rows.min(1) >= 0
     for row_mask, quantizer in ((unsigned, _quantize_unsigned), (~unsigned, quantize_rows)):
         if row_mask.any():
             selection = slice(None) if row_mask.all() else row_mask
             codes[selection, :size], row_scales = quantizer(rows[selection], bits)
             scales[selection, : row_scales.shape[1]] = row_scales
-    header = np.frombuffer(write_scales(scales), np.uint8).reshape(count, -1).copy()
+    header = np.frombuffer(write_scales(scales), np.uint8).reshape(row_count, -1).copy()
     header[unsigned, 1] |= UNSIGNED_FLAG
-    return [header, np.frombuffer(write_bit_fields(codes.reshape(-1), bits), np.uint8).reshape(count, -1)]
+    return [header, np.frombuffer(write_bit_fields(codes.reshape(-1), bits), np.uint8).reshape(row_count, -1)]
 
 
 def _quantize_unsigned(rows: Array, bits: int) -> tuple[Array, Array]:
@@ -159,19 +162,18 @@ def _decode_quantized(header: Array, body: Array, size: int, bits: int) -> tuple
 
 
 def _encode_sparse(rows: Array, scheme: Scheme) -> list[Array]:
-    size, count = rows.shape[1], kept_value_count(scheme.amount, rows.shape[1])
+    size = rows.shape[1]
+    count = kept_value_count(scheme.amount, size)
     positions = _largest_positions(np.abs(rows), count)
     used = positions < size
     values = np.where(used, np.take_along_axis(rows, np.minimum(positions, size - 1), 1), 0)
     if scheme.codec == "topk":
         values, scale = normalise_rows(values)
-        fields = values.astype("<f2").view(np.uint8)
+        value_bytes = values.astype("<f2").view(np.uint8)
     else:
-        scale, fields = (
-            np.abs(values).sum(1) / np.maximum(used.sum(1), 1),
-            np.packbits(values < 0, axis=1, bitorder="little"),
-        )
-    return [scale.astype("<f4")[:, None].view(np.uint8), _encode_positions(positions, size), fields]
+        scale = np.abs(values).sum(1) / np.maximum(used.sum(1), 1)
+        value_bytes = np.packbits(values < 0, axis=1, bitorder="little")
+    return [scale.astype("<f4")[:, None].view(np.uint8), _encode_positions(positions, size), value_bytes]
 
 
 def _largest_positions(magnitudes: Array, count: int) -> Array:
@@ -179,7 +181,8 @@ def _largest_positions(magnitudes: Array, count: int) -> Array:
     # numpy sorts faster than it partitions where many values are equal, as zeros behind a ReLU are.
     threshold = np.maximum(np.sort(magnitudes, axis=1)[:, -count, None], TINY)
     chosen = magnitudes >= threshold
-    if (excess := chosen.sum(1, keepdims=True) - count).max() > 0:
+    excess = chosen.sum(1, keepdims=True) - count
+    if excess.max() > 0:
         tied = magnitudes == threshold
         chosen &= ~tied | (tied.cumsum(1) > excess)
     row, rank, position = _locate_set_bits(chosen)
@@ -216,21 +219,23 @@ def _decode_sparse(header: Array, body: Array, size: int, scheme: Scheme) -> tup
     """Return the rows, and a mask of those that are valid."""
     count = kept_value_count(scheme.amount, size)
     low_bits, length = position_encoding(count, size)
-    bits, fields = np.unpackbits(body, axis=1, count=length, bitorder="little"), body[:, -(-length // 8) :]
+    position_bytes = -(-length // 8)
+    bits = np.unpackbits(body, axis=1, count=length, bitorder="little")
+    value_bytes = body[:, position_bytes:]
     ones = bits[:, count * (low_bits or 0) :]
     valid = ones.sum(1) <= count
     row, rank, positions = _locate_set_bits((ones != 0) & valid[:, None])
     if low_bits is not None:
-        positions = positions - rank << low_bits
+        positions = (positions - rank) << low_bits
         for bit_index in range(low_bits):
             positions |= bits[row, rank * low_bits + bit_index].astype(np.int64) << bit_index
     # A row is invalid if one of its positions is out of range, or if they do not ascend.
     valid[row[positions >= size]] = False
     valid[row[1:][(np.diff(positions) <= 0) & (np.diff(row) == 0)]] = False
     if scheme.codec == "topk":
-        values = fields.copy().view("<f2").astype(np.float32)
+        values = value_bytes.copy().view("<f2").astype(np.float32)
     else:
-        values = 1 - 2 * np.unpackbits(fields, axis=1, count=count, bitorder="little").astype(np.float32)
+        values = 1 - 2 * np.unpackbits(value_bytes, axis=1, count=count, bitorder="little").astype(np.float32)
     rows = np.zeros((len(body), size), np.float32)
     rows[row, np.minimum(positions, size - 1)] = (values * header.view("<f4"))[row, rank]
     return rows, valid

@@ -85,7 +85,8 @@ def decode(
     Raises:
         WireError: The content is malformed, or its codec or parameter is not `allowed`. None allows any.
     """
-    reader, size = FieldReader(content), total_values(shapes)
+    reader = FieldReader(content)
+    size = total_values(shapes)
     codec, parameter = _read_header(reader, size)
     if allowed is not None:
         scheme_of(content, shapes, allowed)
@@ -120,13 +121,13 @@ def _header_parameter(scheme: Scheme, size: int) -> int:
 def _read_header(reader: FieldReader, size: int) -> tuple[CodecName, int]:
     codec = CODECS_BY_NUMBER[reader.read_varint("the codec's number", len(CODECS_BY_NUMBER) - 1)]
     parameter = reader.read_varint("the codec's parameter", max(size, MAX_RANK))
-    valid: dict[str, Collection[int]] = {
+    valid_parameters: dict[str, Collection[int]] = {
         "quantize": (1, 2, 4, 8),
         "lowrank": range(1, MAX_RANK + 1),
         **dict.fromkeys(LOSSLESS, (2, 4, 8)),
         **dict.fromkeys(SPARSE_CODECS, range(min(1, size), size + 1)),
     }
-    if parameter not in valid.get(codec, (0,)):
+    if parameter not in valid_parameters.get(codec, (0,)):
         raise WireError(f"compressed values: {codec} does not take the parameter {parameter}")
     return codec, parameter
 
@@ -140,9 +141,8 @@ def _write_body(
         case "float16":
             return write_float16(values)
         case "quantize":
-            return write_quantized(
-                values, shapes, parameter, np.random.default_rng(seed) if scheme.stochastic else None
-            )
+            rng = np.random.default_rng(seed) if scheme.stochastic else None
+            return write_quantized(values, shapes, parameter, rng)
         case "topk":
             return sparse.write_topk(values, parameter)
         case "ternary":
@@ -159,12 +159,11 @@ def _write_body(
 
 def _write_sign_codec(values: Array, rng: np.random.Generator) -> bytes:
     """Encode only signs. A zero gets a random sign, or all senders would vote to move an unused weight the same way."""
-    random_bits = np.unpackbits(np.frombuffer(rng.bytes(len(values) // 8 + 1), np.uint8), count=len(values)).view(
-        np.bool_
-    )
-    return sparse.write_signs(
-        (values < 0) | (values == 0) & random_bits, float(np.abs(values).sum(dtype=np.float64)) / max(1, len(values))
-    )
+    random_bytes = np.frombuffer(rng.bytes(len(values) // 8 + 1), np.uint8)
+    random_bits = np.unpackbits(random_bytes, count=len(values)).view(np.bool_)
+    negative = (values < 0) | ((values == 0) & random_bits)
+    mean_magnitude = float(np.abs(values).sum(dtype=np.float64)) / max(1, len(values))
+    return sparse.write_signs(negative, mean_magnitude)
 
 
 def _read_body(

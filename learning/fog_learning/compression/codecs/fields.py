@@ -40,9 +40,9 @@ def write_bit_fields(codes: Array, bits: int) -> bytes:
         return np.packbits(codes, bitorder="little").tobytes()
     if bits in (2, 4, 8):
         codes_per_byte = 8 // bits
-        codes = np.ascontiguousarray(
-            np.pad(codes, (0, -len(codes) % codes_per_byte)) if len(codes) % codes_per_byte else codes, np.uint8
-        )
+        if len(codes) % codes_per_byte:
+            codes = np.pad(codes, (0, -len(codes) % codes_per_byte))
+        codes = np.ascontiguousarray(codes, np.uint8)
         # Each word holds the codes of one byte, which the shifts move together.
         words = codes.view(f"<u{codes_per_byte}")
         for shift in PACKING_SHIFTS[bits]:
@@ -56,16 +56,16 @@ def write_bit_fields(codes: Array, bits: int) -> bytes:
 
 def write_float16(values: Array) -> bytes:
     """Encode the values as float16 times one power of two, which puts the largest near the top of float16's range."""
-    exponent = max(frexp(float(np.abs(values).max(initial=0)))[1] - 15, FLOAT16_EXPONENTS.start)
+    _, largest_exponent = frexp(float(np.abs(values).max(initial=0)))
+    exponent = max(largest_exponent - 15, FLOAT16_EXPONENTS.start)  # 2**15 is float16's largest power of two
     return exponent.to_bytes(1, "little", signed=True) + (values * 2.0**-exponent).astype("<f2").tobytes()
 
 
 def round_to_bfloat16(scales: Array, round_up: bool = False) -> Array:
     """Round non-negative scales to bfloat16, up or to the nearest. They stay float32, with the lower 16 bits zero."""
     scales = np.where(scales < MIN_SCALE, 0, scales).astype(np.float32)
-    return np.asarray(
-        (scales.view(np.uint32) + np.uint32(0xFFFF if round_up else 0x8000)) & np.uint32(0xFFFF0000)
-    ).view(np.float32)
+    rounding_offset = np.uint32(0xFFFF if round_up else 0x8000)
+    return np.asarray((scales.view(np.uint32) + rounding_offset) & np.uint32(0xFFFF0000)).view(np.float32)
 
 
 def write_scales(scales: Array) -> bytes:
@@ -85,7 +85,9 @@ def bfloat16_to_float32(fields: Array) -> Array:
 
 def valid_scales(scales: Array) -> Array:
     with np.errstate(invalid="ignore"):
-        return np.asarray((scales == 0) & ~np.signbit(scales) | (scales >= MIN_SCALE) & (scales <= MAX_SCALE))
+        is_positive_zero = (scales == 0) & ~np.signbit(scales)
+        is_in_range = (scales >= MIN_SCALE) & (scales <= MAX_SCALE)
+        return np.asarray(is_positive_zero | is_in_range)
 
 
 def _require_valid_scales(scales: Array) -> Array:
@@ -138,7 +140,8 @@ class FieldReader:
     def read_bit_fields(self, count: int, bits: int) -> Array:
         """Return `count` codes, as uint8 if they have up to 8 bits and otherwise as int64."""
         packed = self.read_array("u1", -(-count * bits // 8))
-        if count * bits % 8 and packed[-1] >> count * bits % 8:
+        bits_in_last_byte = count * bits % 8
+        if bits_in_last_byte and packed[-1] >> bits_in_last_byte:
             raise WireError("compressed values: bits are set after the last code")
         if bits == 8:
             return packed

@@ -22,14 +22,14 @@ OVERSAMPLING: Final = 4
 
 def write_lowrank(values: Array, shapes: Shapes, rank: int, rng: np.random.Generator) -> bytes:
     """Encode the vector `values`, which holds tensors of these shapes one after the other."""
-    fields, start = [], 0
+    fields = []
+    start = 0
     for shape in shapes:
-        tensor, start = values[start : start + prod(shape)], start + prod(shape)
+        tensor = values[start : start + prod(shape)]
+        start += prod(shape)
         matrix_shape = low_rank_matrix_shape(shape, rank)
-        fields += [
-            write_float16(part)
-            for part in (_factors(tensor.reshape(matrix_shape), rank, rng) if matrix_shape else [tensor])
-        ]
+        parts = _factors(tensor.reshape(matrix_shape), rank, rng) if matrix_shape else [tensor]
+        fields += [write_float16(part) for part in parts]
     return b"".join(fields)
 
 
@@ -40,7 +40,8 @@ def _factors(matrix: Array, rank: int, rng: np.random.Generator) -> tuple[Array,
         left = np.linalg.qr(matrix @ (right / max(np.abs(right).max(), MIN_SCALE)).T)[0].T
         right = left @ matrix
     right_float64 = right.astype(np.float64)
-    top_directions = np.linalg.eigh(right_float64 @ right_float64.T)[1][:, -rank:].T
+    _, eigenvectors = np.linalg.eigh(right_float64 @ right_float64.T)
+    top_directions = eigenvectors[:, -rank:].T
     return top_directions @ left, top_directions @ right_float64
 
 
@@ -51,9 +52,11 @@ def read_lowrank(reader: FieldReader, shapes: Shapes, rank: int) -> Array:
         [reader.read_float16(rank * side) for side in matrix_shape] if matrix_shape else [reader.read_float16(size)]
         for size, matrix_shape in layout
     ]
-    values, start = np.zeros(total_values(shapes)), 0
+    values = np.zeros(total_values(shapes))
+    start = 0
     for (size, matrix_shape), fields in zip(layout, parts, strict=True):
-        tensor, start = values[start : start + size], start + size
+        tensor = values[start : start + size]
+        start += size
         if matrix_shape is None:
             tensor[:] = fields[0]
             continue

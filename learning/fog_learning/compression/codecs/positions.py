@@ -26,16 +26,14 @@ def write_positions(positions: Array, size: int) -> bytes:
     gaps = np.diff(positions, prepend=-1) - 1
     lengths = bytes_by_format(gaps, size)
     format_id = min(lengths, key=lengths.__getitem__)
-    return (
-        write_varint(len(positions))
-        + write_varint(format_id)
-        + (_write_bitmap(positions, size) if format_id == BITMAP else _write_gaps(gaps, format_id))
-    )
+    body = _write_bitmap(positions, size) if format_id == BITMAP else _write_gaps(gaps, format_id)
+    return write_varint(len(positions)) + write_varint(format_id) + body
 
 
 def bytes_by_format(gaps: Array, size: int) -> dict[int, int]:
     """Return the encoded length in each format worth trying. A gap is the number of positions skipped before one."""
-    count, mean_gap_bits = len(gaps), int(gaps.mean()).bit_length()
+    count = len(gaps)
+    mean_gap_bits = int(gaps.mean()).bit_length()
     varint_bytes = count + sum(
         int(np.count_nonzero(gaps >> shift)) for shift in range(7, int(gaps.max()).bit_length(), 7)
     )
@@ -63,7 +61,7 @@ def _write_gaps(gaps: Array, format_id: int) -> bytes:
     low_bits = format_id - RICE
     ends = np.cumsum((gaps >> low_bits) + 1) - 1
     unary = _write_bitmap(ends, int(ends[-1]) + 1)
-    return write_varint(len(unary)) + unary + write_bit_fields(gaps & (1 << low_bits) - 1, low_bits)
+    return write_varint(len(unary)) + unary + write_bit_fields(gaps & ((1 << low_bits) - 1), low_bits)
 
 
 def read_positions(reader: FieldReader, size: int, max_count: int) -> Array:
@@ -74,11 +72,10 @@ def read_positions(reader: FieldReader, size: int, max_count: int) -> Array:
     format_id = reader.read_varint("the form of the positions", RICE + size.bit_length())
     if format_id == BITMAP:
         return _positions_of_ones(reader.read_bit_fields(size, 1), count)
-    gaps = (
-        _read_varint_gaps(reader, count, size)
-        if format_id == VARINTS
-        else _read_rice_gaps(reader, count, size, format_id - RICE)
-    )
+    if format_id == VARINTS:
+        gaps = _read_varint_gaps(reader, count, size)
+    else:
+        gaps = _read_rice_gaps(reader, count, size, format_id - RICE)
     # The gaps are summed as floats, because hostile ones could overflow an integer sum.
     if gaps.sum(dtype=np.float64) + count > size:
         raise WireError(f"compressed values: a position lies beyond the {size} values")

@@ -23,7 +23,7 @@ from fog_learning.compression.codecs.fields import FieldReader, round_to_bfloat1
 from fog_learning.core.arrays import Array
 from fog_learning.core.costs.codec_sizes import QUANTIZE_BUCKET_SIZE, Shapes, scales_per_bucket, total_values
 
-BLOCK: Final = 128 * QUANTIZE_BUCKET_SIZE
+CHUNK_SIZE: Final = 128 * QUANTIZE_BUCKET_SIZE
 """The number of values that are processed at a time, so that their temporaries stay in the processor's cache."""
 
 
@@ -34,14 +34,13 @@ def quantize_rows(rows: Array, bits: int, rng: np.random.Generator | None = None
     """
     magnitudes = np.abs(rows)
     if bits >= 4:
-        max_level = (1 << bits - 1) - 1
+        max_level = (1 << (bits - 1)) - 1
         step = round_to_bfloat16(magnitudes.max(1, keepdims=True) / max_level, round_up=True)
         steps = np.divide(rows, np.where(step > 0, step, np.inf), out=magnitudes)
-        steps = (
-            np.floor(steps + rng.random(rows.shape, np.float32)).clip(-max_level, max_level)
-            if rng
-            else np.rint(steps, out=steps)
-        )
+        if rng:
+            steps = np.floor(steps + rng.random(rows.shape, np.float32)).clip(-max_level, max_level)
+        else:
+            steps = np.rint(steps, out=steps)
         steps += max_level
         return steps.astype(np.uint8), step
     if rng:
@@ -49,7 +48,8 @@ def quantize_rows(rows: Array, bits: int, rng: np.random.Generator | None = None
         uniform = rng.random(rows.shape, np.float32)
         if bits == 1:
             return (rows < (2 * uniform - 1) * largest).view(np.uint8), largest
-        is_high, scales = magnitudes > uniform * largest, np.hstack([np.zeros_like(largest), largest])
+        is_high = magnitudes > uniform * largest
+        scales = np.hstack([np.zeros_like(largest), largest])
     elif bits == 1:
         return (rows < 0).view(np.uint8), round_to_bfloat16(magnitudes.mean(1, keepdims=True))
     else:
@@ -62,11 +62,12 @@ def split_into_two_levels(magnitudes: Array) -> tuple[Array, Array]:
     size = magnitudes.shape[1]
     is_high = magnitudes > np.sqrt(np.einsum("rn,rn->r", magnitudes, magnitudes) / size)[:, None]
     weights = is_high.astype(np.float32)
-    count, high_sum = np.einsum("rn->r", weights), np.einsum("rn,rn->r", magnitudes, weights)
+    high_count = np.einsum("rn->r", weights)
+    high_sum = np.einsum("rn,rn->r", magnitudes, weights)
     low_sum = np.einsum("rn->r", magnitudes) - high_sum
-    return is_high, round_to_bfloat16(
-        np.stack([low_sum / np.maximum(size - count, 1), high_sum / np.maximum(count, 1)], 1)
-    )
+    low_mean = low_sum / np.maximum(size - high_count, 1)
+    high_mean = high_sum / np.maximum(high_count, 1)
+    return is_high, round_to_bfloat16(np.stack([low_mean, high_mean], 1))
 
 
 def dequantize_rows(codes: Array, scales: Array, bits: int, out: Array | None = None) -> Array:
@@ -74,7 +75,7 @@ def dequantize_rows(codes: Array, scales: Array, bits: int, out: Array | None = 
     values = np.empty(codes.shape, np.float32) if out is None else out
     if bits >= 4:
         values[:] = codes
-        values -= (1 << bits - 1) - 1
+        values -= (1 << (bits - 1)) - 1
         values *= scales
         return values
     # The floats are assembled from their bits. A code's bit 0 is the sign, and its bit 1 selects one of two scales.
@@ -88,14 +89,14 @@ def dequantize_rows(codes: Array, scales: Array, bits: int, out: Array | None = 
     return values
 
 
-def _blocks(shapes: Shapes) -> Iterator[tuple[slice, int]]:
+def _chunks(shapes: Shapes) -> Iterator[tuple[slice, int]]:
     """Yield slices of the vector, each with the length of the buckets in it."""
     start = 0
     for size in map(prod, shapes):
         full_buckets_end = start + size - size % QUANTIZE_BUCKET_SIZE
         yield from (
-            (slice(block_start, min(block_start + BLOCK, full_buckets_end)), QUANTIZE_BUCKET_SIZE)
-            for block_start in range(start, full_buckets_end, BLOCK)
+            (slice(chunk_start, min(chunk_start + CHUNK_SIZE, full_buckets_end)), QUANTIZE_BUCKET_SIZE)
+            for chunk_start in range(start, full_buckets_end, CHUNK_SIZE)
         )
         if size % QUANTIZE_BUCKET_SIZE:
             yield slice(full_buckets_end, start + size), size % QUANTIZE_BUCKET_SIZE
@@ -103,22 +104,22 @@ def _blocks(shapes: Shapes) -> Iterator[tuple[slice, int]]:
 
 
 def write_quantized(values: Array, shapes: Shapes, bits: int, rng: np.random.Generator | None) -> bytes:
-    codes, scales = np.empty(len(values), np.uint8), [np.empty((0, scales_per_bucket(bits)), np.float32)]
-    for block, bucket in _blocks(shapes):
-        block_codes, block_scales = quantize_rows(values[block].reshape(-1, bucket), bits, rng)
-        codes[block] = block_codes.reshape(-1)
-        scales.append(block_scales)
+    codes = np.empty(len(values), np.uint8)
+    scales = [np.empty((0, scales_per_bucket(bits)), np.float32)]
+    for chunk, bucket_size in _chunks(shapes):
+        chunk_codes, chunk_scales = quantize_rows(values[chunk].reshape(-1, bucket_size), bits, rng)
+        codes[chunk] = chunk_codes.reshape(-1)
+        scales.append(chunk_scales)
     return write_scales(np.concatenate(scales)) + write_bit_fields(codes, bits)
 
 
 def read_quantized(reader: FieldReader, shapes: Shapes, bits: int) -> Array:
-    scales = reader.read_scales(
-        scales_per_bucket(bits) * sum(-(-prod(shape) // QUANTIZE_BUCKET_SIZE) for shape in shapes)
-    ).reshape(-1, scales_per_bucket(bits))
+    bucket_count = sum(-(-prod(shape) // QUANTIZE_BUCKET_SIZE) for shape in shapes)
+    scales = reader.read_scales(scales_per_bucket(bits) * bucket_count).reshape(-1, scales_per_bucket(bits))
     codes = reader.read_bit_fields(total_values(shapes), bits)
     values = np.empty(len(codes), np.float32)
-    for block, bucket in _blocks(shapes):
-        rows = codes[block].reshape(-1, bucket)
-        dequantize_rows(rows, scales[: len(rows)], bits, values[block].reshape(rows.shape))
+    for chunk, bucket_size in _chunks(shapes):
+        rows = codes[chunk].reshape(-1, bucket_size)
+        dequantize_rows(rows, scales[: len(rows)], bits, values[chunk].reshape(rows.shape))
         scales = scales[len(rows) :]
     return values

@@ -33,20 +33,22 @@ def largest_positions(values: Array, count: int) -> Array:
     magnitudes = magnitudes[positions]
     threshold = np.partition(magnitudes, -count)[-count]
     chosen = magnitudes > threshold
-    chosen[np.flatnonzero(magnitudes == threshold)[: count - np.count_nonzero(chosen)]] = True
+    missing_count = count - np.count_nonzero(chosen)
+    chosen[np.flatnonzero(magnitudes == threshold)[:missing_count]] = True
     return positions[np.flatnonzero(chosen)]
 
 
 def _candidates(magnitudes: Array, count: int) -> Array:
     """Return a superset of the largest positions, using a sample to find a bound that most values fall below."""
+    sample = magnitudes[::SAMPLE_STRIDE]
     # The bound's rank in the sample has a margin of 25 % plus 16, so that it rarely lets too few values through.
-    sample, rank = magnitudes[::SAMPLE_STRIDE], count * 5 // (4 * SAMPLE_STRIDE) + 16
-    if (
-        rank < len(sample)
-        and (bound := np.sort(sample)[-rank]) > 0
-        and len(positions := np.flatnonzero(magnitudes >= bound)) >= count
-    ):
-        return positions
+    rank = count * 5 // (4 * SAMPLE_STRIDE) + 16
+    if rank < len(sample):
+        bound = np.sort(sample)[-rank]
+        if bound > 0:
+            positions = np.flatnonzero(magnitudes >= bound)
+            if len(positions) >= count:
+                return positions
     return np.flatnonzero(magnitudes > 0)
 
 
@@ -83,9 +85,8 @@ def read_topk(reader: FieldReader, size: int, count: int) -> Array:
 def write_ternary(values: Array, count: int) -> bytes:
     positions = largest_positions(values, count)
     chosen = values[positions]
-    return write_positions(positions, len(values)) + write_signs(
-        chosen < 0, float(np.abs(chosen).sum(dtype=np.float64)) / max(1, len(chosen))
-    )
+    mean_magnitude = float(np.abs(chosen).sum(dtype=np.float64)) / max(1, len(chosen))
+    return write_positions(positions, len(values)) + write_signs(chosen < 0, mean_magnitude)
 
 
 def read_ternary(reader: FieldReader, size: int, count: int) -> Array:

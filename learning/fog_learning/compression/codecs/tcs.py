@@ -23,17 +23,15 @@ from fog_learning.compression.codecs.sparse import largest_positions, scatter
 from fog_learning.core.arrays import Array
 from fog_learning.core.costs.codec_sizes import TCS_BITS, TCS_LOCAL_SHARE, kept_value_count
 
-INTERVALS: Final = 1 << TCS_BITS - 1
+INTERVALS: Final = 1 << (TCS_BITS - 1)
 MAX_BOUND_RATIO: Final = 2.0**10
 """The limit on the largest bound over the smallest. A masked value near 0 would otherwise make every interval wide."""
 
 
 def _global_mask(last_change: Array | None, count: int) -> Array:
-    return (
-        np.arange(0)
-        if last_change is None
-        else largest_positions(last_change, count - kept_value_count(TCS_LOCAL_SHARE, count))
-    )
+    if last_change is None:
+        return np.arange(0)
+    return largest_positions(last_change, count - kept_value_count(TCS_LOCAL_SHARE, count))
 
 
 def _mask_checksum(mask: Array) -> bytes:
@@ -42,15 +40,15 @@ def _mask_checksum(mask: Array) -> bytes:
 
 def write_tcs(values: Array, count: int, last_change: Array | None) -> bytes:
     """Encode `count` values. Without `last_change` the global mask is empty, and the sender chooses all positions."""
-    mask, outside = _global_mask(last_change, count), values.copy()
+    mask = _global_mask(last_change, count)
+    outside = values.copy()
     outside[mask] = 0
     local_positions = largest_positions(outside, count - len(mask))
     sent = values[np.concatenate([mask, local_positions])].astype(np.float64)
     magnitudes = np.abs(sent)
     max_magnitude = magnitudes.max(initial=0) or 1.0
-    bounds = np.geomspace(
-        max(magnitudes.min(initial=max_magnitude), max_magnitude / MAX_BOUND_RATIO), max_magnitude, INTERVALS + 1
-    )
+    lowest_bound = max(magnitudes.min(initial=max_magnitude), max_magnitude / MAX_BOUND_RATIO)
+    bounds = np.geomspace(lowest_bound, max_magnitude, INTERVALS + 1)
     intervals = np.searchsorted(bounds[1:-1], magnitudes)
     means = np.bincount(intervals, magnitudes, INTERVALS) / np.maximum(np.bincount(intervals, minlength=INTERVALS), 1)
     return (
@@ -70,8 +68,5 @@ def read_tcs(reader: FieldReader, size: int, count: int, last_change: Array | No
         raise WireError("compressed values: a local position of tcs lies in the global mask")
     means = reader.read_scales(INTERVALS)
     levels = np.stack([means, -means], 1).reshape(-1)
-    return scatter(
-        np.concatenate([mask, local_positions]),
-        levels[reader.read_bit_fields(len(mask) + len(local_positions), TCS_BITS)],
-        size,
-    )
+    codes = reader.read_bit_fields(len(mask) + len(local_positions), TCS_BITS)
+    return scatter(np.concatenate([mask, local_positions]), levels[codes], size)

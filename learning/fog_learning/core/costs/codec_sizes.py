@@ -61,7 +61,8 @@ def payload_bytes(scheme: Scheme, shapes: Shapes, value_bytes: int = 4) -> int:
     Positions are assumed to be evenly spread; those of a real update cluster and cost a little less. For `union`, the
     scheme's amount is the expected fraction of changed values, and 0 means all of them.
     """
-    size, amount = total_values(shapes), int(scheme.amount)
+    size = total_values(shapes)
+    amount = int(scheme.amount)
     count = kept_value_count(scheme.amount or 1.0, size)
     # The constant that begins each sum is the size of the codec's header and other fixed fields.
     match scheme.codec:
@@ -70,11 +71,8 @@ def payload_bytes(scheme: Scheme, shapes: Shapes, value_bytes: int = 4) -> int:
         case "float16":
             return 3 + 2 * size
         case "quantize":
-            return (
-                2
-                + ceil(size * amount / 8)
-                + 2 * scales_per_bucket(amount) * sum(ceil(prod(shape) / QUANTIZE_BUCKET_SIZE) for shape in shapes)
-            )
+            bucket_count = sum(ceil(prod(shape) / QUANTIZE_BUCKET_SIZE) for shape in shapes)
+            return 2 + ceil(size * amount / 8) + 2 * scales_per_bucket(amount) * bucket_count
         case "sign":
             return 6 + ceil(size / 8)
         case "lowrank":

@@ -50,7 +50,7 @@ def position_encoding(count: int, size: int) -> tuple[int | None, int]:
         The number of low bits of an Elias-Fano code, or None for a bitmap, and the encoded length in bits.
     """
     low_bits = (size // count).bit_length() - 1
-    length = count * (low_bits + 1) + (size - 1 >> low_bits)
+    length = count * (low_bits + 1) + ((size - 1) >> low_bits)
     return (low_bits, length) if length < size else (None, size)
 
 
@@ -59,8 +59,6 @@ def coded_row_bytes(scheme: Scheme, value_count: int) -> int:
     if scheme.codec == "quantize":
         return SCALE_BYTES + ceil(value_count * scheme.amount / 8)
     count = kept_value_count(scheme.amount, value_count)
-    return (
-        SCALE_BYTES
-        + ceil(position_encoding(count, value_count)[1] / 8)
-        + (2 * count if scheme.codec == "topk" else ceil(count / 8))
-    )
+    _, position_bits = position_encoding(count, value_count)
+    value_bytes = 2 * count if scheme.codec == "topk" else ceil(count / 8)
+    return SCALE_BYTES + ceil(position_bits / 8) + value_bytes

@@ -131,8 +131,7 @@ class Requirements(Struct, frozen=True, kw_only=True):
     waits_for: float = 1.0
     """The fraction of the participating data tasks for which a phase waits, counted from the fastest."""
     buffered: bool = False
-    """Whether rounds are asynchronous: data tasks work all the time, and a cycle ends when `chosen` of them are done.
-    """
+    """Whether rounds are asynchronous: data tasks work all the time, and a cycle ends when `chosen` are done."""
     round: tuple[Phase, ...] = ()
     """Additional phases, once per round."""
     beside: tuple[Phase, ...] = ()
@@ -175,39 +174,36 @@ def role_memory_bytes(
     If it `trains`, this includes the activations that a batch keeps for its backward pass. `torch_free` says that the
     worker does not import torch.
     """
-    memory_bytes = worker_memory_bytes(
-        job, spec.parameters, activation_count(spec) * job.train.batch_size * 2 if trains else 0, copies
-    )
-    if not torch_free and (section := pretrained_of(job.model)) is not None and section.base is not None:
-        memory_bytes += TRANSFORMERS_BYTES + (0 if spec.factory else section.base.file.size_bytes)
+    activations = activation_count(spec) * job.train.batch_size * 2 if trains else 0
+    memory_bytes = worker_memory_bytes(job, spec.parameters, activations, copies)
+    pretrained = None if torch_free else pretrained_of(job.model)
+    if pretrained is not None and pretrained.base is not None:
+        memory_bytes += TRANSFORMERS_BYTES + (0 if spec.factory else pretrained.base.file.size_bytes)
     torch_free_bytes = memory_bytes - WORKER_BYTES + TORCH_FREE_WORKER_BYTES
+    runs_without_torch = torch_free and not spec.factory
     if is_large(spec.parameters * value_bytes(job)):
-        return (
-            (torch_free_bytes + LARGE_TORCH_FREE_EXTRA_BYTES) // 1000 * 1000 + TORCH_FREE_MARKER
-            if torch_free and not spec.factory
-            else memory_bytes + LARGE_MODEL_EXTRA_BYTES
-        )
-    return torch_free_bytes if torch_free and not spec.factory and torch_free_bytes < WORKER_BYTES else memory_bytes
+        if runs_without_torch:
+            return (torch_free_bytes + LARGE_TORCH_FREE_EXTRA_BYTES) // 1000 * 1000 + TORCH_FREE_MARKER
+        return memory_bytes + LARGE_MODEL_EXTRA_BYTES
+    if runs_without_torch and torch_free_bytes < WORKER_BYTES:
+        return torch_free_bytes
+    return memory_bytes
 
 
 def interpreter_bytes(memory_bytes: int) -> int:
     """Return the part of a memory requirement that is the interpreter, which all tasks of a worker share."""
-    return (
-        WORKER_BYTES
-        if memory_bytes >= WORKER_BYTES and memory_bytes % 1000 != TORCH_FREE_MARKER
-        else min(memory_bytes, TORCH_FREE_WORKER_BYTES)
-    )
+    if memory_bytes >= WORKER_BYTES and memory_bytes % 1000 != TORCH_FREE_MARKER:
+        return WORKER_BYTES
+    return min(memory_bytes, TORCH_FREE_WORKER_BYTES)
 
 
 def evaluation_phases(job: JobFile, spec: ModelSpec, role: str, test_examples: int) -> tuple[Phase, ...]:
     """Return the phase of central evaluation with its average cost per round, or nothing if the job has none."""
     if job.evaluation.where != "central" or not test_examples:
         return ()
-    return (
-        Phase(
-            role, float(spec.flops) * test_examples, 1 + test_examples / 512, often=1 / job.evaluation.every, rates=True
-        ),
-    )
+    flops = float(spec.flops) * test_examples
+    dispatches = 1 + test_examples / 512  # one more for each batch of 512 examples
+    return (Phase(role, flops, dispatches, often=1 / job.evaluation.every, rates=True),)
 
 
 def activation_count(spec: ModelSpec, first: int = 0, last: int | None = None) -> int:

@@ -34,30 +34,30 @@ _OPTIMIZER_MOMENTS: Final = {"momentum": 1, "adam": 2, "yogi": 2}
 
 def large_model_bytes(job: JobFile, spec: ModelSpec) -> int:
     """Return the size of the model, or 0 if it does not count as large."""
-    return size if is_large(size := spec.parameters * value_bytes(job)) else 0
+    size = spec.parameters * value_bytes(job)
+    return size if is_large(size) else 0
 
 
 def large_shared_bytes(job: JobFile, spec: ModelSpec) -> int:
     """Return the size of the part of the model that is sent and checkpointed, or 0 if that is not large."""
-    return (
-        size if is_large(size := shared_parameter_count(spec, job.method.get("layers") or []) * value_bytes(job)) else 0
-    )
+    size = shared_parameter_count(spec, job.method.get("layers") or []) * value_bytes(job)
+    return size if is_large(size) else 0
 
 
 def training_copies(job: JobFile, spec: ModelSpec) -> float:
     """Return the copies that the built-in training loop holds: parameters, gradients and optimiser state."""
-    train, largest_tensor_share = job.train, _largest_tensor_share(spec)
-    optimizer_copies = bool(train.momentum) if train.optimizer == "sgd" else 2 + largest_tensor_share
-    gradient_copies = bool(train.clip_norm) + bool(train.weight_decay and train.optimizer != "adamw")
-    privacy_copies = MASKING_COPIES * bool(job.privacy.secure) + NOISE_COPIES * bool(job.privacy.per_row_dp)
-    return (
-        2
-        + MARGIN_COPIES
-        + privacy_copies
-        + optimizer_copies
-        + gradient_copies
-        + (1 + largest_tensor_share if job.method.get("prox_mu") else 0)
-    )
+    train = job.train
+    largest_tensor_share = _largest_tensor_share(spec)
+    momentum_copies = 1 if train.momentum else 0
+    optimizer_copies = momentum_copies if train.optimizer == "sgd" else 2 + largest_tensor_share
+    gradient_copies = 1 if train.clip_norm else 0
+    if train.weight_decay and train.optimizer != "adamw":
+        gradient_copies += 1
+    privacy_copies = MASKING_COPIES if job.privacy.secure else 0.0
+    if job.privacy.per_row_dp:
+        privacy_copies += NOISE_COPIES
+    fedprox_copies = 1 + largest_tensor_share if job.method.get("prox_mu") else 0
+    return 2 + MARGIN_COPIES + privacy_copies + optimizer_copies + gradient_copies + fedprox_copies
 
 
 def averaging_copies(job: JobFile, spec: ModelSpec, updates: int = 0, is_root: bool = True) -> float:
@@ -65,17 +65,22 @@ def averaging_copies(job: JobFile, spec: ModelSpec, updates: int = 0, is_root: b
 
     The root also needs memory for its server optimiser and for evaluation.
     """
-    privacy_copies = UNMASKING_COPIES * bool(job.privacy.secure) + NOISE_COPIES * bool(job.privacy.per_node_dp)
+    privacy_copies = UNMASKING_COPIES if job.privacy.secure else 0.0
+    if job.privacy.per_node_dp:
+        privacy_copies += NOISE_COPIES
     copies = 3 + MARGIN_COPIES + privacy_copies + updates * PENDING_UPDATE_BYTES / large_model_bytes(job, spec)
     if not is_root:
         return copies
     moments = _moment_count(job)
-    server_step_copies = (
-        6 if job.strategy is not UNSET else moments and 2 + moments + (1 + moments) * _largest_tensor_share(spec)
-    )
-    return (
-        copies + server_step_copies + 1.5 * bool(job.evaluation.at_root or spec.factory) + bool(job.checkpoint_every_s)
-    )
+    if job.strategy is not UNSET:  # a user's own aggregation code
+        server_step_copies = 6.0
+    elif moments:
+        server_step_copies = 2 + moments + (1 + moments) * _largest_tensor_share(spec)
+    else:
+        server_step_copies = 0.0
+    torch_model_copies = 1.5 if job.evaluation.at_root or spec.factory else 0.0
+    checkpoint_copies = 1 if job.checkpoint_every_s else 0
+    return copies + server_step_copies + torch_model_copies + checkpoint_copies
 
 
 def checkpoint_bytes(job: JobFile, spec: ModelSpec) -> int:

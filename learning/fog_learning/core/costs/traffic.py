@@ -31,11 +31,9 @@ def row_bytes(value_count: int, codec: CutCodec, value_bytes: int) -> float:
     """Return the encoded size of a row of values, with its scales. `value_bytes` is the size of the job's dtype."""
     if codec == "float32" or not value_count:
         return value_count * value_bytes
-    return (
-        value_count * BYTES_PER_VALUE[codec] + SCALE_BYTES
-        if isinstance(codec, str)
-        else coded_row_bytes(codec.scheme, value_count)
-    )
+    if isinstance(codec, str):
+        return value_count * BYTES_PER_VALUE[codec] + SCALE_BYTES
+    return coded_row_bytes(codec.scheme, value_count)
 
 
 def target_bytes(outputs: int, number_bytes: int = 0) -> int:
@@ -43,7 +41,8 @@ def target_bytes(outputs: int, number_bytes: int = 0) -> int:
 
     The target is a class index or, if `number_bytes` is given, one number of that size for each output of the model.
     """
-    return number_bytes * outputs or (1 if outputs <= 256 else 4)
+    class_index_bytes = 1 if outputs <= 256 else 4
+    return number_bytes * outputs or class_index_bytes
 
 
 class TrafficEstimate(Struct, frozen=True):
