@@ -2,5 +2,5 @@
 
 `fedavg.py` has the mean, `server_optimizers.py` has FedAvgM, FedAdam and FedYogi, and `robust.py` has the median, the
 trimmed mean, Krum and clipping. `dp_fedavg.py` gives each node differential privacy, `flower.py` has Flower's
-strategies, and `custom.py` runs a user's strategy. A protocol reaches all of them through `commands.py`.
+strategies, and `custom.py` runs a user's strategy. A server reaches all of them through `commands.py`.
 """

@@ -1,4 +1,8 @@
-"""The interface for a user's own aggregation. Imports only numpy and the standard library."""
+"""The interface for a user's own aggregation: how the server turns a round's updates into the next model.
+
+A Strategy is the server's counterpart to a Learner, the class that trains on each node. This module imports only numpy
+and the standard library.
+"""
 
 from __future__ import annotations
 
@@ -16,16 +20,16 @@ Arrays = dict[str, np.ndarray[Any, Any]]
 
 @dataclass(frozen=True)
 class Update:
-    """What one node sent. At the root of a tree, it is the mean of one cluster."""
+    """What one node sent. If the nodes aggregate in a tree of clusters, it is the mean of one cluster."""
 
     weights: Arrays
     """The weights after the node's training, which are read-only."""
     examples: float = 1.0
     """The number of the node's training examples."""
     extras: Arrays = field(default_factory=dict)
-    """The arrays that the node's Learner left in `round.extras`."""
+    """The arrays that the node's Learner sent beside its weights, by leaving them in `round.extras`."""
     slot: int = -1
-    """The node's slot; -1 for the mean of a cluster."""
+    """The node's slot, its number among the job's nodes with data; -1 for the mean of a cluster."""
 
 
 class Updates:
@@ -55,8 +59,9 @@ class Updates:
         self.examples = mean.examples if mean else sum(update.examples for update in each)
         """The number of training examples behind all updates."""
         self.buffers = buffers
-        """The names of the weights that no optimiser trains, such as running statistics. Most strategies take their
-        mean.
+        """The names of the weights that no optimiser trains, such as running statistics.
+
+        Most strategies take their mean.
         """
 
     def __len__(self) -> int:
@@ -73,7 +78,7 @@ class Updates:
     def mean(self) -> Arrays:
         """Return the mean of the nodes' weights, weighted by their examples.
 
-        With a robust rule in the job's `aggregation`, return its result.
+        If the job's `aggregation` names a robust rule, such as the median, return that rule's result.
         """
         return dict(self._mean.weights) if self._mean else self._weighted_mean([update.weights for update in self])
 
@@ -108,8 +113,9 @@ class Strategy(ABC):
     """
 
     needs_each_update: bool = False
-    """Set this to True if `aggregate` iterates over the updates. A job without `aggregation: each` is then refused
-    before it starts.
+    """Set this to True if `aggregate` iterates over the updates.
+
+    A job without `aggregation: each` is then refused before it starts.
     """
 
     @abstractmethod

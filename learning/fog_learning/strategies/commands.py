@@ -15,9 +15,13 @@ that the runtime runs), where a question mark marks an optional value:
 - `aggregate` takes weights, mean, state?, add0? … and the params round, count, examples, updates and n0 …. It gives
   weights and state?.
 
-`add` is an update, and `n` its number of examples. `like` is the model that the aggregating task sent out, which the
-update must match. `without` lists, with commas, the blocks of the model that the updates lack. A RunOp holds its params
-in the field `numbers`.
+`add` is an update, and `n` its number of examples. `like` is the model that the aggregating server sent out, which the
+update must match. `without` lists, with commas, the blocks (top-level submodules) of the model that the updates lack.
+`m` and `v` are the optimiser's moments, and `byzantine` is the number of hostile updates to tolerate.
+
+The command is RunOp(op, refs, tag, numbers, into). `refs` are the op's inputs, each a Blob (stored bytes) or a Handle
+(the name of a value in memory). `tag` is a tuple that comes back when the op ends. `numbers` are its scalar params, and
+`into` names the handles that receive its outputs.
 """
 
 from __future__ import annotations
@@ -59,7 +63,7 @@ class UpdateBatches(Struct):
         return bool(self.pending or self.running)
 
     def add(self, run: RunOp, member_count: int) -> list[Command]:
-        """Take the op of one update, and return the ops to run now. `member_count` tasks take part in the round."""
+        """Take the op of one update, and return the ops to run now. `member_count` trainers take part in the round."""
         update = run.refs["add"]
         if (
             member_count <= 2 * UPDATES_PER_BATCH
@@ -116,7 +120,7 @@ def accumulate_each(
 
 
 class ServerStrategy(Struct):
-    """The step from a round's mean to the next weights, with its state. The job's root holds it.
+    """The step from a round's mean to the next weights, with its state. The job's top server holds it.
 
     The step is either a built-in server optimiser or the user's `strategy`.
     """
@@ -124,6 +128,7 @@ class ServerStrategy(Struct):
     optimizer: OptimizerSettings | None = None
     """The settings of the server optimiser, or None if the job's `strategy` makes the step."""
     state: dict[str, Ref] = field(default_factory=dict)
+    """The previous step's outputs other than the weights: `m` and `v`, or a user's `state`."""
 
     @classmethod
     def for_job(cls, job: JobFile, plan: OptimizerSettings) -> ServerStrategy | UnsetType:
@@ -141,7 +146,7 @@ class ServerStrategy(Struct):
         Args:
             mean_op: The op that would give the next weights if there were no server step.
             weights: The weights with which the round began.
-            slots: The slots of the nodes whose updates are in the mean, in the order of the updates.
+            slots: The numbers (slots) of the nodes whose updates are in the mean, in the order of the updates.
         """
         individual_updates = (
             [(mean_op.refs[f"add{i}"], float(mean_op.numbers[f"n{i}"])) for i in range(int(mean_op.numbers["updates"]))]
@@ -212,7 +217,7 @@ class ServerStrategy(Struct):
         return outputs["weights"]
 
     def for_small_replica(self) -> ServerStrategy:
-        """Return what the checkpoint replica of a compressed job keeps of this step.
+        """Return what the checkpoint's copy on another node (its replica) keeps in a job that compresses its traffic.
 
         That replica holds no model-sized values if it can avoid them. An optimiser's moments are dropped, because they
         can start again from zero. A user's state cannot, so it stays.
@@ -232,7 +237,7 @@ def accept_update_op(
     tag: Tag,
     excluded_blocks: str = "",
 ) -> RunOp:
-    """Check an update (weights, examples) and, if the rule adds updates up, add it to `total`."""
+    """Return the op that checks an update (weights, examples), and adds it to `total` if the rule keeps a sum."""
     update_ref, n = update
     if aggregation.is_streaming:
         return RunOp(

@@ -1,11 +1,12 @@
-"""Runs a user's Strategy, and carries its config and extras to the nodes.
+"""Runs a Strategy, a user's own aggregation at the server, and carries its config and extras to the nodes.
 
-They travel in a "sidecar": additional tensors stored with the model's own, so that every protocol and channel moves
-them unchanged. These tensors are named `~DTYPE/NAME` and count as untrained. The config is JSON stored as bytes, which
+The config is a few settings for a round, and the extras are arrays, such as control variates, that go to the nodes and
+back. Both travel in a "sidecar": additional tensors stored with the model's own, so that every protocol moves them
+unchanged. These tensors are named `~DTYPE/NAME` and count as untrained. The config is JSON stored as bytes, which
 survive any mean, and its NAME is empty.
 
-Only the backend of a Learner adds the sidecar to the first weights. It takes the sidecar out again for training,
-evaluation and results (ADR 61).
+Only a job with a Learner (a user's own training class) has a sidecar. The backend that runs the Learner adds it to the
+first weights, and takes it out again for training, evaluation and the final model (ADR 61).
 """
 
 from __future__ import annotations
@@ -39,11 +40,14 @@ class UntrainedNames(frozenset[str]):
 
 
 def aggregate(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Run the job's strategy on `weights`, `mean`, `state` and the updates add0, add1 ….
+    """Run the job's strategy on the inputs `weights`, `mean`, `state` and the individual updates add0, add1 ….
 
-    The outputs are the new `state` and the new `weights`, which carry the next round's config and extras. A user's
-    strategy is a StrategyProcess, so it works on copies, and its process has already checked the types. Raise OpError
-    if what it returns does not fit the model.
+    The server requests this computation by name in each round. It returns outputs and no metrics. The outputs are the
+    new `state` and the new `weights`, which carry the next round's config and extras. The param `slots` is the number
+    of nodes with data.
+
+    A user's strategy runs in a separate process, so it works on copies, and that process has already checked the types.
+    Raise OpError if what it returns does not fit the model.
     """
     strategy, sent_weights, mean, round_number = (
         inputs["strategy"],
@@ -90,7 +94,8 @@ def aggregate(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: 
 def initial_with_sidecar(strategy: Strategy, weights: Arrays, has_cluster_rounds: bool) -> Arrays:
     """Return the first weights together with the sidecar of round 1.
 
-    `has_cluster_rounds` says that the nodes train several times in a round, which rules out extras.
+    `has_cluster_rounds` says that clusters of nodes run several rounds of their own in each round of the server, which
+    rules out extras.
     """
     sidecar = build_sidecar(strategy, weights, Arrays(), 1)
     if has_cluster_rounds and extras_of(sidecar):

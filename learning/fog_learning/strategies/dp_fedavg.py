@@ -1,4 +1,4 @@
-"""Differential privacy for each node, at a server that is trusted (DP-FedAvg, McMahan et al. 2018)."""
+"""Aggregation with client-level differential privacy, at a trusted server (DP-FedAvg, McMahan et al. 2018)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from fog_learning.strategies.base import Arrays, Strategy, Updates
 class PrivateMean(Strategy):
     """Clips each update to the L2 norm `clip`, weighs all alike, adds Gaussian noise, and divides by a fixed number.
 
-    A server optimiser or the job's custom strategy then sees only this mean. Buffers stay as they are.
+    A server optimiser or the job's custom strategy then sees only this mean. Buffers, the tensors that no optimiser
+    trains, stay as they are.
 
     Args:
         sigma: The noise multiplier.
@@ -29,7 +30,9 @@ class PrivateMean(Strategy):
         self.clip, self.sigma, self.expected_updates, self._draw_normal = clip, sigma, expected_updates, draw_normal
 
     def aggregate(self, weights: Arrays, updates: Updates, state: Arrays) -> Arrays:
-        buffers = set(updates.buffers)  # without a strategy's extras, which get noise like the weights
+        # `updates.buffers` may also answer `in` with True for the arrays that a custom strategy sends beside the
+        # weights. A plain set does not, so those arrays get noise like the weights.
+        buffers = set(updates.buffers)
         trainable = {name: array for name, array in weights.items() if name not in buffers and array.dtype.kind == "f"}
         total = {
             name: self.sigma * self.clip * self._draw_normal(array.size).reshape(array.shape)

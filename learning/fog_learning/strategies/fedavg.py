@@ -1,9 +1,12 @@
-"""FedAvg, and the ops behind `updates.mean()`. Their weighted means do not depend on the order of the updates.
+"""FedAvg, and the server's weighted mean of a round's updates, which does not depend on their order.
+
+`accumulate`, `accumulate_all` and `mean` are ops: computations that a server requests by name. An op takes named inputs
+and scalar params, and returns named outputs and metrics.
 
 A running sum holds Σ n·w in float64, where w are an update's weights and n its examples, and holds Σ n under the key
 `#n`. So memory does not grow with the number of updates.
 
-The ops that make a float32 update (train and mean) round its weights to "the grid", the multiples of 2^-32
+The ops that make a float32 update (training and `mean`) round its weights to "the grid", the multiples of 2^-32
 (`round_to_grid`). This moves a weight by at most 2^-33 ≈ 1.2e-10. Each n·w then lies on the grid too, and such numbers
 add without rounding while they fit into 53 bits. The result is therefore the same for every order of arrival as long as
 |Σ n·w| < 2^21. Larger sums, updates off the grid and float64 models get ordinary float64 rounding.
@@ -68,7 +71,10 @@ def _daxpy() -> Callable[..., None] | None:
 
 EXAMPLE_COUNT_KEY: Final = "#n"
 COUNT_GRID: Final = 2.0**20
-"""The grid steps per unit for example counts. A late update's n is a fraction, and on this grid Σ n is always exact."""
+"""The grid steps per unit for example counts.
+
+A late update is discounted, so its n is a fraction. On this grid Σ n is still exact.
+"""
 WEIGHT_GRID: Final = 2.0**32
 """The grid steps per unit for weights."""
 BLOCK_VALUES: Final = 131_072
@@ -79,7 +85,7 @@ It was chosen by measuring sizes from 16 Ki to 256 Ki.
 
 
 class FedAvg(Strategy):
-    """Federated averaging (McMahan et al. 2017): the next model is the mean of the updates, weighted by their examples."""
+    """Federated averaging (McMahan et al. 2017): the next model is the mean of the updates, weighted by examples."""
 
     def aggregate(self, weights: base.Arrays, updates: Updates, state: base.Arrays) -> base.Arrays:
         return updates.mean()
@@ -88,9 +94,9 @@ class FedAvg(Strategy):
 def accumulate(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Add n times the update `add` to `sum` in place, or to a new sum if there is none.
 
-    `add` may itself be a sum from a part of the tree, and then `n` is not used. If `like` is given, it is the model
-    from which another node made the update. An update that does not match it raises OpError and leaves the sum
-    unchanged.
+    `add` may itself be a running sum, such as that of a cluster of nodes, and then `n` is not used. If `like` is given,
+    it is the model from which another node made the update. An update that does not match it raises OpError and leaves
+    the sum unchanged.
     """
     total, update = inputs.get("sum"), inputs["add"]
     if inputs.get("like") is not None:
@@ -104,7 +110,7 @@ def accumulate(backend: ArrayBackend, task: str, inputs: dict[str, Any], params:
         total = _empty_sum({name: tensor for name, tensor in update.items() if name != EXAMPLE_COUNT_KEY})
         total[EXAMPLE_COUNT_KEY] = np.zeros(())
     require_same_shapes(total, update)
-    total = total.own()
+    total = total.own()  # copies it if it is read-only
     for name, tensor in update.items():
         if name != EXAMPLE_COUNT_KEY:
             add_multiple(total[name], tensor, 1.0 if is_sum else n, is_first)
@@ -127,12 +133,12 @@ def add_multiple(total: Array, tensor: Array, n: float, is_first: bool = False) 
     A fractional n would leave the grid, so its products are rounded back to it.
     """
     totals, flat = total.reshape(-1), tensor.reshape(-1)
-    is_exact = tensor.dtype == np.float32 and n == int(n) < 2**29  # 24 bits times 29 fit into float64
+    is_exact = tensor.dtype == np.float32 and n == int(n) < 2**29  # a 24-bit mantissa times 29 bits fits float64
     for start in range(0, len(flat), BLOCK_VALUES):
         sums, part = totals[start : start + BLOCK_VALUES], flat[start : start + BLOCK_VALUES]
         product = sums if is_first else _scratch_block(get_ident())[: len(part)]
         product[:] = part
-        record_bytes_read(part.nbytes)
+        record_bytes_read(part.nbytes)  # so that the pages of a memory-mapped update are released in time
         if is_exact and not is_first:
             axpy(n, product, sums)
             continue
@@ -169,8 +175,7 @@ def _scratch_block(thread: int) -> Array:
 
 
 _reusable_sum_memory: deque[memoryview] = deque(maxlen=1)
-"""The memory of the last large sum that is no longer used. Writing into fresh pages takes longer than the adding does.
-"""
+"""The memory of the last large sum that is no longer used. Writing into fresh pages takes longer than the adding."""
 
 
 def _empty_sum(template: dict[str, Array]) -> Arrays:
@@ -207,15 +212,16 @@ def split_into_blocks(tensor: Array) -> list[Array]:
 def mean(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Output `weights` = Σ n·w / Σ n in the model's dtype, and their size as the metric `bytes`.
 
-    Tensors that the sum lacks are taken from `base`, if it is given. With the param `off_grid`, the mean is not rounded
-    to the grid, so that the mean of a single update is that update. Raise OpError if there is no update or the mean of
-    a trained tensor is not finite.
+    Tensors that the sum lacks are taken from the model in the input `base`, if it is given. With the param `off_grid`,
+    the mean is not rounded to the grid, so that the mean of a single update is that update. Raise OpError if there is
+    no update or the mean of a trained tensor is not finite.
     """
     total = inputs.get("sum")
     if total is None or not float(total[EXAMPLE_COUNT_KEY]):
         raise OpError("no update to average; the method should have kept the round open")
     n = float(total[EXAMPLE_COUNT_KEY])
     parts = {name: tensor for name, tensor in (inputs.get("base") or {}).items() if name not in total} | total
+    # Packed arrays lie inside their serialised buffer, so that sending them needs no copy.
     weights = Arrays.packed(
         {name: (backend.dtype_of(name), tensor.shape) for name, tensor in parts.items() if name != EXAMPLE_COUNT_KEY}
     )

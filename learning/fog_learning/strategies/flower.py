@@ -1,4 +1,6 @@
-"""Flower's built-in strategies, with Flower's parameters and arithmetic (docs/how-to/flower.md).
+"""The built-in aggregation strategies of the Flower framework, with Flower's parameters and arithmetic.
+
+A job that runs a Flower app uses them in place of the app's own (docs/how-to/flower.md).
 
 They differ in details from those of `server_optimizers.py` and `robust.py`: the second moment starts at zero, FedAdam
 corrects its bias, Multi-Krum weighs by examples, and running statistics are treated like weights.
@@ -30,7 +32,10 @@ BLOCK_VALUES: Final = 1 << 18
 
 @dataclass
 class FedProx(Strategy):
-    """The server only averages. Each node reads `proximal_mu` from the ServerApp and passes it to its client."""
+    """FedProx (Li et al. 2020), in which the server only averages.
+
+    Each node reads `proximal_mu` from Flower's ServerApp and passes it to its client.
+    """
 
     proximal_mu: float
 
@@ -45,7 +50,7 @@ class _Optimizer(Strategy):
         new_weights = updates.mean()
         for name, old_array in weights.items():
             if old_array.dtype.kind == "f":
-                with np.errstate(invalid="ignore"):  # a mask may hold infinity
+                with np.errstate(invalid="ignore"):  # an attention mask may hold infinity
                     delta = np.subtract(new_weights[name], old_array, dtype=np.result_type(old_array, np.float32))
                 new_weights[name] = old_array + self._step(
                     name, np.where(abs(delta) > GRID_STEP, delta, 0), state, updates.round
@@ -59,6 +64,8 @@ class _Optimizer(Strategy):
 
 @dataclass
 class FedAvgM(_Optimizer):
+    """Server momentum (Hsu et al. 2019)."""
+
     server_learning_rate: float
     server_momentum: float
 
@@ -69,6 +76,12 @@ class FedAvgM(_Optimizer):
 
 @dataclass
 class _Adaptive(_Optimizer):
+    """The adaptive server optimisers of Reddi et al. 2021: w += eta · m / (√v + tau).
+
+    `eta` is the learning rate, and `beta_1` and `beta_2` are the decay rates of the first moment m and the second
+    moment v.
+    """
+
     eta: float
     tau: float
     beta_1: float = 0.0
@@ -89,7 +102,7 @@ class _Adaptive(_Optimizer):
 
 class FedAdam(_Adaptive):
     def _learning_rate(self, round_number: int) -> float:
-        """Flower's bias correction takes the first round for the second step."""
+        """Apply Adam's bias correction as Flower does, which counts round 1 as step 2."""
         return self.eta * sqrt(1 - self.beta_2 ** (round_number + 1)) / (1 - self.beta_1 ** (round_number + 1))
 
     def _second_moment(self, v: Array, delta_squared: Array) -> Array:
@@ -128,6 +141,8 @@ class FedTrimmedAvg(Strategy):
 
 @dataclass
 class MultiKrum(Strategy):
+    """The mean, weighted by examples, of the updates that are closest to their neighbours (Blanchard et al. 2017)."""
+
     num_malicious_nodes: int
     num_nodes_to_select: int = 1
     needs_each_update = True
@@ -146,7 +161,8 @@ class Krum(MultiKrum):
 class Bulyan(Strategy):
     """Selects n - 2f updates by Krum, and averages for each value the n - 4f that are closest to the median.
 
-    A round with fewer than 4f + 3 updates leaves the weights as they are.
+    n is the number of updates, and f is `num_malicious_nodes`. A round with fewer than 4f + 3 updates leaves the
+    weights as they are.
     """
 
     num_malicious_nodes: int
@@ -195,7 +211,7 @@ def _squared_distances(weights: Arrays, update_list: Sequence[Update]) -> Array:
         for name, old_array in weights.items():
             for span, block in _coordinate_blocks(update_list, name):
                 start = old_array.reshape(-1)[span]
-                deltas = np.where(block == start, 0.0, block - start)  # a mask may hold infinity
+                deltas = np.where(block == start, 0.0, block - start)  # an attention mask may hold infinity
                 gram_matrix += deltas @ deltas.T
         squared_norms = gram_matrix.diagonal()
         distances = np.nan_to_num(
@@ -206,7 +222,7 @@ def _squared_distances(weights: Arrays, update_list: Sequence[Update]) -> Array:
 
 
 def _combine_by_coordinate(update_list: Sequence[Update], combine: Callable[[Array], Array]) -> Arrays:
-    """Build a model block by block. `combine` reduces an array of shape (updates, coordinates) to one row."""
+    """Build a model from blocks of coordinates. `combine` reduces an array (updates, coordinates) to one row."""
     new_weights = {}
     for name, template in update_list[0].weights.items():
         flat = np.empty(template.size, template.dtype)

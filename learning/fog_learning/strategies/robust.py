@@ -4,9 +4,12 @@
 - Krum and Multi-Krum follow Blanchard et al. 2017, "Machine learning with adversaries".
 - Clipping follows Sun et al. 2019, "Can you really backdoor federated learning?".
 
-The updates are not copied in full. The rules work on one block of coordinates from all updates at a time. Tensors that
-no gradient changes (running means and variances, counters) take the median under every rule, because the distances
-between updates say nothing about them.
+Throughout, n is the number of updates in a round, and f the number of hostile ones to tolerate. An update's share is
+its coefficient in the weighted sum that gives the next model.
+
+The updates are not copied in full. The rules work on one block of coordinates from all updates at a time. Buffers, the
+tensors that no gradient changes (running means and variances, counters), take the median under every rule, because the
+distances between updates say nothing about them.
 """
 
 from __future__ import annotations
@@ -45,7 +48,10 @@ class Median(Strategy):
 
 @dataclass
 class TrimmedMean(Strategy):
-    """The mean of each value without its f largest and f smallest entries. Fewer than 2f + 1 updates give their median."""
+    """The mean of each coordinate without its f largest and f smallest values.
+
+    Fewer than 2f + 1 updates give their median.
+    """
 
     byzantine: int = 0
     """f, the number of hostile updates to tolerate; 0 means a fifth of the round's updates."""
@@ -104,14 +110,14 @@ def krum_shares(weights: base.Arrays, updates: Updates, f: int, selection_count:
     squared_norms = gram_matrix.diagonal()
     with np.errstate(invalid="ignore"):
         distances = np.nan_to_num(squared_norms[:, None] + squared_norms - 2 * gram_matrix, nan=np.inf, posinf=np.inf)
-    np.fill_diagonal(distances, -np.inf)  # sorted first, and left out
+    np.fill_diagonal(distances, -np.inf)  # an update's distance to itself sorts first, and is left out
     scores = np.sort(distances, axis=1)[:, 1 : len(updates) - f - 1].sum(axis=1)
     shares[np.argsort(scores, kind="stable")[:selection_count]] = 1 / selection_count
     return shares
 
 
 def clipped_shares(weights: base.Arrays, updates: Updates, clip: float) -> Array:
-    """Return each update's share of the examples, scaled down where its norm is above `clip`."""
+    """Return each update's share: its fraction of the examples, scaled down where its norm is above `clip`."""
     squared_norms, n = np.zeros(len(updates)), np.array([update.examples for update in updates])
     for deltas in _delta_blocks(weights, updates):
         squared_norms += np.einsum("uc,uc->u", deltas, deltas)
@@ -124,10 +130,12 @@ def clipped_shares(weights: base.Arrays, updates: Updates, clip: float) -> Array
 def combine(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Merge the updates add0, add1 … into one model by the job's aggregation rule.
 
-    The param `updates` is their number, and n0, n1 … are their examples. They were trained from the model `like`, and
-    those that do not match it are left out. `without` lists the blocks of the model that they lack. The params `rule`,
-    `byzantine` and `clip` are those of the job's `aggregation`, with 0 for None. A Strategy in the input `rule`
-    replaces them.
+    This is an op, a computation that the server requests by name. It returns outputs and metrics.
+
+    The param `updates` is their number, and n0, n1 … are their examples. They were trained from the model in the input
+    `like`, and those that do not match it are left out. `without` lists the top-level submodules that they lack. The
+    params `rule`, `byzantine` and `clip` are those of the job's `aggregation`, with 0 for None. A Strategy in the input
+    `rule` replaces them. The new weights are rounded to a fixed grid, on which later sums are exact.
 
     The metric `median` is 1 if too few updates came for the rule, so that their median was taken. Raise OpError if no
     update matches.
@@ -137,7 +145,7 @@ def combine(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Ar
         raise OpError("no update to combine; the method should have kept the round open")
     rule, f = str(params["rule"]), int(params["byzantine"])
     rules: dict[str, Strategy] = {
-        "each": FedAvg(),
+        "each": FedAvg(),  # a user's strategy then gets each update beside this mean
         "median": Median(),
         "trimmed_mean": TrimmedMean(f),
         "krum": Krum(f),
@@ -158,7 +166,8 @@ def combine(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Ar
 def matching_updates(inputs: dict[str, Any], params: Arguments, reference_weights: Arrays) -> list[Update]:
     """Return those of the op's inputs add0, add1 … that match `reference_weights`.
 
-    A compressed update that could not be decoded is missing from the inputs.
+    A compressed update that could not be decoded is missing from the inputs. The params slot0, slot1 … are the numbers
+    of the nodes that sent them.
     """
     updates = []
     for i in range(int(params.get("updates", 0))):
@@ -171,7 +180,7 @@ def matching_updates(inputs: dict[str, Any], params: Arguments, reference_weight
 def _merge_updates(
     reference_weights: base.Arrays, updates: Updates, shares: Array | None = None, trim: int | None = None
 ) -> base.Arrays:
-    """Return reference + Σ share · (update - reference).
+    """Return reference + Σ share · (update - reference), where the reference is the model before the round.
 
     Without `shares`, return the mean after dropping `trim` values at each end. Without either, return the median.
     """
@@ -203,7 +212,7 @@ def coordinate_blocks(rows: Sequence[Array]) -> Iterator[tuple[int, Array]]:
     flat, step = [row.reshape(-1) for row in rows], max(256, BLOCK_VALUES // len(rows))
     for offset in range(0, len(flat[0]), step):
         block = np.stack([row[offset : offset + step] for row in flat])
-        record_bytes_read(block.nbytes)
+        record_bytes_read(block.nbytes)  # so that the pages of memory-mapped updates are released in time
         yield offset, block if block.dtype == np.float32 else to_float64(block)
 
 

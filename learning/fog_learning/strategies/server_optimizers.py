@@ -1,6 +1,7 @@
 """Server optimisers (FedOpt, Reddi et al. 2021), which take Δ = mean - weights as a step.
 
-The job key `server_optimizer` selects one.
+`mean` is the average of a round's updates, and `weights` the model with which the round began. The job key
+`server_optimizer` selects an optimiser.
 """
 
 from __future__ import annotations
@@ -22,6 +23,8 @@ from fog_learning.strategies.fedavg import require_same_shapes, split_into_block
 
 
 class _FedOpt(Strategy):
+    """Steps each trained tensor. Buffers, such as running statistics, take the mean."""
+
     def aggregate(self, weights: base.Arrays, updates: Updates, state: base.Arrays) -> base.Arrays:
         mean = updates.mean()
         return {
@@ -88,11 +91,14 @@ OPTIMIZERS: Final[dict[str, type[FedAvgM | FedAdam]]] = {"momentum": FedAvgM, "a
 
 
 def server_opt(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Move `weights` towards `mean` by one step of the optimiser that the param `kind` names.
+    """Move the input `weights` towards `mean` by one step of the optimiser that the param `kind` names.
 
-    `m` and `v` hold its moments for each tensor. They are updated in place, and are absent before the first round. If a
-    round leaves out blocks of the model, only those in `mean` take a step, and the input `own` supplies the old values
-    that `weights` lacks.
+    This is an op, a computation that the server requests by name. It returns outputs (`weights`, `m`, `v`) and no
+    metrics.
+
+    The inputs `m` and `v` hold the optimiser's moments for each tensor. They are updated in place, after `own()` has
+    copied them if they are read-only, and are absent before the first round. If a round leaves out layers of the model,
+    only those in `mean` take a step, and the input `own` supplies the old values that `weights` lacks.
     """
     old_weights = {**inputs.get("own", {}), **inputs["weights"]}
     weights = Arrays({name: tensor for name, tensor in old_weights.items() if name in inputs["mean"]})

@@ -74,7 +74,7 @@ def sampled_shapley(utility: Utility, player_count: int, permutations: int, rng:
 
 
 class _EvaluatingBackend(OpRunner, Protocol):
-    """The backend of a root that evaluates, with torch or with a Learner."""
+    """The object that runs the server's ops, if it also holds test data and can run the op `evaluate`."""
 
     job: JobFile
 
@@ -82,14 +82,19 @@ class _EvaluatingBackend(OpRunner, Protocol):
 def value_updates(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Report the value of each matching update as the metrics value0, value1 ….
 
-    The op takes the inputs and params of `combine`, and `round`. A set of updates is worth the score of the model that
-    the job's rule makes of them, and the empty set is worth the score of the model `like`. If any value is not finite,
-    none is reported.
+    This is an op, a computation that the server requests by name. It returns no outputs, only metrics. Its inputs are
+    the updates add0, add1 … and the model `like` from which they were trained. Its params are their example counts n0,
+    n1 …, `round`, and those of `combine`.
+
+    A set of updates is worth the score of the model that the job's aggregation rule makes of them, and the empty set is
+    worth the score of `like`. If any value is not finite, none is reported.
     """
     evaluator = cast(_EvaluatingBackend, backend)
     job, reference_weights = evaluator.job, inputs["like"]
     section, metric, metrics = job.valuation, contribution_metric(job), JobMetrics.from_job(job)
     assert section is not None
+    # An update's `slot` is normally its node's number. Here it records the update's index among the inputs, because
+    # those that do not match the model are left out.
     updates = matching_updates(
         inputs, {**params, **{f"slot{i}": i for i in range(int(params["updates"]))}}, reference_weights
     )

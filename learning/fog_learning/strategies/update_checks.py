@@ -1,4 +1,4 @@
-"""Checks tensors from another node against the weights that it was sent: names, shapes, dtypes and finite values."""
+"""Checks an update from another node against the weights that it was sent: names, shapes, dtypes and finite values."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ from fog_learning.core.op import Arguments
 
 
 def vet(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Raise OpError unless the update `add` matches the model `like`, less the blocks listed in `without`."""
+    """Raise OpError unless the update in the input `add` matches the model in the input `like`.
+
+    This is an op, a computation that a server requests by name. It has neither outputs nor metrics.
+    """
     require_matching_tensors(inputs["add"], inputs["like"], params)
     return {}, {}
 
@@ -25,7 +28,7 @@ def vet(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Argume
 def require_matching_tensors(received: Mapping[str, Array], template: Arrays, params: Arguments = {}) -> None:  # noqa: B006 - never changed
     """Raise OpError unless both have the same names, shapes and dtypes, and `received` is finite where `template` is.
 
-    `params["without"]` may list, with commas, blocks of the template to leave out.
+    `params["without"]` may list, with commas, blocks (top-level submodules) of the template to leave out.
     """
     template = template.only(parse_block_names(params.get("without")), inside=False)
     if differing_names := sorted(received.keys() ^ template.keys()):
@@ -37,10 +40,9 @@ def require_matching_tensors(received: Mapping[str, Array], template: Arrays, pa
         expected = template[name]
         if tensor.shape != expected.shape or tensor.dtype != expected.dtype:
             raise OpError(f"{name!r} is {_describe_tensor(tensor)}, the model has {_describe_tensor(expected)}")
+        # An untrained tensor, such as an attention mask, may hold infinity, but only where the template does.
         if not is_finite(tensor) and not (np.isfinite(tensor) | (tensor == expected)).all():
-            raise OpError(
-                f"{name!r} holds NaN or infinity"
-            )  # an untrained mask may hold infinity, but only where the template does
+            raise OpError(f"{name!r} holds NaN or infinity")
 
 
 def _describe_tensor(tensor: Array) -> str:
@@ -57,7 +59,7 @@ def is_finite(tensor: Array) -> bool:
     flat, half = tensor.reshape(-1), (tensor.size + 1) // 2
     if flat.nbytes > CHUNK_BYTES:
         return all(is_finite(flat[start : start + CHUNK_BYTES // 8]) for start in range(0, len(flat), CHUNK_BYTES // 8))
-    record_bytes_read(flat.nbytes)
+    record_bytes_read(flat.nbytes)  # so that the pages of a memory-mapped update are released in time
     return (flat.dtype == np.float32 and isfinite(np.vdot(flat[:half], flat[len(flat) - half :]))) or bool(
         np.isfinite(flat).all()
     )

@@ -1,4 +1,8 @@
-"""Ops that personalise a model with a few steps of plain SGD on one node's rows."""
+"""Personalises a model with a few steps of plain SGD on one slot, a node's numbered part of the data.
+
+Both functions are ops: computations that a node's task requests by name. An op takes named inputs and scalar params,
+and returns named outputs and metrics. The backend holds the model and the rows (examples).
+"""
 
 from __future__ import annotations
 
@@ -22,8 +26,9 @@ def adapt(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arg
     """Return, as `weights`, the full model after `adapt_steps` SGD steps on the slot's training rows.
 
     The steps start from the input `weights`, overridden by the node's personalised tensors in the input `own`. The
-    learning rate is the param `adapt_lr`, by default `train.lr`. The blocks named in `layers` stay fixed. The param
-    `pull` is the weight of a proximal term, which adds pull/2 |w - weights|² to the loss.
+    learning rate is the param `adapt_lr`, by default `train.lr`. The blocks (top-level submodules) that the param
+    `layers` selects stay fixed. The param `pull` is the weight of a proximal term, which adds pull/2 |w - weights|² to
+    the loss.
     """
     slot, steps = backend.slot_of(task, params), range(int(params["adapt_steps"]))
     lr, proximal_weight = float(params.get("adapt_lr", backend.job.train.lr)), float(params.get("pull", 0.0))

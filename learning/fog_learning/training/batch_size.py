@@ -1,4 +1,4 @@
-"""Chooses the batch size for evaluation.
+"""Chooses the batch size for evaluation: how many rows (examples) go through the model at once.
 
 The size follows from the job and its model, not from the memory that is currently free, so that a repeated evaluation
 gives bit-identical results.
@@ -23,20 +23,21 @@ MAX_BATCH_ROWS: Final = 512
 DEFAULT_BUDGET_BYTES: Final = 256 << 20
 """The memory allowed for the activations of one batch, in a job without `resources.memory_mb`."""
 BUDGET_MEMORY_FRACTION: Final = 0.25
-"""The share of `resources.memory_mb` allowed for the activations of one batch."""
+"""The fraction of `resources.memory_mb` allowed for the activations of one batch."""
 LIVE_TENSORS: Final = 3
 """Roughly how many tensors a forward pass without gradients holds at once: a layer's input, its output, and a workspace
 or skip connection.
 """
 
 _largest_activation: WeakKeyDictionary[Models, int] = WeakKeyDictionary()
+"""Caches, for each job's model, the number of values per row in its largest activation."""
 
 
 def evaluation_batch_size(backend: TensorBackend) -> int:
-    """Return `evaluation.batch_size`, or else the largest power of two up to MAX_BATCH_ROWS whose activations fit the
-    budget.
+    """Return `evaluation.batch_size`, or else the largest power of two up to MAX_BATCH_ROWS that fits the budget.
 
-    The first call runs a custom module once, so load its weights afterwards.
+    `backend` holds the job and its model. If the model is a user's own module (`spec.factory` is set), the first call
+    runs it once, so load its weights afterwards.
     """
     job, models = backend.job, backend.models
     if job.evaluation.batch_size is not UNSET:

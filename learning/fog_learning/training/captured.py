@@ -1,6 +1,7 @@
-"""The file format for captured examples: the labelled serving inputs on which a job retrains.
+"""The file format for captured examples: inputs that a node kept while serving a model, with their later labels.
 
-This module imports only numpy, because a Learner's process also reads the file.
+A job retrains the model on them. This module imports only numpy, because the process that runs a user's own training
+code also reads the file.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ CAPTURED_FORMAT: Final = 1
 
 
 def write_captured(stream: BinaryIO, inputs: Sequence[Array], dtypes: Sequence[str], y: Sequence[int]) -> None:
-    """Write captured examples as an .npz file.
+    """Write captured examples as an .npz file, with the inputs as x0, x1 …. An array of strings is stored as JSON.
 
     Args:
         stream: The file to write to.

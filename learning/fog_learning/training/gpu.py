@@ -1,6 +1,7 @@
 """Decides whether a job computes on this node's GPU.
 
-The caller passes in the torch module, because a Learner's process may not have torch installed.
+The caller passes in the torch module, because this also runs beside a user's own training code, where torch may not be
+installed.
 """
 
 from __future__ import annotations

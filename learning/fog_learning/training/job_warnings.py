@@ -1,6 +1,6 @@
-"""Collects warnings in a Learner's process.
+"""Collects warnings in the child process that runs a Learner, a user's own training class.
 
-They are sent with the reply to the current call, and end up in the job's status (ADR 77).
+They are sent to the worker with the reply to its current request, and end up in the job's status (ADR 77).
 """
 
 from __future__ import annotations
@@ -13,8 +13,9 @@ _pending: dict[str, Problem] = {}
 def warn(text: str) -> None:
     """Report something that does not stop the job.
 
-    A private job shows the warning only if `text` has a public form (see `fog_common.disclosure`). Do not give it one
-    if the node's rows determine whether the warning is raised.
+    A job with privacy protection shows the warning only if `text` is a Problem, a string that carries a wording which
+    is safe to publish (see `fog_common.disclosure`). Do not give it one if the node's training data determines whether
+    the warning is raised.
     """
     _pending[str(text)] = as_problem(text)
 

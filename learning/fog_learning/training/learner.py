@@ -1,6 +1,8 @@
 """The interface for a user's own training code.
 
-This module imports only numpy and the standard library, because it also runs in the user's environment.
+The user subclasses `Learner`, and each node of a job builds one instance for its slot, its numbered part of the
+training data. This module imports only numpy and the standard library, because it also runs in the user's environment.
+An error text that is wrapped in `public` reveals nothing about the data, so it may leave the node.
 """
 
 from __future__ import annotations
@@ -63,12 +65,14 @@ class Context:
     datasets: Mapping[str, str] = field(default_factory=dict)
     """The paths of data sets by name, from `datasets` in the agent's configuration."""
     weight_files: Mapping[str, str] = field(default_factory=dict)
-    """The paths of weights by name, from `weights` in the agent's configuration and from the job's `learner.weights`.
-    """
+    """The paths of weights by name, from `weights` in the agent's configuration and the job's `learner.weights`."""
     data_folder: str = ""
     """The value of `$FOGLEARN_DATA` on this node."""
     asked: set[str] = field(default_factory=set, compare=False, repr=False)
-    """The names that `data` was called with. Under `privacy.dp` the node charges the ledgers of these data sets."""
+    """The names that `data` was called with.
+
+    With differential privacy (`privacy.dp`), the node charges the job to the privacy budgets of these data sets.
+    """
 
     def data(self, name: str) -> Path:
         """Find a data set on this node: in the agent's `datasets:`, else in $FOGLEARN_DATA/NAME.
@@ -103,9 +107,9 @@ class Context:
         return path
 
     def captured(self) -> tuple[np.ndarray[Any, Any], ...]:
-        """Return the labelled examples that this node has captured, in a job of `fogctl loop`.
+        """Return the labelled examples that this node has captured while it served the model.
 
-        Train on them together with your old ones.
+        They exist in the retraining jobs that `fogctl loop` starts. Train on them together with your old ones.
 
         Returns:
             One array for each input of the served model, then the numbers of the classes: usually `(x, y)`. It is `()`
@@ -117,8 +121,9 @@ class Context:
         return (*inputs, y) if len(y) else ()
 
     def weights(self, name: str) -> Path:
-        """Find pretrained weights on this node: in `learner.weights`, in the agent's `weights:`, else in
-        $FOGLEARN_DATA/NAME[.safetensors].
+        """Find pretrained weights on this node.
+
+        They are looked up in `learner.weights`, in the agent's `weights:`, else in $FOGLEARN_DATA/NAME[.safetensors].
 
         Raises:
             ConfigError: The node has no such weights.
@@ -148,13 +153,15 @@ class Round:
     number: int = 1
     """The round's number, counted from 1.
 
-    With asynchronous rounds, and in a tree with `period`, it counts how often this node has trained, and may exceed
-    `total`.
+    With asynchronous rounds, or if clusters of nodes run rounds of their own (`period`), it counts how often this node
+    has trained, and may exceed `total`.
     """
     total: int = 1
     """The number of rounds in the job, `train.rounds`."""
     config: Mapping[str, Any] = field(default_factory=dict)
-    """The values in the job's `learner.config`, and over them those that the job's Strategy returns from `configure`.
+    """The values in the job's `learner.config`.
+
+    If the job has a Strategy (your own aggregation at the server), the values from its `configure` override them.
     """
     state: Arrays = field(default_factory=dict)
     """Arrays that stay on this node and are checkpointed, such as optimiser state.
@@ -168,7 +175,7 @@ class Round:
     or once Opacus is loaded, all of them are secret and differ in each call.
     """
     trial: bool = False
-    """True during the preflight's dry run, whose result is discarded.
+    """True during the dry run with which a node checks the code before the job starts. Its result is discarded.
 
     Train as little as you like then, and set `fraction`.
     """
@@ -213,16 +220,18 @@ class Learner(ABC):
         """
 
     def evaluate(self, weights: Arrays) -> tuple[int, dict[str, float]]:
-        """Return the number of held-out examples, and metrics of `weights` on them: means over the examples, or
-        `Count`s.
+        """Return the number of held-out examples, and metrics of `weights` on them.
+
+        A metric is a mean over the examples, or a `Count`, which is summed over the nodes.
         """
         raise NotImplementedError(
             f"{type(self).__name__} has no method evaluate; write one, or set `evaluation: {{where: none}}`"
         )
 
     def restore(self, state: Arrays) -> None:  # noqa: B027
-        """Take this node's `round.state` before `evaluate`, if evaluation needs it, as it does with layers that stay on
-        the node.
+        """Take this node's `round.state` before `evaluate`.
+
+        Override this if evaluation needs the state, as it does with layers that stay on the node.
         """
 
     def buffers(self) -> Collection[str]:
@@ -237,8 +246,9 @@ class Learner(ABC):
         return ""
 
     def module(self, weights: Arrays) -> Any:
-        """Return the whole model as a `torch.nn.Module` with these weights, for loading and export; None if there is
-        none.
+        """Return the whole model as a `torch.nn.Module` with these weights, or None if there is none.
+
+        It is used to load the job's result, and to export it to ONNX.
         """
         return None
 
@@ -248,7 +258,7 @@ class Learner(ABC):
 
 
 def describe(learner: Learner, weights: Arrays) -> tuple[Arrays, dict[str, Any]]:
-    """Return no arrays, and a dict with the digest of the Learner's frozen `base` and whether it `has_module`."""
+    """Return no arrays, and a dict with `base` (the digest of the Learner's frozen weights) and `has_module`."""
     return {}, {
         "base": str(learner.base_digest()),
         "has_module": getattr(learner.module, "__func__", None) is not Learner.module,
@@ -256,7 +266,10 @@ def describe(learner: Learner, weights: Arrays) -> tuple[Arrays, dict[str, Any]]
 
 
 def declarations_digest(learner: Learner) -> str:
-    """Return a digest of the Learner's `classes`, `features`, `image` and `sound`, or '' if it declares none."""
+    """Return a digest of the Learner's `classes`, `features`, `image` and `sound`, or '' if it declares none.
+
+    These optional attributes describe the model's inputs and outputs for its export to ONNX.
+    """
     # Read __dict__ directly, because a property might load data.
     values = [getattr(learner, "__dict__", {}).get(key) for key in ("classes", "features", "image", "sound")]
     declared = [*map(_as_declaration, values)]
@@ -266,7 +279,7 @@ def declarations_digest(learner: Learner) -> str:
 def _as_declaration(value: Any) -> Any:
     """Return the value if it is a declaration for export, and otherwise None.
 
-    A Learner may use the same attribute names for something else, such as its rows or its node's class indices.
+    A Learner may use the same attribute names for something else, such as its examples or its node's class indices.
     """
     if isinstance(value, dict):
         return None if any(hasattr(each, "shape") for each in value.values()) else value
@@ -280,7 +293,7 @@ def _as_declaration(value: Any) -> Any:
 
 
 def full_model(learner: Learner, weights: Arrays) -> Any:
-    """Call `Learner.module` with the arrays of a result, in the order of `initial_weights`.
+    """Call `Learner.module` with a job's final weights, in the order of `initial_weights`.
 
     Raises:
         ConfigError: The Learner shares other arrays.

@@ -1,7 +1,10 @@
-"""The built-in training loop, and `SupervisedLearner`, which offers it as a Learner.
+"""The built-in training loop, and `SupervisedLearner`, which offers it as a Learner (a job's own training class).
 
-A job with `model:` reaches the loop through the ops in fog_learning.training.ops, a job with `learner:` through the
-class. Both call `train_round` and `evaluate_rows`, so they give the same bits.
+The loop trains on one slot, a node's numbered part of the training data. Its `backend` holds the job's settings, the
+model and the rows (examples). A job with `model:` reaches the loop through fog_learning.training.ops, and a job with
+`learner:` through the class. Both call `train_round` and `_predict`, so their results are bit-identical.
+
+An error text that is wrapped in `public` reveals nothing about the data, so it may leave the node.
 """
 
 from __future__ import annotations
@@ -50,7 +53,7 @@ Gradients = list[Tensor | None]
 GradientFn = Callable[[Tensor, Tensor], tuple[Tensor, Gradients]]
 """Takes a batch (x, y), and returns its mean loss and the gradients at the module's current weights."""
 DRY_RUN_STEPS: Final = 10
-"""The number of steps that a SupervisedLearner takes in the preflight."""
+"""The number of steps that a SupervisedLearner takes in the preflight, a node's check before a job starts."""
 PLACEHOLDER_ROUNDS: Final = 10**9
 """The value of `train.rounds` while a SupervisedLearner's arguments are checked. Each Round carries the real one."""
 
@@ -68,8 +71,8 @@ class SupervisedLearner(Learner):
         loss: The same as the key `loss`.
         evaluation: `where`, `holdout` and `batch_size`, as in the section `evaluation`. With `where: federated` each
             node holds rows out.
-        local_steps: The same as `method.local_steps`.
-        prox_mu: The same as `method.prox_mu`.
+        local_steps: The same as `method.local_steps`, the number of optimiser steps in a round.
+        prox_mu: The same as `method.prox_mu`, the weight of the proximal term of FedProx (Li et al. 2020).
 
     Raises:
         ConfigError: An argument is wrong, or the node's data does not fit the model.
@@ -120,8 +123,9 @@ class SupervisedLearner(Learner):
         )
 
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
-        """Compute the mean training loss of a batch: the job's `loss`, with `train.class_weights` and
-        `train.label_smoothing`.
+        """Compute the mean training loss of a batch.
+
+        It is the job's `loss`, with `train.class_weights` and `train.label_smoothing`.
 
         Args:
             outputs: The model's outputs, (rows, classes).
@@ -130,7 +134,7 @@ class SupervisedLearner(Learner):
         return self._criterion(outputs, targets)
 
     def metrics(self, outputs: Tensor, targets: Tensor) -> dict[str, float]:
-        """Compute the metrics of an evaluation: means over the rows, or `Count`s.
+        """Compute the metrics of an evaluation: means over the rows, or `Count`s, which are summed over the nodes.
 
         The mean `loss` is added unless it is among them.
 
@@ -156,7 +160,7 @@ class SupervisedLearner(Learner):
     def train(self, weights: Arrays, round: Round) -> tuple[Arrays, dict[str, float]]:
         backend, slot = self._backend, self.context.slot
         steps = steps_of_round(backend, slot, round.number, self._plan.nominal_steps)
-        if round.trial:
+        if round.trial:  # the preflight's dry run
             round.fraction, steps = len(steps[:DRY_RUN_STEPS]) / len(steps), steps[:DRY_RUN_STEPS]
         custom_loss = None if type(self).loss is SupervisedLearner.loss else self.loss
         trained, loss = train_round(
@@ -168,7 +172,7 @@ class SupervisedLearner(Learner):
             prox_mu=self._plan.prox_mu,
             criterion=custom_loss,
         )
-        result = round_to_grid(as_arrays(trained))
+        result = round_to_grid(as_arrays(trained))  # on a fixed grid, the server's sum does not depend on the order
         check_finite(backend, result, len(steps))
         return dict(result), {"loss": loss}
 
@@ -190,7 +194,7 @@ class SupervisedLearner(Learner):
 
     def base_digest(self) -> str:
         self._unchecked_backend.initial_arrays()  # reads the file of `model.weights`
-        return self._unchecked_backend.weights
+        return self._unchecked_backend.weights  # the digest of that file
 
     def module(self, weights: Arrays) -> nn.Module:
         """Return the model with these weights. It takes rows as they are stored, and scales them as this node does."""
@@ -345,7 +349,7 @@ def train_round(
         criterion: Replaces the job's loss.
         gradient_fn: Replaces the whole gradient computation.
         on_loaded: Called as soon as `weights` is no longer needed.
-        packed: Passed to `Models.weights_of`.
+        packed: Whether to allocate the result inside its serialised buffer, so that sending it needs no copy.
         samples_own_batches: True if `gradient_fn` draws the batches itself, as DP-SGD does.
         on_first_loss: Called with the loss of the first batch.
 
@@ -365,7 +369,7 @@ def train_round(
         or (dense := _dense_fast_path(backend, module)) is None
         or not dense.uses_recycled_buffers
     ):
-        release_spare_buffer()
+        release_spare_buffer()  # autograd cannot reuse the freed buffer that is kept for the fast path
     if criterion is None and not backend.job.train.has_default_loss:
         criterion = make_criterion(backend, (source or backend.rows).train(slot).y)
     with torch.inference_mode(
@@ -410,7 +414,7 @@ def seeded_batches(
 ) -> Iterator[tuple[Tensor, Tensor]]:
     """Yield the slot's batches for these steps, and seed the module's random numbers before each.
 
-    See `Batches.batch_at` for `source` and `stream_name`.
+    `source` replaces the node's rows. Each `stream_name` has its own row order and random numbers.
     """
     for step, batch in zip(
         steps,
@@ -447,7 +451,7 @@ def make_criterion(backend: TensorBackend, labels: Tensor | None) -> LossFn:
 
 
 def _dense_fast_path(backend: TensorBackend, module: nn.Module) -> DenseNetwork | None:
-    """Return the module's autograd-free form, or None unless it is dense and the loss is plain cross entropy."""
+    """Return the module's autograd-free form, or None unless it is an MLP and the loss is plain cross entropy."""
     return (
         backend.models.tensors(module).dense
         if backend.loss.mean is cross_entropy and backend.job.train.has_default_loss
@@ -554,6 +558,7 @@ def run_optimizer_steps(
     if not isfinite(mean):
         remedy = f"lower train.lr ({backend.job.train.lr:g})"
         text = f"training diverged: the mean loss of {step_count} steps is {mean}; {remedy}"
+        # The second text is the public one. It leaves out the loss, which depends on the data.
         raise OpError(Problem(text, f"training diverged; {remedy}", text))
     return mean
 

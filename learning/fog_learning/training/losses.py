@@ -1,4 +1,8 @@
-"""The losses that a job may name, each with the metrics that go with it."""
+"""The losses of the built-in training loop that a job may name, each with the metrics that go with it.
+
+B is the number of rows (examples) in a batch, and K the number of the model's outputs. The metrics are partial results:
+those of one node's rows, in a form that `evaluation_sums` can pool with those of other nodes.
+"""
 
 from __future__ import annotations
 
@@ -23,24 +27,25 @@ LossFn = Callable[[Tensor, Tensor], Tensor]
 
 @dataclass(frozen=True, slots=True)
 class Loss:
-    """A loss function and the evaluation metrics that belong to it. B is the number of rows in a batch."""
+    """A loss function and the evaluation metrics that belong to it."""
 
     mean: LossFn
     """Mean over the B rows."""
     total: LossFn
     """Sum over the B rows."""
     compute_metrics: Callable[[Tensor, Tensor], Metrics]
-    """Returns means over B > 0 rows, as a partial result for `evaluation_sums`. It takes unscaled outputs and targets.
-    """
+    """Returns means over B > 0 rows, as a partial result. It takes outputs and targets in the unit of the data."""
     is_reconstruction: bool = False
-    """The targets of `mean` and `total` are the model's inputs, and `compute_metrics` takes the anomaly scores as its
-    outputs.
+    """Whether the model is an autoencoder that detects anomalies.
+
+    The targets of `mean` and `total` are then its inputs, and `compute_metrics` takes the anomaly scores as outputs.
     """
 
     def batch_loss(self, module: nn.Module, x: Tensor, y: Tensor) -> Tensor:
         """Return the mean training loss of a batch.
 
-        For a model with early exits it is the weighted sum over all heads (BranchyNet, section III-B).
+        For a model with early exits it is the weighted sum over all exits (BranchyNet, Teerapittayanon et al. 2016,
+        section III-B).
         """
         if not isinstance(module, BranchedNetwork):
             return self.mean(module(x), x if self.is_reconstruction else y)

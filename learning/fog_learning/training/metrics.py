@@ -1,6 +1,7 @@
-"""Validates the metrics that a Learner returns, and converts them to the metrics of an op.
+"""Validates the metrics that a Learner (a user's own training class) returns, and renames them for the server.
 
-This module imports only numpy and the standard library.
+The renamed ones are the metrics of an op, the computation (`train` or `evaluate`) that the Learner was called for. This
+module imports only numpy and the standard library.
 """
 
 from __future__ import annotations
@@ -44,8 +45,9 @@ class Count(float):
 
 
 def class_counts(labels: Any, predictions: Any) -> dict[str, float]:
-    """Count a classifier's results, from which the job derives `accuracy`, `macro_f1` and each class's recall over the
-    data of all nodes.
+    """Count a classifier's results.
+
+    From the counts, the job derives `accuracy`, `macro_f1` and each class's recall over the data of all nodes.
 
     Args:
         labels: The true class of each example, a whole number from 0 to 299, in a list, array or tensor of any shape.
@@ -113,15 +115,15 @@ def _as_classes(values: np.ndarray[Any, Any], argument_name: str) -> np.ndarray[
 
 
 def to_op_metrics(metrics: object, training: bool) -> dict[str, float]:
-    """Check what a Learner returned as metrics, and name it for the protocols.
+    """Check what a Learner returned as metrics, and give them the names under which they are sent.
 
     Args:
         metrics: What `train` or `evaluate` returned as its second value.
         training: True if the metrics come from `train`.
 
     Returns:
-        The metrics under their new names. Punctuation becomes `_`, so `val/acc` is `val_acc`. Of training, `loss` keeps
-            its name and the others become `train_NAME`. Of evaluation, a Count becomes `count/NAME`. A mean that is
+        The metrics under their new names. Punctuation becomes `_`, so `val/acc` is `val_acc`. In training, `loss` keeps
+            its name and the others become `train_NAME`. In evaluation, a Count becomes `count/NAME`. A mean that is
             None or not finite is NaN, but the `loss` of training must be finite.
 
     Raises:

@@ -1,7 +1,10 @@
-"""The ops of a node that trains on its local data. The loop itself is in `fog_learning.training.local_loop`.
+"""Training and evaluation on a slot, one node's numbered part of the data. The loop itself is in `local_loop.py`.
 
-An op takes named inputs (mostly weights) and scalar params, and returns named outputs and metrics. The input and output
-called `own` holds the node's personalised tensors, which are not aggregated.
+The functions here are ops: computations that a node's task requests by name. An op takes named inputs (mostly weights)
+and scalar params, and returns named outputs and metrics. Its backend holds the job, the model and the rows (examples).
+
+The input and output called `own` holds the node's personalised tensors, which are not aggregated. It consists of whole
+blocks, the top-level submodules of the model.
 """
 
 from __future__ import annotations
@@ -41,7 +44,7 @@ def evaluate(backend: TensorBackend, task: str, inputs: dict[str, Any], params: 
 def evaluate_local(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Evaluate on the slot's held-out rows (`evaluation.where: federated`). With none, return only `examples` = 0.
 
-    Under `privacy.dp` it returns only `examples` and `correct`, to which PrivacyGuard adds noise.
+    Under `privacy.dp` it returns only `examples` and `correct`, and noise is added before they leave the node.
     """
     evaluate = count_correct if backend.job.privacy.dp else evaluate_rows
     return {}, evaluate(
@@ -67,11 +70,12 @@ def train(
         first_step: Take exactly `steps` steps from this step on, regardless of `round`.
         lr: Overrides `train.lr`.
         prox_mu: Adds FedProx's term prox_mu/2 |w - weights|² to the loss.
+        slot: The slot to train on, by default that of the task.
         layers: `weights` holds only these blocks and `own` the others, in both the inputs and the outputs.
         without: These blocks go into the output `own` instead of `weights`.
         gain: Multiplies the update. The metric `norm` is the update's Euclidean norm before that.
-        tracking: If 1, the output `weights` also holds `z/NAME` = (before - after) / (steps * lr).
-        consume: See `fog_learning.core.op.CONSUME_PARAM`.
+        tracking: If 1, the output `weights` also holds the mean gradient `z/NAME` = (before - after) / (steps * lr).
+        consume: The caller no longer needs the input `weights`, so it may be emptied to free memory.
         start_loss: Also report the loss of the first batch.
 
     Returns:
@@ -120,6 +124,7 @@ def train(
     metrics |= (
         {"norm": _scale_update(weights, start_weights, trainable, float(params["gain"]))} if "gain" in params else {}
     )
+    # Rounding to a fixed grid, in place, makes the server's sum independent of the order of the updates.
     check_finite(backend, round_to_grid(as_arrays(weights)), len(steps))
     if tracks_gradients:
         weights.update(
@@ -155,7 +160,7 @@ def _scale_update(weights: Weights, start: Mapping[str, Tensor], trainable_names
 
 
 def try_train(backend: TensorBackend, slot: int) -> None:
-    """Take one training step for the preflight, and check that the update fits into a message.
+    """Take one training step as a check before the job starts, and make sure that the update fits into a message.
 
     Under row-level DP it is a private step with learning rate 0, so that the module keeps nothing of the rows.
     """
@@ -172,11 +177,12 @@ def try_train(backend: TensorBackend, slot: int) -> None:
 
 
 def track(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Update the gradient-tracking correction after a consensus step.
+    """Update the correction of gradient tracking (K-GT, Liu et al. 2023) after peers have averaged their models.
 
-    The input `settled` is the result of the consensus, and `trained` is this node's output of `train`. Both hold the
+    The input `settled` is the result of that consensus, and `trained` is this node's output of `train`. Both hold the
     tracked gradients as `z/NAME`. The output `weights` is the model in `settled`. The output `correction` is, for each
-    parameter, the old correction (0 if absent) - z of `trained` + z of `settled` / gain.
+    parameter, the old correction (0 if absent) - z of `trained` + z of `settled` / gain. The param `gain` is the same
+    factor as in `train`.
     """
     gain = float(params["gain"])
     consensus_weights, trained, old_correction = inputs["settled"], inputs["trained"], inputs.get("correction")
@@ -185,11 +191,11 @@ def track(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arg
         frozen=True,
     )
     names = [name.removeprefix(TRACKING_PREFIX) for name in consensus_weights if name.startswith(TRACKING_PREFIX)]
+    # The corrections of all nodes should add up to 0. In float64, rounding errors do not pile up over the rounds.
     correction_delta = {
         name: (consensus_weights[TRACKING_PREFIX + name].double() / gain - trained[TRACKING_PREFIX + name].double())
         for name in names
     }
-    # float64: the sum of all corrections is rounding only, and must not grow from round to round
     return {
         "weights": weights,
         "correction": Weights(

@@ -1,4 +1,4 @@
-"""SGD, Adam and AdamW in plain in-place arithmetic.
+"""SGD, Adam and AdamW for the built-in training loop, in plain in-place arithmetic.
 
 The results equal those of torch.optim, whose imports would cost 1.3 s and 75 MB.
 """
@@ -25,11 +25,14 @@ OptimizerState = dict[str, Tensor]
 """Holds `momentum/NAME`, or `m/NAME` and `v/NAME`, in each parameter's shape and dtype. It starts empty."""
 
 STEP_COUNT_KEY: Final = "#steps"
-"""The key of the step count in an optimiser state that is carried from one op to the next."""
+"""The key of the step count in an optimiser state that is carried from one training call to the next."""
 
 
 def prepare_optimizer_state(saved_state: Weights | None, device: torch.device | str = "cpu") -> Weights:
-    """Return a writable form of `saved_state` on `device`, or a fresh state if it is None."""
+    """Return a writable form of `saved_state` on `device`, or a fresh state if it is None.
+
+    `own()` copies the tensors if they are read-only. Scalars, such as the step count, stay on the CPU.
+    """
     if saved_state is None:
         return Weights({STEP_COUNT_KEY: torch.zeros((), dtype=torch.int64)})
     return Weights({name: tensor.to(device) if tensor.dim() else tensor for name, tensor in saved_state.own().items()})
@@ -48,9 +51,9 @@ def optimizer_step(
     SGD computes v = momentum * v + g and w -= lr * v, like torch.optim.SGD. Adam follows Kingma and Ba (2015) with the
     default betas, like torch.optim.Adam. `step` counts from 1, for Adam's bias correction.
 
-    `train.clip_norm` is applied first, over all gradients, like torch.nn.utils.clip_grad_norm_. `train.weight_decay` is
-    added to the gradient, except that AdamW shrinks the weights instead. A parameter whose gradient is None is left
-    unchanged.
+    `train` holds the job's training settings. `train.clip_norm` is applied first, over all gradients, like
+    torch.nn.utils.clip_grad_norm_. `train.weight_decay` is added to the gradient, except that AdamW shrinks the weights
+    instead. A parameter whose gradient is None is left unchanged.
     """
     with_gradient = [
         (name, parameter, gradient)

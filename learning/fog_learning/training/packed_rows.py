@@ -1,7 +1,10 @@
-"""Packs training rows for other nodes, and validates the rows that are received. The job must allow sharing them.
+"""Packs training rows (examples) for other nodes, and validates those that arrive. The job must allow sharing them.
 
-Packed rows are a dict of tensors. `x` (rows, …) and `y` (rows,) are as stored, and `shift` and `divide` scale `x`. A
-regression also has `target_shift` and `target_divide`.
+Rows belong to a slot, one node's numbered part of the training data. The `backend` holds the job, its model and the
+local rows.
+
+Packed rows are a dict of tensors. `x` (rows, …) and `y` (rows,) are as stored, and the model takes (x - `shift`) /
+`divide`. A regression also has `target_shift` and `target_divide`, which scale `y` in the same way.
 """
 
 from __future__ import annotations
@@ -73,7 +76,7 @@ def rows_by_owner(rows: Weights) -> dict[int, dict[str, Tensor]]:
 
 
 class SharedRows:
-    """A RowSource that joins a slot's local rows with those that other slots have shared."""
+    """Gives the training loop a slot's local rows together with those that other slots have shared."""
 
     def __init__(self, backend: TensorBackend, shared: Weights) -> None:
         self._backend, self._shared = backend, rows_by_owner(shared)
@@ -93,6 +96,8 @@ class SharedRows:
 
 
 class _LocalAndSharedRows:
+    """Both kinds of rows under one index, with the local ones first."""
+
     def __init__(self, local: Examples, x: Tensor, y: Tensor) -> None:
         """`x` and `y` are the other slots' rows, already scaled and in host memory."""
         self._local, self._x, self._y = local, x, y

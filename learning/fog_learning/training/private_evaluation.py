@@ -1,4 +1,7 @@
-"""The built-in loop's evaluation under `privacy.dp`: a count of correct predictions, which has sensitivity 1."""
+"""Evaluates a model on a node's rows (examples) in a job with differential privacy (`privacy.dp`).
+
+It only counts the correct predictions, because that count has sensitivity 1. Noise is added to it elsewhere.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,8 @@ from fog_learning.training.seeding import seed_from_secret
 def count_correct(backend: TensorBackend, rows: Examples, *weights: Mapping[str, Tensor] | None) -> Metrics:
     """Return the metrics `examples` and `correct`. Later mappings in `weights` override earlier ones.
 
-    A custom module gets one row at a time, because it may mix the rows of a batch. The built-in layers do not.
+    `backend` holds the job's model. A user's own module gets one row at a time, and its state is restored after each,
+    because it may let one row affect the others. The built-in layers do not.
     """
     module, is_custom_module = backend.models.module().eval(), bool(backend.models.spec.factory)
     batch_size = 1 if is_custom_module else evaluation_batch_size(backend)

@@ -1,4 +1,4 @@
-"""Connects the built-in loop to DP-SGD (`dp.sgd`), for jobs with row-level `privacy.dp`."""
+"""Connects the built-in training loop to DP-SGD (`dp.sgd`), for differential privacy of each row (example)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,11 @@ from fog_learning.training.throttling import pause_if_throttled
 
 
 def make_private_gradient_fn(backend: TensorBackend, slot: int, mechanism: DpSgdMechanism) -> GradientFn:
-    """Return a gradient function that ignores its arguments, samples its own batches and reports a loss of 0."""
+    """Return a gradient function that ignores its arguments, samples its own batches and reports a loss of 0.
+
+    It trains the model in `backend` on the rows of `slot`, the node's numbered part of the data. `mechanism` holds the
+    settings of DP-SGD and a secret key, which here also seeds the augmentation of images.
+    """
     job, module, rows = backend.job, backend.models.training_module(), backend.rows.train(slot)
     rng = np.random.default_rng(list(sha256(mechanism.key.encode()).digest()))
     class_weights = (

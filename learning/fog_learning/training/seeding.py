@@ -1,4 +1,8 @@
-"""Seeds the calls to a Learner or Strategy: from the job's public seed, or from a secret if they may add DP noise."""
+"""Seeds the global random generators before a user's training code (a Learner) or aggregation (a Strategy) runs.
+
+The seed normally follows from the job's public seed, so that a round can be repeated. If the code may draw noise for
+differential privacy, as with Opacus or Flower, it comes from a secret.
+"""
 
 from __future__ import annotations
 
@@ -25,15 +29,14 @@ FLOWER_NOISE_MODULES: Final = (
 
 
 def round_seed(seed: int, slot: int, round_number: int) -> int:
-    """Return the seed with which a slot trains in a round of a job with this seed."""
+    """Return the seed for one round on one slot (a node's numbered part of the data), given the job's seed."""
     return int.from_bytes(hashlib.blake2b(f"{seed}/{slot}/{round_number}".encode(), digest_size=4).digest(), "little")
 
 
 class ImportRngState:
-    """Replays the same random numbers for each import of a project.
+    """Replays the same random numbers for each import of a project, the user's folder of code.
 
-    The copies of the project then agree on anything drawn at import time, such as a random base model or synthetic
-    data.
+    The imported copies then agree on anything drawn at import time, such as a random base model or synthetic data.
     """
 
     def __init__(self) -> None:

@@ -1,6 +1,7 @@
-"""Slows down or pauses training in the middle of an op.
+"""Slows down or pauses training in the middle of a round, when the node's policy limits it.
 
-The built-in loop sleeps between two steps. A Learner's process is suspended with SIGSTOP.
+The built-in training loop calls `pause_if_throttled` between two steps. A user's own training code runs in a child
+process, which is suspended with SIGSTOP for the length of the pause.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from contextvars import ContextVar
 
 
 class TrainingThrottle:
-    """Limits training to a duty cycle: the share of the time in which it computes. 1 is full speed, and 0 pauses it."""
+    """Limits training to a duty cycle: the fraction of the time in which it computes. 1 is full speed, 0 a pause."""
 
     def __init__(self) -> None:
         self.duty_cycle = 1.0

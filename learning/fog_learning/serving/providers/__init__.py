@@ -1,1 +1,1 @@
-"""The execution providers of ONNX Runtime, and how a worker chooses one. Read `choice.py` first."""
+"""Runs served models on accelerators (ONNX Runtime's execution providers). Read `choice.py` first."""

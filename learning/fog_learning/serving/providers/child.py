@@ -1,7 +1,7 @@
-"""The child process that runs graphs on one execution provider.
+"""The child process that runs ONNX graphs for a serving worker on one execution provider, such as CUDA.
 
-`fog_learning.serving.providers.process` starts it as `python -m fog_learning.serving.providers.child FD PROVIDER
-THREADS`.
+A crash in the accelerator's libraries then ends only this process. `fog_learning.serving.providers.process` starts it
+as `python -m fog_learning.serving.providers.child FD PROVIDER THREADS`, where FD is a socket to the worker.
 """
 
 from __future__ import annotations
@@ -21,7 +21,11 @@ from fog_learning.training.process import pipe
 
 
 def serve(open_session: Callable[[bytes, str, int], Any]) -> None:
-    """Execute the worker's commands (load, run and drop) until the worker is gone.
+    """Execute the worker's commands until the worker is gone.
+
+    A command is a dict with the action under `do`: `load` opens an ONNX file under the id in `graph`, `run` runs that
+    graph, and `drop` frees the `graphs`. Each message also carries named groups of arrays, here only the group
+    `arrays`.
 
     `open_session` takes the file's bytes, the provider and the thread count, and returns an object with the `run`
     method of an InferenceSession.
@@ -47,6 +51,7 @@ def serve(open_session: Callable[[bytes, str, int], Any]) -> None:
                     graph_id: session for graph_id, session in sessions.items() if graph_id not in command["graphs"]
                 }
         except Exception as error:
+            # `trial` is False for a real request. Its error text could quote private inputs, so only the type is sent.
             error_text = clean_error_message(str(error)) if command.get("trial", True) else ""
             error_text = error_text or type(error).__name__
         pipe.send(

@@ -1,7 +1,7 @@
-"""Chooses an execution provider (an accelerator such as CUDA) for each graph of a worker.
+"""Chooses an execution provider (an accelerator such as CUDA) for each ONNX graph that a worker serves.
 
 The CPU answers requests until a provider has given the same outputs on test inputs, and again whenever that provider
-fails.
+fails. Each provider runs in a child process. Throughout, a feed is the input arrays of one run, by name.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ class GraphSource(NamedTuple):
     read: Callable[[], bytes]
     """Reads the ONNX file, which is not kept in memory."""
     export: Export
+    """Describes the ONNX file: its precision, and its signature (the names, types and shapes of inputs and outputs)."""
     max_batch: int
     extra_inputs: Feed
     """Inputs beside those of the signature."""
@@ -83,7 +84,7 @@ class ProviderSelector:
         return graph
 
     def register_version(self, graph: Runnable, version: int) -> Runnable:
-        """Record that this version uses the graph, and return the graph."""
+        """Record that this version of the model uses the graph, and return the graph."""
         if isinstance(graph, AcceleratedGraph):
             graph.versions.add(version)
         return graph
@@ -153,7 +154,9 @@ class AcceleratedGraph:
         self.versions: set[int] = set()
         """The versions of the model that use this graph."""
         self.failures: dict[str, str] = {}
+        """The reason why each provider that has failed cannot be used."""
         self._chosen: tuple[str, RemoteGraph] | None = None
+        """The name of the provider in use and the graph in its process, or None while the CPU computes."""
         self._lock = threading.Lock()
         self._timeout_s = MIN_RUN_TIMEOUT_S
 
@@ -186,6 +189,7 @@ class AcceleratedGraph:
             self._fall_back_to_cpu(chosen, reason)
 
     def options(self) -> Terminable:
+        """Return new run options. Setting their `terminate` flag interrupts the run that uses them."""
         return self._cpu_graph.options()
 
     def run(self, outputs: list[str], feed: Feed, options: Terminable | None = None) -> Outputs:
@@ -206,7 +210,7 @@ class AcceleratedGraph:
         return expected
 
     def seconds(self, outputs: list[str], feed: Feed) -> float:
-        """Time a run on the CPU, so that a rollout compares versions fairly while one still waits for its provider."""
+        """Time a run on the CPU, so that two model versions compare fairly while one still waits for its provider."""
         return self._cpu_graph.seconds(outputs, feed)
 
     def _load_and_compare(self, remote: RemoteGraph) -> str | None:

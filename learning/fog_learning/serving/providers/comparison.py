@@ -1,4 +1,7 @@
-"""Checks on synthetic inputs that an execution provider gives the same outputs as the CPU."""
+"""Checks on synthetic inputs that an execution provider (an accelerator) gives the same outputs as the CPU.
+
+A serving worker does this before it lets the provider answer requests. A feed is the input arrays of one run, by name.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,8 @@ def find_disagreement(
 ) -> str | None:
     """Describe how the provider's outputs differ from the CPU's, or return None if they agree.
 
-    `extra_inputs` are fed in addition to the signature's inputs. Errors of `run_on_provider` propagate.
+    `export` describes the ONNX file: its precision, and the signature of its inputs and outputs. `extra_inputs` are fed
+    in addition to the signature's inputs. Errors of `run_on_provider` propagate.
     """
     max_magnitudes: dict[int, float] = {}
     for feed in _test_inputs(export.signature, max_batch):
@@ -52,7 +56,8 @@ def find_disagreement(
 def _test_inputs(signature: Signature, max_batch: int) -> Iterator[Feed]:
     """Yield the largest batch, the smallest batch, and then values as large as raw pixels.
 
-    The first two make TensorRT build its engine for all batch sizes in between.
+    The first two make TensorRT build its engine for all batch sizes in between. `signature.batches` says whether the
+    model takes batches at all, and `signature.trial_length` is a length that it accepts for its other dynamic axes.
     """
     rng = np.random.default_rng(0)
     for rows, max_value in (

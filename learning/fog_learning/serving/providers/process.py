@@ -1,4 +1,8 @@
-"""Runs an execution provider in a child process, isolating the worker from its crashes, hangs and loads (ADR 58)."""
+"""Runs an ONNX Runtime execution provider (an accelerator such as CUDA) in a child process of a serving worker.
+
+This isolates the worker from the provider's crashes, hangs and slow model loads (ADR 58). The worker sends commands
+over a socket, each a dict with the action (`load`, `run` or `drop`) under `do`, together with named arrays.
+"""
 
 from __future__ import annotations
 
@@ -41,6 +45,7 @@ class ProviderLimits(NamedTuple):
     load_s: float = 1800.0
     """The timeout for a load, and for each test run after it, in which TensorRT builds its engine."""
     run_s: float = 60.0
+    """The timeout for any other command."""
 
 
 class ProviderProcess:
@@ -169,6 +174,7 @@ class ProviderProcess:
             process.wait()
 
     def _reason_to_end(self, process: subprocess.Popen[bytes]) -> str | None:
+        """Return why the process must end, or None. Also tell it to free the graphs that were garbage-collected."""
         (deadline, limit_s), max_bytes = self._reply_deadline, self._limits.memory_bytes
         if (code := process.poll()) is not None:
             return f"its process ended: {signal.strsignal(-code) if code < 0 else f'exit code {code}'}"

@@ -1,6 +1,7 @@
-"""Opens ONNX Runtime sessions on an accelerator, at full precision.
+"""Opens ONNX Runtime sessions on an execution provider (an accelerator such as CUDA), at full precision.
 
-Use this only in a dedicated process, because it redirects standard error.
+Use this only in a dedicated process, because it redirects standard error. Providers have short names here (`cuda`,
+`tensorrt`, `openvino`), which RUNTIME_NAMES maps to those of ONNX Runtime.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ LOG_LEVEL_ERROR: Final = 3
 
 
 def provider_session(content: bytes, provider: str, threads: int) -> Any:
-    """Open a session on the provider.
+    """Open a session on the provider for the ONNX file in `content`.
 
     Raises OpError if the runtime has silently fallen back to the CPU. The runtime's own errors propagate.
     """
@@ -33,7 +34,7 @@ def provider_session(content: bytes, provider: str, threads: int) -> Any:
     if provider == "openvino":  # it optimises the graph itself, and does not know all of the runtime's fused operators
         options.graph_optimization_level = onnxruntime.GraphOptimizationLevel.ORT_DISABLE_ALL
     with open(os.memfd_create("log"), "w+", errors="replace") as log:
-        os.dup2(log.fileno(), 2)  # only its log says why a provider did not start
+        os.dup2(log.fileno(), 2)  # only the runtime's log says why a provider did not start
         onnxruntime.set_default_logger_severity(LOG_LEVEL_ERROR)
         try:
             session = runtime_session(content, options=options, providers=_provider_chain(provider, threads))
@@ -43,19 +44,19 @@ def provider_session(content: bytes, provider: str, threads: int) -> Any:
         log.seek(0)
         if name not in session.get_providers():
             raise OpError(log.read().strip() or "ONNX Runtime could not start it, and gave no reason")
-    get_assignments = getattr(session, "get_provider_graph_assignment_info", None)  # from 1.24
+    get_assignments = getattr(session, "get_provider_graph_assignment_info", None)  # ONNX Runtime 1.24 and later
     if get_assignments is not None and all(part.ep_name != name for part in get_assignments()):
         raise OpError("it supports none of the model's operators")
     return session
 
 
 def _provider_chain(provider: str, threads: int) -> list[tuple[str, dict[str, str]]]:
-    """Return the providers with their options. An unsupported operator falls to the next one, and finally to the CPU."""
+    """Return the providers with their options. An unsupported operator falls to the next one, and last to the CPU."""
     if provider == "openvino":
         has_gpu = any(
             device.startswith("GPU") for device in onnxruntime.capi._pybind_state.get_available_openvino_device_ids()
         )
-        # Its defaults are FP16 on a GPU and BF16 on newer processors, and a thread on each core.
+        # OpenVINO's defaults are FP16 on a GPU and BF16 on newer processors, and a thread on each core.
         full_precision = {"EXECUTION_MODE_HINT": "ACCURACY", "INFERENCE_PRECISION_HINT": "f32"}
         config = (
             {"GPU": full_precision | {"COMPILATION_NUM_THREADS": str(threads)}}
@@ -69,6 +70,6 @@ def _provider_chain(provider: str, threads: int) -> list[tuple[str, dict[str, st
             "load_config": json.dumps(config),
         }
         return [(RUNTIME_NAMES[provider], options)]
-    # The default search times all algorithms again for each batch size.
+    # cuDNN's default search benchmarks all algorithms again for each batch size.
     cuda = RUNTIME_NAMES["cuda"], {"use_tf32": "0", "cudnn_conv_algo_search": "HEURISTIC"}
     return [cuda] if provider == "cuda" else [(RUNTIME_NAMES[provider], {"trt_fp16_enable": "False"}), cuda]

@@ -1,4 +1,4 @@
-"""Tests which execution providers work on this machine, by running a tiny model as a worker would.
+"""Tests which ONNX Runtime execution providers work on this computer, by running a tiny model as a worker would.
 
 Run it as `python -m fog_learning.serving.providers.survey [PROVIDER…]`. Without arguments it tests the accelerators
 that the runtime was built with. It prints a JSON object that maps each provider to the reason why it does not work, or
@@ -25,6 +25,7 @@ MATMUL_MODEL: Final = bytes.fromhex(
 """An ONNX file: y = MatMul(x, x), of 16 × 16 floats."""
 _X, _Y = (TensorSpec(name, "FP32", (16, 16)) for name in "xy")
 _EXPORT: Final = Export("float32", StoredFile("0" * 64, len(MATMUL_MODEL)), Signature((_X,), (_Y,), batches=False))
+"""The description of that file: its precision, a dummy digest with its size, and its inputs and outputs."""
 
 
 def survey_providers(configured: Sequence[str] | None) -> dict[str, str]:
@@ -38,7 +39,7 @@ def survey_providers(configured: Sequence[str] | None) -> dict[str, str]:
         )
         providers.wait_until_idle()
         problems[name] = providers.state().note.removeprefix(f"{name}: ")
-        del graph  # it had to live until here
+        del graph  # the selector holds it only weakly, so it had to be referenced until here
     return problems
 
 

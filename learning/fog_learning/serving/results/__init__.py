@@ -1,1 +1,1 @@
-"""Loads the result of a job, as `foglearn.load` does. Read `result_file.py` first."""
+"""Loads the trained model that a job has produced (its result), for `foglearn.load`. Read `result_file.py` first."""

@@ -1,4 +1,8 @@
-"""Lets a Learner's loaded module take image or sound files, as the served model does. Imports torch."""
+"""Lets a loaded torch module take image or sound files, as the same model does when it is served. Imports torch.
+
+The module comes from a Learner, a user's own training class. A Learner declares how files become tensors by a dict of
+settings, such as the image size, in its attribute `image` or `sound`.
+"""
 
 from __future__ import annotations
 
@@ -26,12 +30,11 @@ _DATATYPES: Final[dict[Any, Datatype]] = {
     torch.float64: "FP64",
 }
 _DEFAULT_SHAPES: Final = {"image": (-1, -1, -1, -1), "sound": (-1, -1)}
+"""The input shape for each kind of file if the Learner gives no example. -1 is an axis of any length."""
 
 
 def enable_file_inputs(module: torch.nn.Module, learner: Learner) -> None:
-    """Let the module be called with a list of paths or contents of files, if the Learner declares an `image` or a
-    `sound`.
-    """
+    """Let the module take a list of paths or file contents, if the Learner declares an `image` or a `sound`."""
     for kind in _DEFAULT_SHAPES:
         if (keys := getattr(learner, kind, None)) is not None:
             module._foglearn_files = _FileReader(kind, keys, _input_spec(learner, kind))
@@ -48,8 +51,8 @@ def _read_files(module, inputs: tuple[torch.Tensor]) -> tuple[torch.Tensor]:  # 
 def _input_spec(learner: Learner, kind: str) -> TensorSpec:
     """Return the input's type and shape, taken from the Learner's example input.
 
-    The example may need data that is not on this machine. The axes are then left free, and the declaration must give
-    the size.
+    The example may need data that is not on this machine. The axes then have any length, and the declaration must
+    give the size.
     """
     with suppress(Exception):
         example = learner.example_input()

@@ -1,6 +1,8 @@
-"""Loads the result of a job that trained a Learner, in the caller's process.
+"""Loads the trained weights (the result) of a job that ran a Learner, a user's own training class.
 
-This module does not import torch, and runs no code that the caller has not allowed.
+The model card, which is the description stored with the weights, names the Learner's code. To turn the weights into a
+model, that code is imported into the caller's process, usually from the project (the user's folder of code). This
+module does not import torch, and runs no code that the caller has not allowed.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ from fog_learning.training.process.project_modules import is_user_file
 
 
 class _LocalContext(Context):
-    """A context whose errors say what to do on a machine without an agent."""
+    """Finds data sets and weights for a Learner, with errors that say what to do on a computer without an agent."""
 
     def data(self, name: str) -> Path:
         try:
@@ -78,9 +80,10 @@ def load_learner(
         description = describe(learner, arrays)[1]
         if not description["has_module"]:
             return arrays
+        # The base is the frozen weights that the result leaves out. They must be the same here as in the job.
         check_base_digest(str(path), card, description["base"])
         module = full_model(learner, arrays)
-        if hasattr(module, "register_forward_pre_hook"):  # it is one of torch
+        if hasattr(module, "register_forward_pre_hook"):  # a torch module
             from fog_learning.serving.results.file_inputs import enable_file_inputs
 
             enable_file_inputs(module, learner)
@@ -99,7 +102,9 @@ def open_learner(
 ) -> Iterator[Learner]:
     """Build the Learner of a result, with the project as the working directory inside the `with` block.
 
-    See `fog_learning.load` for the errors.
+    `section` is the part `learner` of the job's file. It names the code as "module:name", either in `factory` or, for a
+    client of the Flower framework, in `flower`. `reference` is whichever is set. See `fog_learning.load` for the
+    errors.
     """
     path_maps = (
         {name: str(Path(location).expanduser().absolute()) for name, location in (each or {}).items()}

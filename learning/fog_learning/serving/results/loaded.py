@@ -1,4 +1,9 @@
-"""Loads a job's result as a torch module that takes raw, unscaled rows. Imports torch."""
+"""Loads the trained model of a job (its result) as a torch module that takes raw, unscaled rows (examples).
+
+The result is a safetensors file with the weights and a model card, which describes the architecture, the inputs and
+their scale (the normalisation `(x - shift) / divide`). If the architecture is a user's code, that code runs only if the
+caller allows it. This module imports torch.
+"""
 
 from __future__ import annotations
 
@@ -80,7 +85,8 @@ class Scaling(nn.Module):
 class SourceScaling(nn.Module):
     """Scales the rows of a model with several sources (input branches, such as one per camera).
 
-    `sources` gives each source's inputs by name, in slot order.
+    `sources` gives each source's inputs by name. A source's position in it is its slot, the number by which the model
+    knows it.
     """
 
     def __init__(self, card: ModelCard, shape: Shape, sources: Mapping[str, Inputs], dtype: torch.dtype) -> None:
@@ -90,6 +96,7 @@ class SourceScaling(nn.Module):
         """Whether all sources read the same data set."""
         self.channels = {name: list(source.channels) for name, source in card.sources.items()}
         self.each = nn.ModuleList(Scaling(inputs, dtype) for inputs in sources.values())
+        """The scaling of each source, by slot."""
 
     def forward(self, rows: Tensor | Mapping[str, Tensor]) -> dict[int, Tensor]:
         """Return the scaled inputs by slot. Raises ValueError as `LoadedModel.forward` does.
@@ -183,9 +190,8 @@ class LoadedModel(nn.Module):
             return anomaly_scores(outputs, x)
         if not len(self.target_shift):
             return outputs
-        return (
-            outputs.reshape(len(outputs), len(self.target_shift)) * self.target_divide + self.target_shift
-        )  # a module may give (B,)
+        # Undo the scaling of a regression's targets. The reshape is for a module that returns (B,).
+        return outputs.reshape(len(outputs), len(self.target_shift)) * self.target_divide + self.target_shift
 
     def _encode_examples(self, examples: list[Any]) -> Tensor:
         if self.tokenizer is not None and all(isinstance(each, str) for each in examples):
@@ -247,8 +253,8 @@ def load(
             the node whose scale to use, with `data.scale: per_node`. If it is empty, each of several sources uses the
             scale of its own node.
         allow_models: The code that the file may use as its model, as "pkg.mod" or "pkg.mod:Factory", or as "FILE.py"
-            with the source of its shipped module, which then stays allowed in this process. That code runs here, with
-            arguments from the file.
+            with the source of a module that was shipped to the nodes with the job, which then stays allowed in this
+            process. That code runs here, with arguments from the file.
         supplied: The details that a result of format version 1 lacks.
         files: Weight files by name, for `with_frozen_base`.
 
@@ -270,6 +276,7 @@ def load(
     card = read_result_card(Path(path), content, supplied)
     inputs = card.inputs
     assert inputs is not None
+    # `owner` is the node of a personalised model, "" for the shared weights of such a job, and UNSET in other jobs.
     if card.owner == "" and node:
         return load(_require_personalised_file(personalised_path, node), "", allow_models, supplied)
     if card.owner and node not in ("", card.owner):
@@ -331,7 +338,9 @@ def with_frozen_base(
     allow_models: Collection[str],
     files: Mapping[str, str],
 ) -> Weights:
-    """Add the module's frozen base to the shared blocks of a job with `method.layers`, if that is all they lack.
+    """Add the frozen base, the tensors that training never changes, to a result that lacks nothing else.
+
+    With `method.layers`, a job shares only some blocks (top-level submodules), and its result holds only those.
 
     Args:
         path: The name of the result in errors.
@@ -374,7 +383,7 @@ def with_frozen_base(
             )
         )
     frozen = frozen_names(module, spec.input_shape, initial_weights)
-    if not missing <= frozen:  # running statistics
+    if not missing <= frozen:  # the rest are running statistics, which differ between the nodes
         return weights
     if (digest := FrozenBase(as_arrays(initial_weights), frozen).digest) != card.inputs.frozen:
         raise ConfigError(
@@ -388,7 +397,8 @@ def build_checked_module(
     path: str, spec: ModelSpec, weights: Weights, dtype: torch.dtype, allow_models: Collection[str]
 ) -> nn.Module:
     """Build the module, and check that the result's weights fit it. See `load` for the arguments and errors."""
-    if not spec.factory:  # before memory is taken for it
+    # `factory` names a user's code. A built-in model has none, and is checked before memory is allocated for it.
+    if not spec.factory:
         check_shapes(path, spec, spec.parameter_shapes(), weights)
     module = _build_if_allowed(path, spec, dtype, allow_models)
     if spec.factory:
@@ -404,7 +414,7 @@ def build_joint_module(
     dtype: torch.dtype,
     allow_models: Collection[str],
 ) -> nn.Module:
-    """Build and check the module of a model with several sources, which `source_inputs` provides."""
+    """Build and check the module that joins the branches of several sources. `sources` comes from `source_inputs`."""
     spec = joint_spec(
         path,
         card,

@@ -1,6 +1,8 @@
-"""Reads the model card of a result file, in any format version. Does not import torch.
+"""Reads the model card of a result, the safetensors file with a job's trained weights. Does not import torch.
 
-The card describes the model and its inputs. Files of format version 1 lack parts of it, which the user supplies.
+The card describes the model, its inputs and their scale (the normalisation `(x - shift) / divide`). Files of format
+version 1 lack parts of it, which the user supplies through --trained-on, --scale and --model. `card.version1` then
+holds what the job said about its data set.
 """
 
 from __future__ import annotations
@@ -43,6 +45,7 @@ class SuppliedDetails(Struct, frozen=True):
     """What the user says about a result of format version 1; `fog_learning.load` describes the fields."""
 
     trained_on: str = ""
+    """The data set on which the model was trained, from which the scale is measured again."""
     scale: str | Mapping[str, Any] | None = None
     model: Mapping[str, Any] | None = None
 
@@ -106,7 +109,7 @@ def read_result_card(path: Path, content: tensors.Buffer, supplied: SuppliedDeta
 
 
 def read_learner_card(path: Path, supplied: SuppliedDetails = SuppliedDetails()) -> ModelCard | None:
-    """Return the card of a Learner's result, or None for other results and unreadable files.
+    """Return the card if a Learner (a user's own training class) made the result and it is readable, else None.
 
     Raises the same errors as `read_result_card`.
     """
@@ -149,6 +152,7 @@ def map_result_file(path: Path) -> memoryview:
 
 
 def _card_from_sidecar(path: Path, content: tensors.Buffer) -> ModelCard | None:
+    """Return the card from the JOB.json beside the weights, or None unless that file names their digest."""
     sidecar = path.with_suffix(".json")
     try:
         text = sidecar.read_bytes()
@@ -175,6 +179,7 @@ def _card_from_sidecar(path: Path, content: tensors.Buffer) -> ModelCard | None:
 
 
 def _complete_card(path: str, card: ModelCard, shapes: Mapping[str, Shape], supplied: SuppliedDetails) -> ModelCard:
+    """Fill in the inputs, the number of outputs and the class names from what the user has supplied."""
     data, outputs = card.version1 or Version1Data(), card.model.get("classes") or card.outputs
     if supplied.trained_on and supplied.scale is not None:
         raise ConfigError("--trained-on and --scale both give the scale; leave one out")

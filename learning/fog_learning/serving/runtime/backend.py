@@ -1,6 +1,7 @@
-"""The base class of the backends that run exported graphs for a serving worker.
+"""The base class of the backends that run ONNX graphs for a worker that serves a model.
 
-These backends have no data set, and know a model only through the files that their ops are given.
+A backend executes ops, the computations that the worker's tasks request by name, such as loading a model or running a
+batch. These backends have no data set, and know a model only through the files that their ops are given.
 """
 
 from __future__ import annotations
@@ -37,8 +38,9 @@ class SessionBackend(BackendDefaults, ABC):
         """Create the backend.
 
         With `simulated`, run times are modelled rather than measured, so that a run is reproducible. `providers` are
-        the execution providers from the agent's configuration, and `memory_bytes` is the limit in `ProviderLimits`.
-        Other `options` are meant for TorchBackend and are ignored.
+        the execution providers (accelerators) from the agent's configuration, and `memory_bytes` is the limit in
+        `ProviderLimits`. `slots`, `roster_size` and the other `options` matter only to backends that train, and are
+        ignored.
         """
         self._threads, self._simulated = job.resources.threads, simulated
         limits = ProviderLimits(self._threads, memory_bytes)
@@ -46,7 +48,7 @@ class SessionBackend(BackendDefaults, ABC):
             providers, self.built_providers(), lambda provider: ProviderProcess(provider, limits)
         )
         self.graphs: WeakValueDictionary[tuple[StoredFile, Signature], Runnable] = WeakValueDictionary()
-        """The graphs of the blocks that some session still holds, so that other sessions can share them."""
+        """The graphs of the blocks (consecutive parts of a model) that some session holds, for others to share."""
         self.opened_versions: list[int] = []
         """The version of each full model that this backend has tried to load, in order."""
         self.sessions: WeakValueDictionary[int, ModelSession] = WeakValueDictionary()
@@ -55,13 +57,13 @@ class SessionBackend(BackendDefaults, ABC):
 
     @property
     def peak_rows(self) -> int:
-        """The largest number of rows in one run so far, for the first version that was opened."""
+        """The largest number of rows (examples) in one run so far, for the first version that was opened."""
         session = self.sessions.get(self.opened_versions[0]) if self.opened_versions else None
         return session.peak_rows if session else 0
 
     @abstractmethod
     def open(self, content: bytes, export: Export, run_bytes: int) -> Runnable:
-        """Load the graph in a file.
+        """Load the graph in an ONNX file. `export` describes the file, with the signature of its inputs and outputs.
 
         `run_bytes` limits the memory of its runs if it has free (dynamic) axes. May raise any exception if the file is
         broken or contradicts the signature.
@@ -74,6 +76,8 @@ class SessionBackend(BackendDefaults, ABC):
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         result: OpResult = self._functions[op](self, task, inputs, params)
         return result
+
+    # Other backends convert the values of their ops to and from blobs, the bytes that are checkpointed or sent.
 
     def encode(self, value: Any) -> bytes:
         raise OpError("a session can be neither saved nor sent")

@@ -1,6 +1,11 @@
-"""The ops that run a range of a model's blocks, for split inference and early exit.
+"""Serves a range of a model's blocks, the consecutive parts into which its ONNX graph was cut.
 
-They are declared in `fog_learning.serving.inference.op_table`, and work with any runtime.
+In split inference each node runs some of the blocks and forwards the activations. With early exit, a row (one example)
+finishes at a side classifier that is confident enough, and the other rows stay pending.
+
+`load_blocks`, `time_blocks` and `advance` are ops: computations that a serving task requests by name, as declared in
+`fog_learning.serving.inference.op_table`. An op gets the task's message as `inputs["argument"]`, and returns outputs
+and metrics. The output `result` is its reply to the task. The ops work with any runtime.
 """
 
 from __future__ import annotations
@@ -93,8 +98,9 @@ def _encode_varint(value: int) -> bytes:
 def load_blocks(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params: Arguments) -> OpResult:
     """Load and self-test the blocks from `params["first"]` up to, but not including, `params["end"]`.
 
-    The result is an error message, or an empty string on success. Sessions share the graphs of large blocks that they
-    have in common.
+    The argument is a Release, the version of the model that this node must run. An Export describes one ONNX file,
+    which is stored as `export.whole`. The result is an error message, or an empty string on success. Sessions share
+    the graphs of large blocks that they have in common.
     """
     release: Release = inputs["argument"]
     blocks, error_prefix = range(int(params["first"]), int(params["end"])), ""
@@ -136,7 +142,7 @@ def load_blocks(backend: SessionBackend, task: str, inputs: Mapping[str, Any], p
 def time_blocks(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params: Arguments) -> OpResult:
     """Run one example row through the blocks as many times as the argument says.
 
-    The task reads the op's duration, which is slowed down or simulated like that of any other op.
+    Nothing is measured here. The task reads the op's duration, which is slowed down or simulated like that of any op.
     """
     session: SegmentSession = inputs["session"]
     row = session.example_rows(1)
@@ -148,8 +154,9 @@ def time_blocks(backend: SessionBackend, task: str, inputs: Mapping[str, Any], p
 def advance(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params: Arguments) -> OpResult:
     """Run groups of rows through the session's blocks, and return an AdvanceResult for each group.
 
-    All rows run as one batch. If that fails, each request or forwarded batch runs alone. In `params`, `batch` is the
-    batch's number, `activations` names the codec, and `look` asks whether the inputs can be sent as bytes without loss.
+    A group is a list of parts, and a part holds the rows of one request or of one batch that another node forwarded.
+    All rows run as one batch. If that fails, each part runs alone. In `params`, `batch` is the batch's number,
+    `activations` names their codec, and `look` asks whether the inputs can be sent as uint8 without loss.
     """
     session: SegmentSession = inputs["session"]
     codec = str(params["activations"])
@@ -175,6 +182,7 @@ def advance(backend: SessionBackend, task: str, inputs: Mapping[str, Any], param
 
 
 def _advance_batch(session: SegmentSession, parts: Sequence[Rows], options: Terminable) -> SegmentOutput:
+    """Run the parts as one batch, or else one by one. The rows of a part that fails get an error status."""
     rows, status = parts[0] if len(parts) == 1 else np.concatenate(parts), ROW_FAILED
     if session.blocks.start == 0 and values_problem(session.signature, session.signature.inputs[0].name, rows):
         status = ROW_NOT_FINITE

@@ -1,6 +1,10 @@
-"""The ops that load and run a full (unsplit) model.
+"""Loads and runs a full (unsplit) model for a worker that serves it.
 
-They are declared in `fog_learning.serving.inference.op_table`, and work with any runtime.
+`load`, `infer`, `decode`, `interrupt` and `shadow` are ops: computations that a serving task requests by name, as
+declared in `fog_learning.serving.inference.op_table`. An op gets the task's message as `inputs["argument"]`, and
+returns outputs and metrics. The output `result` is its reply to the task. The ops work with any runtime.
+
+A feed is the input arrays of one run by name, with one row for each example.
 """
 
 from __future__ import annotations
@@ -38,7 +42,9 @@ TIMING_BUDGET_S: Final = 0.02
 def load(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params: Arguments) -> OpResult:
     """Check a model file against its digest, open it, and run the self-test.
 
-    `params` has the limits `max_batch` and `run_bytes`. The result is an error message, or an empty string on success.
+    The argument is a Release, the version of the model that this node must run. Its `export` describes the ONNX file,
+    which is stored as `export.whole`. `params` limits the rows (`max_batch`) and the memory (`run_bytes`) of one run.
+    The result is an error message, or an empty string on success.
     """
     release: Release = inputs["argument"]
     error_prefix, source = (
@@ -119,7 +125,7 @@ def _run_batched(session: ModelSession, feeds: list[Feed], options: Terminable) 
 
 
 def decode(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params: Arguments) -> OpResult:
-    """Decode each request's image files into pixels, for a model that runs block by block."""
+    """Decode each request's image files into pixels, for a model that is split into parts."""
     signature, requests = inputs["argument"]
 
     def pixels(tensor: InferTensor) -> InferTensors | InferRefusal:
@@ -132,6 +138,7 @@ def decode(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params
 
 
 def interrupt(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params: Arguments) -> OpResult:
+    """Abort the run of the batch whose number is the argument."""
     inputs["session"].interrupt(inputs["argument"])
     return {"result": None}, {}
 
@@ -139,8 +146,8 @@ def interrupt(backend: SessionBackend, task: str, inputs: Mapping[str, Any], par
 def _run_single(session: ModelSession, feed: Feed, options: Terminable) -> InferTensors | InferRefusal:
     """Run one request, and return its outputs or a refusal.
 
-    The input values are checked after the run. The check in numpy releases the GIL, and before the run the server is
-    still busy with the previous answers.
+    The input values are checked after the run. The check releases the GIL, and before the run it would have to wait to
+    get it back, because the server is then still busy with the previous answers.
     """
     try:
         result: InferTensors | InferRefusal = _output_tensors(session.signature, session.run(feed, options))
@@ -168,6 +175,8 @@ def _output_tensors(signature: Signature, outputs: Sequence[NDArray[Any]]) -> In
 
 def shadow(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params: Arguments) -> OpResult:
     """Compare the answers of the active and the standby version to one request, then time both.
+
+    The standby version is a candidate to replace the active one, and gets only such shadow copies of requests.
 
     The versions run alternately, so that each finds the CPU caches as the other left them. The shortest run of each
     counts, because the first runs are slow for the version that begins, and other threads disturb individual runs.

@@ -1,4 +1,7 @@
-"""The backend of a serving worker. It runs ONNX Runtime on the CPU, and moves graphs to an accelerator if it can."""
+"""Opens ONNX files with ONNX Runtime on the CPU, for a worker that serves a model.
+
+The base class runs the inference, and moves graphs to an execution provider (an accelerator) if it can.
+"""
 
 from __future__ import annotations
 
@@ -13,10 +16,12 @@ from fog_learning.serving.inference.session import Runnable
 from fog_learning.serving.runtime.backend import SessionBackend
 
 NOMINAL_FLOPS: Final = 1e9
-"""The FLOP/s that the simulator assumes when it times two versions in a rollout. Only the ratio of the times matters.
-"""
+"""The FLOP/s that the simulator assumes when it compares the speed of two model versions. Only the ratio matters."""
 MEM_PATTERN_MAX_ROW_BYTES: Final = 500_000
-"""Above this size per row, memory patterns are off. They speed up a small model, but double the memory of a batch."""
+"""Above this memory per row (example), ONNX Runtime's memory patterns are off.
+
+They speed up a small model, but double the memory of a batch.
+"""
 
 
 class OnnxBackend(SessionBackend):
@@ -24,6 +29,11 @@ class OnnxBackend(SessionBackend):
         return built_providers()
 
     def open(self, content: bytes, export: Export, run_bytes: int) -> Runnable:
+        """Load an ONNX file, and check its inputs against the signature in `export`, the file's description.
+
+        If requests decide how much memory a run takes, the session may use `run_bytes` more than its estimate.
+        `export.whole` is the stored file, whose size stands in for the FLOPs if those are unknown.
+        """
         options = session_options(
             self._threads, export.memory_bytes + run_bytes if has_varying_cost(export.signature) else 0
         )

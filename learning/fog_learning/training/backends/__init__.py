@@ -1,4 +1,4 @@
-"""The backends, which run the ops of a job on one node: with numpy, with torch, or in a Learner's process.
+"""The backends, which hold a job's model and data on one node, and run its ops (named computations such as `train`).
 
-Read `torch.py` first.
+They compute with numpy, with torch, or in the process of a user's own training code. Read `torch.py` first.
 """

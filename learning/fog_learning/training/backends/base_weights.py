@@ -1,6 +1,7 @@
 """Loads the weights that a job starts from instead of random ones (`model.weights`).
 
-They are a safetensors file, which the nodes either hold under a common name or fetch from the registry.
+They are a safetensors file, which the nodes either hold under a common name or fetch from the coordinator's model
+registry. Untrained tensors are those that no optimiser steps, such as running statistics. Frozen ones never change.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ def encode_full_model(
 def candidate_paths(name: str, paths: Mapping[str, str], env: Mapping[str, str]) -> list[Path]:
     """Return the local files that may hold these weights.
 
-    If the registry has not supplied the version `NAME:N`, the local file NAME is used instead.
+    `NAME:N` is version N of a model in the registry. If `paths` lacks it, the local file NAME is used instead.
     """
     name = name if name in paths else local_name(name)
     if name in paths:
@@ -84,7 +85,8 @@ def load_weights(name: str, paths: Mapping[str, str], env: Mapping[str, str]) ->
         check_size(file, MAX_BLOB_BYTES)
         with file.open("rb") as stream:
             tensors.unpack(content := map_file(stream))
-        if not re.fullmatch("[0-9a-f]{64}", file.name):  # only the registry's files never change while they are mapped
+        # The registry's files are named by their digest and never change. Any other could change while it is mapped.
+        if not re.fullmatch("[0-9a-f]{64}", file.name):
             content = memoryview(file.read_bytes())
         hasher = hashlib.sha256()
         for chunk in iter_chunks(content):

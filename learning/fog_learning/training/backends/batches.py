@@ -1,4 +1,4 @@
-"""Selects the training rows of each step's batch."""
+"""Selects the rows (examples) of each training step's batch from a slot, one node's numbered part of the data."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ MAX_VALUES_PER_FETCH: Final = 1 << 16
 
 
 class Batches:
-    """The training batches of a job on one node.
+    """The training batches of a job on one node. B is the number of rows in a batch.
 
     A batch is a function of the job's seed, the slot and the step, so a resumed job needs no sampler state.
     """
@@ -31,6 +31,7 @@ class Batches:
         self._job, self._device, self._rows = job, device, rows
         self._augments = bool(job.data.image and job.data.image.augment)
         self._rng = stream("batches")
+        """Reseeded by `stream` for each use, which is cheaper than creating a generator."""
         self._permutations: dict[tuple[int, int, str], dict[int, Index]] = {}
         """The row order by (slot, row count, stream name) and epoch. Only the latest two epochs are kept."""
 
@@ -39,10 +40,11 @@ class Batches:
     ) -> tuple[Tensor, Tensor]:
         """Return the slot's batch for `step`, counted from 0, as x (B, *input_shape) and y (B,).
 
-        The rows are reshuffled for each epoch, and the epochs are read as one continuous stream. Every batch therefore
+        The rows are reshuffled for each epoch, and the epochs follow each other without a gap. Every batch therefore
         has min(batch_size, rows) rows, and every row occurs once per epoch. A batch of all rows is not shuffled.
 
-        `source` supplies rows that came from other nodes. Each `stream_name` has an independent row order.
+        `source` supplies rows that came from other nodes. Each `stream_name` names an independent stream of random
+        numbers, and so gives another row order.
         """
         rows = (source or self._rows).train(slot)
         return self._fetch_batch(rows, self._batch_indices(slot, step, len(rows), stream_name), slot, step, stream_name)
@@ -71,12 +73,13 @@ class Batches:
             x, y = rows.take(torch.from_numpy(np.concatenate(index_parts)))
             if len(index_parts) == 1:
                 yield x, y
-            else:  # copies, because the last bits of a product depend on the alignment of its inputs
+            else:  # copy them, because the rounding of a matrix product depends on the alignment of its inputs
                 yield from zip(map(torch.clone, x.chunk(len(index_parts))), y.chunk(len(index_parts)), strict=True)
 
     def aligned_batch(self, slot: int, step: int, ids: Tensor | None = None) -> tuple[Tensor, Tensor, Tensor]:
         """Return this slot's part of the batch that all slots share at `step`, matched by example id.
 
+        This is for jobs in which the nodes hold different features of the same examples (vertical federated learning).
         `ids` lists the job's examples (int64), and must be equal on all nodes. It defaults to the slot's ids.
 
         Returns:
@@ -116,7 +119,11 @@ class Batches:
         return rows.take(torch.from_numpy(index), seeds)
 
     def _batch_indices(self, slot: int, step: int, row_count: int, stream_name: str = "") -> Index:
-        """Return the row indices of the batch for `step`. A retraining job mixes old and captured rows in each."""
+        """Return the row indices of the batch for `step`.
+
+        A job that retrains a served model also has rows that were captured from requests, stored after the old rows.
+        The fraction `retrain.old_rows` of each batch is then old, and the rest captured.
+        """
         size = self._job.train.batch_size
         if row_count <= size:
             return np.arange(row_count, dtype=np.int64)

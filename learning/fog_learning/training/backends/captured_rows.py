@@ -1,6 +1,7 @@
-"""Turns a node's captured serving examples into a data set for retraining. This module does not import torch.
+"""Turns the examples that a node captured while serving a model into a data set on which to retrain that model.
 
-The rows get the same form as the data on which the served model version was trained.
+The rows (examples) get the same form as the old rows, the data on which the served version of the model was trained.
+`public` marks an error text that reveals nothing about them. This module does not import torch.
 """
 
 from __future__ import annotations
@@ -27,7 +28,8 @@ Array = np.ndarray[Any, Any]
 def captured_dataset(job: JobFile, path: str, inputs: Inputs, weight_files: Mapping[str, str]) -> Dataset | None:
     """Return the captured examples in the file `path` as a data set, or None if there are none.
 
-    `inputs` describes the inputs of the version to retrain. `weight_files` is used to find a pretrained base.
+    `inputs` describes the inputs of the version to retrain. `weight_files` is used to find the tokenizer of a
+    pretrained text model.
 
     Raises:
         DataError: The examples were captured for another model.
@@ -69,7 +71,11 @@ def captured_dataset(job: JobFile, path: str, inputs: Inputs, weight_files: Mapp
 
 
 def _to_raw_rows(columns: Sequence[InputColumn], arrays: Sequence[Array]) -> Array:
-    """Build raw rows as `Dataset.columns` describes them. An unknown category counts as missing, as in serving."""
+    """Merge a table's inputs, one array of numbers and one of strings, into one float64 array in column order.
+
+    A column of the kind `word` is categorical, and each string becomes its index in `column.words`. An unknown category
+    counts as missing (NaN), as in serving.
+    """
     columns_by_is_word, parts = {each.dtype == object: iter(np.moveaxis(each, 1, 0)) for each in arrays}, []
     for column in columns:
         values, word_indices = (
@@ -81,7 +87,7 @@ def _to_raw_rows(columns: Sequence[InputColumn], arrays: Sequence[Array]) -> Arr
 
 
 def read_captured_only(dataset: Dataset | None, *_: Any) -> Dataset:
-    """Return the captured data set. This replaces the data reader in a job with `old_rows: 0`."""
+    """Return the captured data set. This replaces the data reader in a job that uses no old rows (`old_rows: 0`)."""
     if dataset is None:
         raise NoData(
             public(
@@ -103,6 +109,7 @@ def read_matching_version(inputs: Inputs, read: Callable[[Data], Dataset], data:
             actual_text, expected_text = (
                 format_names([*map(str, each)]) or "without names" for each in (actual, expected)
             )
+            # The second text is the one to show where the names must not be revealed.
             raise DataError(
                 f"data set {data.name} has the {aspect} {actual_text}, "
                 f"and the version to retrain has {expected_text}; use the `data` of its own job",

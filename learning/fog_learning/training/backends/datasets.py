@@ -1,4 +1,8 @@
-"""The data sets of one node or of a simulated fleet. Most jobs have one, but each of `data.views` may name another."""
+"""Gives a node, or a simulation of many nodes, the rows (examples) of each slot: a numbered part of a job's data.
+
+Most jobs have one data set, which is partitioned over the slots. With `data.views`, each slot instead has its own
+features of the same examples, and may read them from another data set.
+"""
 
 from __future__ import annotations
 
@@ -18,8 +22,9 @@ from fog_learning.training.backends.row_sources import Examples, FileRows, Index
 class NodeRows:
     """Gives access to rows by slot, and forwards each call to the FileRows of the data set that the slot uses.
 
-    `read_dataset` loads the data set that a `data` section names, with the job's limits applied. `holds_out_rows` is
-    passed on to FileRows.
+    `roster_size` is the number of slots in the job. `read_dataset` loads the data set that a `data` section of the
+    job's file names, with the job's row limits applied. With `holds_out_rows`, each slot sets rows aside if the job
+    evaluates on the nodes.
     """
 
     def __init__(
@@ -74,23 +79,26 @@ class NodeRows:
         return self.for_slot(slot).find_by_ids(slot, ids)
 
     def shape(self, slot: int = 0) -> tuple[Shape, int]:
+        """Return the shape of one input, and the number of classes."""
         return self.for_slot(slot).shape(slot)
 
     def test(self) -> Examples:
         return self.main.test()
 
     def public(self) -> Examples:
+        """Return the unlabelled rows that every node has, for distillation."""
         return self.main.public()
 
     def test_count(self) -> int:
         return self.main.test_count()
 
     def apply_inputs(self, inputs: Inputs) -> None:
-        """Scale all rows as the job says."""
+        """Normalise all rows by the scale in `inputs`, the description of the inputs that all nodes share."""
         for name, rows in self._rows_by_dataset.items():
             if (dataset_inputs := inputs.for_dataset("" if rows is self.main else name)) is not None:
                 rows.apply_inputs(dataset_inputs)
 
     def assign(self, slots: Collection[int], roster_size: int) -> None:
+        """Set which of the job's `roster_size` slots this node holds."""
         for rows in self._rows_by_dataset.values():
             rows.assign(slots, roster_size)

@@ -2,6 +2,7 @@
 
 It calls the same kernels as autograd, so the results are bit-identical. On a small model, autograd's bookkeeping costs
 more than the kernels do. The kernels are private to torch. If one is missing, training falls back to autograd.
+B is the batch size.
 """
 
 from __future__ import annotations
@@ -56,13 +57,13 @@ class DenseNetwork:
         detached = [each.detach() for each in parameters]
         self._layers = [(weight, weight.t(), bias) for weight, bias in zip(detached[::2], detached[1::2], strict=True)]
         self.uses_recycled_buffers = any(each.is_cpu and each.nbytes >= MMAP_THRESHOLD_BYTES for each in detached)
-        """Whether a gradient lies in a buffer of `allocate_recycled`."""
+        """Whether some gradient is so large that its memory is reused from step to step (`allocate_recycled`)."""
         self._one = detached[0].new_ones(())
         self._kernels = _kernels()
 
     @classmethod
     def from_module(cls, module: nn.Module) -> DenseNetwork | None:
-        """Wrap a built-in module. Return None if it has other kinds of layers, or if torch lacks a kernel."""
+        """Wrap the module of a built-in model. Return None if it has other kinds of layers, or if torch lacks a kernel."""
         try:
             _kernels()
         except AttributeError:

@@ -1,4 +1,8 @@
-"""The server side of a Flower app, as the worker sees it (ADR 80)."""
+"""Finds out what the server side (ServerApp) of an app for the Flower framework asks for (ADR 80).
+
+A job can run a Flower app's clients, but aggregates with its own server. So the worker asks the child process that runs
+the user's code (the Learner's process) for the ServerApp's settings, such as its aggregation strategy.
+"""
 
 from __future__ import annotations
 
@@ -17,8 +21,8 @@ from fog_learning.validation.flower_app import ServerAppInfo, read_server_app_in
 class FlowerServer:
     """Reads the settings of a Flower ServerApp, and warns about those that the job ignores.
 
-    It does nothing in a job without a Flower app. Its texts come from the app's code and not from rows, so they are
-    marked public.
+    It does nothing in a job without a Flower app. Its texts come from the app's code and not from training data, so
+    they are marked `public`, which lets them leave the node.
     """
 
     def __init__(self, job: JobFile, warn: Callable[[str], None]) -> None:

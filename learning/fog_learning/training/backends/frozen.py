@@ -1,9 +1,12 @@
-"""The frozen base of a custom module: the tensors that training does not change. This module does not import torch.
+"""The frozen base of a user's torch module: the tensors that training does not change. Does not import torch.
 
-Every node already has them, so they need not be sent or checkpointed. A worker reports the base's digest after its
-preflight. If the coordinator then names that digest in `Inputs.frozen`, the ops leave the base out of their outputs,
-and the root's host adds it back when it submits the result. Tensors that are unfrozen later are sent like any others
-(see `fog_learning.training.backends.unfreezing`).
+Every node already has them, so they need not be sent or checkpointed. A worker reports the base's digest when it checks
+the job before its start. If the coordinator then names that digest in `Inputs.frozen`, a part of the description that
+all nodes share, training and aggregation leave the base out of their outputs. The server's worker adds it back when it
+submits the final model. Tensors that are unfrozen later are sent like any others (see
+`fog_learning.training.backends.unfreezing`).
+
+A block is a top-level submodule: the tensors whose names agree up to the first dot.
 """
 
 from __future__ import annotations
@@ -54,7 +57,8 @@ class FrozenBase:
     def missing_tensors(self, model_tensor_names: Collection[str], names: Collection[str]) -> Arrays:
         """Return the initial values of those tensors in `names` that a model lacks.
 
-        If the model leaves out entire blocks, as with `method.deep`, their tensors do not count as missing.
+        If the model leaves out entire blocks, their tensors do not count as missing. That happens to the blocks in
+        `method.deep`, which are sent only in some rounds.
         """
         absent_blocks = self._sent_blocks - {_block_of(name) for name in model_tensor_names}
         return Arrays(
@@ -84,7 +88,11 @@ NO_FROZEN_BASE: Final = FrozenBase(Arrays(), ())
 
 
 def may_have_frozen_base(job: JobFile) -> bool:
-    """Return whether the job trains a user's module by a method whose ops take weights without the frozen tensors."""
+    """Return whether the job trains a user's module, by a method that can do without the frozen tensors.
+
+    The method is the job's algorithm, such as `fedavg`. Those with the flag `learners` reach the model only to
+    initialise, train and evaluate it.
+    """
     return (
         is_custom_model(job.model)
         and not is_pretrained(job.model)
@@ -99,8 +107,8 @@ def frozen_base(job: JobFile, initial_weights: Arrays, names: Collection[str]) -
     It is NO_FROZEN_BASE if the method's settings need blocks that are frozen. If nodes keep personalised blocks
     (`method.layers`), nothing is omitted, because their models are overlaid on the shared blocks.
     """
-    method, plan = plan_of(job)
-    if method.shared(plan):
+    method, plan = plan_of(job)  # the plan is the method's settings
+    if method.shared(plan):  # only some blocks are shared
         return FrozenBase(initial_weights, names, omit_from_messages=False)
     unfrozen_names = [name for name in initial_weights if name not in names]
     if method_problems(job, model_name(job.model), unfrozen_names):

@@ -1,6 +1,12 @@
-"""The backend of a job with a Learner (ADR 52).
+"""Runs a job on one node when the training code is a Learner, a class that the user wrote (ADR 52).
 
-The user's code trains and evaluates in a separate process. All other ops run here, with numpy.
+The node's tasks, such as a server or a trainer, request ops: computations by name, which take named inputs and scalar
+params, and return outputs and metrics. For `train` and the evaluations, this backend calls the Learner in a separate
+process. All other ops run here, with numpy. There is one Learner for each slot, a numbered part of the training data.
+
+A job may also have a Strategy, the user's own aggregation. Its config and its extras (arrays for the Learners) travel
+with the weights as additional tensors, the sidecar. An error text that is wrapped in `public` reveals nothing about the
+data, so it may leave the node.
 """
 
 from __future__ import annotations
@@ -49,9 +55,9 @@ from fog_learning.training.process.export_dry_run import export_warnings
 from fog_learning.training.process.parent import LearnerProcess
 
 DRY_RUN_TIMEOUT_S: Final = 10.0
-"""The preflight interrupts a training or an evaluation that takes longer."""
+"""The dry run before a job starts interrupts a training or an evaluation that takes longer."""
 DRY_RUN_DP_STEPS: Final = 2
-"""The number of DP-SGD steps in the preflight."""
+"""The number of DP-SGD steps in that dry run."""
 MAX_STATE_COPIES: Final = 5
 """The number of copies of `round.state` that a worker may hold so that rounds can be repeated."""
 MAX_WARNINGS: Final = 8
@@ -69,22 +75,26 @@ EVALUATE_ELSEWHERE_HINT: Final = (
 class LearnerBackend(BackendDefaults):
     """Runs a job's ops by calling the user's Learner.
 
-    The preflight builds a Learner for each local slot, reads the initial weights, and does a dry run of training and
-    evaluation. It then rebuilds the Learner so that the dry run leaves no trace. The process starts on first use, so a
-    node that only aggregates never runs the user's code. A task that arrives after the preflight builds the Learner
-    then.
+    The preflight, the node's check before the job starts, builds a Learner for each local slot, reads the initial
+    weights, and does a dry run of training and evaluation. It then rebuilds the Learner so that the dry run leaves no
+    trace. The process starts on first use, so a node that only aggregates never runs the user's code. A task that
+    arrives after the preflight builds the Learner then.
 
     The Learner's `round.state` is the input and output `own` of the ops, so it is checkpointed with the task. In the
     process's replies, `numbers` holds the metrics.
 
-    See TorchBackend for `slots`, `roster_size`, `paths`, `weights`, `allow_models` and `env`.
-
     Args:
-        project: The folder with the user's code, as in LearnerProcess.
-        roles: The roles of the tasks on this node. None means all roles, as in the simulator.
+        slots: The slot of each local task that has one.
+        roster_size: The number of slots in the whole job.
+        paths: The node's data sets by name.
+        weights: The node's weight files by name.
+        allow_models: The installed code that a job may name on this node.
+        project: The folder with the user's code.
+        env: Replaces the environment variables.
+        roles: The kinds of the tasks on this node, such as `server`. None means all, as in the simulator.
         trial: Whether the preflight does the dry run. A job that has already started does not need it.
         on_unfit: Called with the reason why a later task cannot run here, before its op fails.
-        try_export: Whether the dry run on slot 0 also tries to export the model.
+        try_export: Whether the dry run on slot 0 also tries to export the model to ONNX.
         memory_bytes: The memory limit of the node's workers, which that export must respect. 0 means no limit.
     """
 
@@ -116,6 +126,7 @@ class LearnerBackend(BackendDefaults):
         }
         self._slots, self._roster_size, self._dry_run, self._on_unfit = dict(slots), roster_size, trial, on_unfit
         self._try_export, self._memory_bytes = try_export, memory_bytes
+        # Central evaluation runs at the root (the top server), or else in a role that exists for it (`rates`).
         evaluators = (
             {self._method.root} if job.evaluation.at_root else {role.name for role in self._method.roles if role.rates}
         )
@@ -125,10 +136,12 @@ class LearnerBackend(BackendDefaults):
         self._initial_weights: Arrays | None = None
         """The weights before any training, or None on a node that does not run the Learner."""
         self._shared_weights: SharedWeights | None = None
+        """Describes the arrays that the nodes exchange. Its `layout` is a digest of their names, shapes and dtypes."""
         self._examples_by_slot: dict[int, int] = {}
         self._opened_weight_names: list[str] = []
         """The names of the weight files that an earlier, now closed process has opened."""
         self._declaration_digests: dict[int, str] = {}
+        """For each slot, a digest of what its Learner declares about the model, such as the names of the classes."""
         self._data_sets: set[str] = set()
         self._problems: list[str] | None = None
         self.warnings: dict[str, set[int]] = {}
@@ -151,7 +164,7 @@ class LearnerBackend(BackendDefaults):
         return self._problems
 
     def speed(self) -> NodeSpeed:
-        """Return an empty measurement, because the benchmark needs torch."""
+        """Return an empty measurement of the node's speed, because the benchmark needs torch."""
         return NodeSpeed()
 
     def assign(self, slots: Mapping[str, int], roster_size: int, inputs: Inputs | None = None) -> None:
@@ -165,6 +178,9 @@ class LearnerBackend(BackendDefaults):
         op_spec = self._method.op(op)
         if op == "mean" and not self._rounds_to_grid:
             params = {**params, "off_grid": 1.0}
+        # The input `first` holds initial weights from another node. An op that needs those, or the initial weights with
+        # a sidecar, runs on a copy of this backend that has them. `repeated` says that clusters run several rounds of
+        # their own in each round.
         if "first" in inputs or (op_spec.strategy and op != "aggregate" and "strategy" in inputs):
             backend_copy = copy(self)
             backend_copy._initial_weights = initial_weights = (
@@ -179,7 +195,7 @@ class LearnerBackend(BackendDefaults):
             return run_numpy_op(
                 backend_copy, op_spec, task, {name: value for name, value in inputs.items() if name != "first"}, params
             )
-        if op_spec.engine == "plain":
+        if op_spec.engine == "plain":  # numpy
             return run_numpy_op(self, op_spec, task, inputs, params)
         if op == "evaluate":
             return {}, self._drop_undefined_metrics(self._evaluate(inputs["weights"], central=True)["numbers"], 0)
@@ -237,10 +253,12 @@ class LearnerBackend(BackendDefaults):
     # -- PrivateBackend --------------------------------------------------------------------
 
     def poisson_schedule(self, slot: int) -> tuple[float, int]:
+        """Return DP-SGD's sample rate and its number of steps in a round."""
         sample_rate, steps = self._query_privacy(slot)["schedule"]
         return sample_rate, steps
 
     def data_sets(self, slot: int) -> list[str]:
+        """Return the names of the data sets that the Learner has opened, whose privacy budgets the job spends."""
         self._data_sets.update(self._query_privacy(slot)["data"])
         return sorted(self._data_sets)
 
@@ -260,7 +278,7 @@ class LearnerBackend(BackendDefaults):
         return self._initial_weights
 
     def dtype_of(self, name: str) -> np.dtype[Any]:
-        """Return an array's dtype. The empty name stands for a slice through all of the model's arrays."""
+        """Return an array's dtype. The empty name stands for a slice of the whole model as one flat vector."""
         if self.job.strategy is not UNSET and name.startswith(SIDECAR_PREFIX):
             return sidecar_dtype(name)
         dtypes = self.shared.dtypes
@@ -290,6 +308,10 @@ class LearnerBackend(BackendDefaults):
     def _call(
         self, name: str, groups: Mapping[str, Any] | None = None, **values: Any
     ) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Send the request `name` to the Learner's process, which is started if necessary.
+
+        `groups` are named dicts of arrays, and `values` the other arguments. The reply is again (values, groups).
+        """
         job = self.job
         if self._process is None:
             job_settings: dict[str, Any] = {
@@ -358,7 +380,7 @@ class LearnerBackend(BackendDefaults):
                 initial_weights = self._load_retrained_weights(self.job.retrain.model, initial_weights)
             self._shared_weights = _describe_shared_weights(initial_weights, reply["buffers"])
             self._initial_weights, self.layout = Arrays(initial_weights, frozen=True), self._shared_weights.layout
-            self.weights = short_digest(reply["base"])
+            self.weights = short_digest(reply["base"])  # identifies the frozen weights, on which all nodes must agree
 
     def _load_retrained_weights(self, version: str, initial_weights: Arrays) -> Arrays:
         stored = load_weights(version, self._process_options["weights"] or {}, {}).arrays
@@ -523,6 +545,7 @@ class LearnerBackend(BackendDefaults):
                     self._warn(warning)
 
     def _describe_all(self, slots: Sequence[int]) -> None:
+        """Build the Learner of each slot. If one fails while another works, record it as `unfit_slot`."""
         for index, slot in enumerate(slots):
             try:
                 self._build_and_describe(slot)
@@ -606,7 +629,8 @@ class LearnerBackend(BackendDefaults):
     def _reset_after_dry_run(self, slots: Sequence[int]) -> None:
         """Rebuild the Learner.
 
-        A private job restarts the whole process, because globals such as an optimiser would outlive the instance.
+        A job with differential privacy or secret seeds restarts the whole process, because globals such as an optimiser
+        would outlive the instance.
         """
         if self._process is not None and (self.job.privacy.dp or self._process.secret_seeds):
             self._opened_weight_names = self._call("opened_weights")[0]["names"]
@@ -643,9 +667,9 @@ def _nan_to_zero(metrics: Mapping[str, float]) -> dict[str, float]:
 
 
 def _has_grown(weights: Mapping[str, Any], start_weights: Arrays) -> bool:
-    """Whether there are more values than before, as in a pickled forest.
+    """Whether there are more values than before, as when a random forest is pickled into an array.
 
-    A changed dtype or name is an ordinary mistake.
+    Such a model needs a special hint in the error message, unlike a changed dtype or name.
     """
     return sum(array.size for array in weights.values()) > sum(array.size for array in start_weights.values())
 

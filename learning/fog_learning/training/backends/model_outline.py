@@ -1,4 +1,8 @@
-"""Helpers that all backends share for loading a job's data set and deriving its model spec, without torch."""
+"""Loads a job's data set and derives its model spec (the description of the architecture), without torch.
+
+All backends, which run a job's computations on a node, share these functions. The data set consists of rows (examples),
+and a slot is one node's numbered part of it. With `data.views`, each slot instead sees its own features of all rows.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +36,8 @@ def job_dataset(
 ) -> Dataset:
     """Load the data set that a `data` section names, with the job's row limits applied.
 
-    Rows that are held out for early exits or made public are removed from the training rows.
+    Two kinds of rows are removed from the training rows: those that are held out to calibrate a model's early exits,
+    and public rows, which all nodes use without labels for distillation.
 
     Raises:
         DataError: This node does not have the data set.
@@ -87,13 +92,13 @@ def model_spec(
     if not method_of(job).reads_data:
         return resolve_model(job.model, None, None, allow_models)
     catalogue_shape = known_shape(job.data.name, job.regression, job.data.view(job.data.default_view_slot))
-    if catalogue_shape is None and job.shape_said:
+    if catalogue_shape is None and job.shape_said:  # the job's file states the shape
         return resolve_model(job.model, None, 1 if job.regression else None, allow_models)
     return resolve_model(job.model, *(catalogue_shape or shape_of_slot(job.data.default_view_slot)), allow_models)
 
 
 def encoded_spec(job: JobFile, raw_spec: ModelSpec, inputs: Inputs | None) -> ModelSpec:
-    """Return the model's spec for the encoded columns, which may be wider than the raw row of `raw_spec`."""
+    """Return the model's spec for a table's encoded columns (one-hot, say), which may be wider than the raw row."""
     return (
         resolve_model(with_encoded_input_shape(job.model, inputs), None, raw_spec.classes)
         if encoding_changes_shape(inputs)
@@ -102,9 +107,10 @@ def encoded_spec(job: JobFile, raw_spec: ModelSpec, inputs: Inputs | None) -> Mo
 
 
 def method_problems(job: JobFile, model: str, tensor_names: Iterable[str], blocks: tuple[str, ...] = ()) -> list[str]:
-    """Return the reasons why the job's method cannot train a model with these tensors. It may also raise ConfigError.
+    """Return the reasons why the job's method (its algorithm) cannot train a model with these tensors.
 
-    `blocks` is passed on to ModelFacts.
+    This is part of the preflight, the check before a job starts, and may also raise ConfigError. `blocks` names the
+    model's consecutive parts, and is passed on to ModelFacts.
     """
     method, plan = plan_of(job)
     return method.preflight(
