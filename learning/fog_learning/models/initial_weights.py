@@ -1,4 +1,8 @@
-"""The initial weights of built-in models, which depend only on the seed and block name. Does not import torch."""
+"""Draw the initial weights of a built-in model with numpy, without importing torch.
+
+A model is a chain of named blocks, each a few layers. A block's weights depend only on the seed and the block's name,
+so a node that holds part of a split model draws the same values as one that holds all of it.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +36,8 @@ def fill_initial_weights(
 ) -> None:
     """Write the initial weights of blocks `first` to `last - 1` directly into existing arrays.
 
-    `get_buffer(name, shape)` must return the contiguous array that receives a parameter's values.
+    `get_buffer(name, shape)` must return the contiguous array that receives a parameter's values. If the range is left
+    at its default, the early-exit classifiers (`spec.exits`) are filled too.
     """
     shape = spec.shape_before(first)
     for block in spec.span(first, last):

@@ -1,6 +1,11 @@
-"""The torch modules of a joint model, which combines several data sources (see `sources.py`).
+"""Build the torch modules of a joint model, for vertical learning over several data sources.
 
-The features of an absent source count as zeros.
+The sources, such as cameras, see the same examples, and each is identified by a number, its slot. A model is a chain of
+blocks (groups of layers). Each source runs its own first blocks, called its branch. The branches' features are then
+joined, and the shared blocks run on the result. The features of an absent source count as zeros.
+
+The model is either built in, or a custom module: a user's `nn.Module`, which the spec's `factory` names. `sources.py`
+works out the shapes without torch.
 """
 
 from __future__ import annotations
@@ -27,14 +32,14 @@ TensorsBySlot = Mapping[int, Tensor]
 
 
 class Branches(nn.ModuleDict):
-    """The first blocks of each source, keyed by slot. Each runs on the rows as its source sees them."""
+    """The first blocks of each source, keyed by slot. Each runs on the batch of examples as its source sees it."""
 
     def forward(self, rows: TensorsBySlot) -> TensorsBySlot:
         return {slot: self[str(slot)](x) for slot, x in rows.items()}
 
 
 class Junction(nn.Module):
-    """The junction layer of FPL (Malandrino and Chiasserini 2021).
+    """The junction layer of Flexible Parallel Learning (FPL; Malandrino and Chiasserini 2021).
 
     It is a fully connected layer from the features of all sources to the next block's input, which has `shape`.
     `widths` gives the number of features of each slot. The weight matrix has one group of columns per source.
@@ -61,7 +66,7 @@ class Junction(nn.Module):
 class Concatenation(nn.Module):
     """Concatenates the sources' features in slot order, along the channel axis for images.
 
-    `shapes` gives the shape of one row of features for each slot.
+    `shapes` gives the shape of one example's features for each slot.
     """
 
     def __init__(self, shapes: tuple[Shape, ...]) -> None:
@@ -78,14 +83,20 @@ class Concatenation(nn.Module):
 
 
 def with_block_outline(spec: ModelSpec, module: nn.Module) -> ModelSpec:
-    """Add the names and shapes of a custom module's blocks to its spec. Raise `ConfigError` if they have no order."""
+    """Return a custom module's spec with the names and shapes of its blocks, which the field `told` holds.
+
+    Raise `ConfigError` if `forward` fails or uses a block twice.
+    """
     return replace(spec, told=outline_blocks(module, spec.input_shape))
 
 
 def build_branch_module(
     spec: ModelSpec, seed: int = 0, dtype: torch.dtype = torch.float32, training: bool = True
 ) -> nn.Module:
-    """Build one of `JointSpec.branches`. See `build_module` for `training`."""
+    """Build one of `JointSpec.branches`.
+
+    A part that is cut out of a custom module is traced, and stays in the mode that `training` selects.
+    """
     return build_module(spec, 0, len(spec.block_names), seed, dtype, training)
 
 
@@ -94,7 +105,7 @@ def build_shared_module(
 ) -> nn.Module:
     """Build the layer that joins the features, followed by the first `count` shared blocks (all if None).
 
-    The weights of a junction layer start at 0. See `build_module` for `training`.
+    The weights of a junction layer start at 0. `training` is as in `build_branch_module`.
     """
     shared = spec.shared
     join = (

@@ -1,4 +1,4 @@
-"""Layers described as plain data, so that their shapes and costs are known without torch.
+"""The layers of the built-in models as plain data, so that their shapes and costs are known without torch.
 
 Shapes have no batch axis. They are (features,), (channels, length) or (channels, height, width). Each layer has three
 methods, which take its input shape:

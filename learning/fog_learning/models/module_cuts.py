@@ -1,4 +1,6 @@
-"""Split a custom `nn.Module` into consecutive parts with torch.distributed.pipelining. Imports torch.
+"""Split a user's `nn.Module` into consecutive parts (stages) that can run on different nodes.
+
+Split learning and split inference need this. It imports torch, and uses torch.distributed.pipelining.
 
 A module is cut between blocks. A block is a top-level child with parameters, and blocks are ordered as `forward` uses
 them. Operations between two children belong to the first. If a single child holds all parameters, the module is cut
@@ -137,7 +139,7 @@ def measure_blocks(module: nn.Module, input_shape: Shape) -> tuple[tuple[BlockFa
     If no cut is possible after a block, it has no output shape, and its FLOPs are added to the next block's.
 
     Returns:
-        The facts of each block, and for each block after which no cut is possible, the reason.
+        The sizes and costs of each block, and for each block after which no cut is possible, the reason.
     """
     names = block_names(module, input_shape)
     value_bytes = torch.empty(0, dtype=_dtype(module)).element_size()
@@ -265,6 +267,7 @@ def _graph(stage: nn.Module) -> Any:
 
 
 def _check_weights(full_module: nn.Module, stages: list[nn.Module], cut_description: str) -> None:
+    """Raise `ConfigError` unless each parameter has one name and belongs to exactly one stage."""
     names_by_stage = [{name for name, _ in stage.named_parameters()} for stage in stages]
     all_names = {name for name, _ in full_module.named_parameters(remove_duplicate=False)}
     if (
@@ -281,6 +284,7 @@ def _check_weights(full_module: nn.Module, stages: list[nn.Module], cut_descript
 
 
 def _check_results(full_module: nn.Module, stages: list[nn.Module], input_shape: Shape, cut_description: str) -> None:
+    """Raise `ConfigError` unless the stages, run in order, give the output of the full module."""
     for size in PROBE_BATCH_SIZES:
         x = probe_examples(full_module, input_shape, size)
         outputs = []

@@ -1,7 +1,12 @@
-"""The shapes of a joint model, which combines several data sources that see the same examples.
+"""Work out the shapes of a joint model, for vertical learning over several data sources.
 
-Each source runs the first blocks, called its branch. The branches' features are joined, and the shared blocks run on
-the result. This module does not import torch, and `joint.py` builds the modules.
+The sources, such as cameras, see the same examples. Each is identified by a number, its slot, and has a view, which is
+the job's setting of what that source sees of an example. A model is a chain of blocks (groups of layers). Each source
+runs the first blocks, called its branch. The branches' features are joined, and the shared blocks run on the result.
+
+A `ModelSpec` describes a built-in model by its `blocks`. For a custom module (a user's `nn.Module`) it names a
+`factory` instead, and its field `told` holds the blocks' shapes and costs as measured with torch. This module does not
+import torch, and `joint.py` builds the modules.
 """
 
 from __future__ import annotations
@@ -22,11 +27,11 @@ from fog_learning.models.layers import Shape
 from fog_learning.models.spec import ModelSpec
 
 OutlineFunction = Callable[[ModelSpec], ModelSpec]
-"""A function that fills in the blocks (`ModelSpec.told`) of a custom module's spec, which only torch can find."""
+"""A function that fills in the names and shapes of a custom module's blocks (`ModelSpec.told`), using torch."""
 
 
 def check_no_side_heads(spec: ModelSpec) -> None:
-    """Raise `ConfigError` if the model has side heads for early exit."""
+    """Raise `ConfigError` if the model has side heads, which are extra classifiers on inner blocks for early exit."""
     if spec.exits:
         raise ConfigError(
             f"model {spec.name} has side heads, which cannot be trained over several sources; remove model.exits"
@@ -126,7 +131,7 @@ class JointSpec(Struct, frozen=True):
 
     @property
     def feature_shapes(self) -> tuple[Shape, ...]:
-        """Shape of a row of each source's features."""
+        """The shape of one example's features, for each source."""
         return tuple(spec.shape_before(len(spec.block_names)) for spec in self.branches)
 
     @property
@@ -162,7 +167,8 @@ class JointSpec(Struct, frozen=True):
     def check(self, init: str) -> None:
         """Raise `ConfigError` if the features cannot be joined.
 
-        `init` says how the junction layer is initialised, and is empty if there is no such layer.
+        `init` says how the junction layer is initialised, and is empty if there is no such layer. "average" and "first"
+        pass features through, so these must have the size of the shared blocks' input.
         """
         size, widths = prod(self.shared.input_shape), list(map(prod, self.feature_shapes))
         if (

@@ -1,6 +1,8 @@
-"""Describe a model as a chain of named blocks, without importing torch.
+"""Describe a model as a chain of named blocks (groups of layers), without importing torch.
 
-The shapes, parameters, FLOPs and bytes of each block are known, so that the model can be split between any two blocks.
+The shapes, parameters, FLOPs and bytes of each block are known, so that a job can be planned and its model split
+between any two blocks. A model is either built in, or a custom module: a user's `nn.Module`, whose code is installed on
+the nodes or shipped to them from the coordinator's registry.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ class BlockFacts(Struct, frozen=True):
 
 
 class SideHead(Struct, frozen=True):
-    """A classifier on the output of an inner block, trained with the model."""
+    """An early-exit classifier on the output of an inner block, trained with the model."""
 
     after: str
     """Name of that block."""
@@ -52,8 +54,8 @@ class SideHead(Struct, frozen=True):
 class ModelSpec(Struct, frozen=True):
     """The architecture of a model, as plain data.
 
-    For a custom module, `factory` is "pkg.mod:Factory" or the registry's "NAME:N", and `blocks` is empty because only
-    torch can find them.
+    For a custom module, `factory` names the class or function that builds it, as "pkg.mod:Factory" or as the registry's
+    "NAME:VERSION". Its `blocks` is empty, because only torch can find them.
     """
 
     name: str
@@ -62,8 +64,9 @@ class ModelSpec(Struct, frozen=True):
     blocks: tuple[Block, ...] = ()
     factory: str = ""
     arguments: dict[str, Any] = {}
+    """The keyword arguments of the factory."""
     told: tuple[BlockFacts, ...] = ()
-    """The blocks of a custom module, as measured and reported by a worker."""
+    """The measured blocks of a custom module, as a worker has reported them. It is empty for a built-in model."""
     shipped: ShippedModule | str | None = None
     """The registry module that `factory` names. In a job that has not been submitted, this is only its name."""
     exits: tuple[SideHead, ...] = ()

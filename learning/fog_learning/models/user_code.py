@@ -1,8 +1,11 @@
-"""Load a user's model code, which is either installed on the node or shipped from the registry.
+"""Import the class or function (the factory) that builds a user's torch model on a node.
 
-A shipped file is read once. The bytes whose digest was checked stay in memory, and are the ones that are compiled. A
-Learner or a Strategy is not loaded here, but in a separate process (`fog_learning.training.process.child`). Importing
-this module does not import torch.
+The code is either installed on the node, or is a shipped module: one Python file that the user has pushed to the
+coordinator's registry, and that is sent to the nodes with the job. A shipped file is read once. The bytes whose digest
+was checked stay in memory, and are the ones that are compiled.
+
+A user's training loop (Learner) or aggregation rule (Strategy) is not loaded here, but in a separate process
+(`fog_learning.training.process.child`). Importing this module does not import torch.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ from fog_learning.models.spec import ModelSpec
 NOT_SUBMITTED_MESSAGE: Final = 'model.module: only a job that is submitted gets a module of the registry; here, use `import: "FILE:Factory"` instead'
 
 _trusted_sources: dict[tuple[str, str], bytes] = {}
-"""The source code of each trusted module, keyed by `ShippedModule.code_identity`."""
+"""The source code of each trusted module, keyed by `code_identity`, which is (file digest, factory name)."""
 
 
 def trust_module(module: ShippedModule, path: Path) -> None:
@@ -59,15 +62,17 @@ def run_module(module: ShippedModule) -> ModuleType:
     name = f"_foglearn_module_{module.file.digest}"
     if name not in sys.modules:
         source, filename = _trusted_sources[module.code_identity], f"<module {module.title}>"
-        namespace = sys.modules[name] = ModuleType(name)  # dataclasses and torch's tracers look a class's module up
+        # Register the module before it runs, because dataclasses and torch's tracers look up a class's module.
+        namespace = sys.modules[name] = ModuleType(name)
         namespace.__file__ = filename
         try:
+            # `inspect` and tracebacks read the source from this cache, as (size, mtime, lines, path).
             linecache.cache[filename] = (
                 len(source),
                 None,
                 decode_source(source).splitlines(keepends=True),
                 filename,
-            )  # for inspect and tracebacks
+            )
             exec(compile(source, filename, "exec", dont_inherit=True), namespace.__dict__)
         except (Exception, SystemExit) as error:
             del sys.modules[name]

@@ -1,6 +1,6 @@
-"""What a node does to protect its data, whatever the method.
+"""What a node does to protect its data, whatever the training method.
 
-Start with `guard`, through which the ops of a private job run. `noise` has the secret random numbers, and
-`evaluation_plan` sets the noise of evaluations. The privacy ledger is in `fog_common.privacy`, DP-SGD in
-`training.dp`, and secure aggregation in `protocols.secure`.
+Start with `guard`, through which the tensor computations of a private job run. `noise` has the secret random numbers,
+and `evaluation_plan` sets the noise of evaluations. The ledger of spent privacy budget is in `fog_common.privacy`,
+DP-SGD in `training.dp`, and secure aggregation in `protocols.secure`.
 """

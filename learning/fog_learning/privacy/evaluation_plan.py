@@ -1,4 +1,8 @@
-"""Works out the share of a job's privacy budget ε that its evaluations get, and the noise that follows from it."""
+"""Work out how much noise a node adds to the accuracy that it reports in a job with differential privacy (DP).
+
+Evaluations get a fixed share of the job's privacy budget ε. Their cost is a `Charge(sigma, sample_rate, steps)`, which
+stands for `steps` runs of the Gaussian mechanism with the noise multiplier sigma.
+"""
 
 from __future__ import annotations
 

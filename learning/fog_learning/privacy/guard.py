@@ -1,4 +1,10 @@
-"""Runs the ops of a private job on one node, and enforces the node's differential privacy budgets."""
+"""Enforce a node's differential privacy (DP) budgets on the ops of a job.
+
+An op is a named tensor computation, such as `train`, that a task (one participant of the job) asks a backend to run. It
+reads the data of a slot, which is one node's numbered part of the training data. DP protects either each row (training
+example), by DP-SGD on the node, or each node, by noise that the server adds to the mean of the updates. sigma is the
+noise multiplier, and rate the probability that a row is in a batch.
+"""
 
 from __future__ import annotations
 
@@ -34,14 +40,14 @@ PUBLIC_METRICS: Final = ("examples", "steps")
 CACHED_RESULTS: Final = 2
 """How many of the newest trainings, and of the newest evaluations, are saved so that repeating them costs no budget."""
 DEFAULT_LEDGER_NAME: Final = "learner"
-"""The name of the privacy ledger for a Learner that asks for no data set by name."""
+"""The name of the privacy ledger for a Learner (a user's training code) that asks for no data set by name."""
 
 
 class PrivateBackend(Backend, Protocol):
     """A backend that can train and evaluate with differential privacy.
 
-    Its op `train` takes the input `mechanism`. Its op `evaluate_local` reports `examples` and `correct`, each of which
-    one row changes by at most 1.
+    Its op `train` takes the DP-SGD settings as the input `mechanism`. Its op `evaluate_local` reports `examples` and
+    `correct`, each of which one row changes by at most 1.
     """
 
     def poisson_schedule(self, slot: int) -> tuple[float, int]:
@@ -82,7 +88,7 @@ class PrivacyGuard:
     longer trains on its rows.
 
     Args:
-        slots: The number of slots (shares of the training data) in the whole job.
+        slots: The number of slots in the whole job.
         logs: Opens a log on this node's disk by name.
         budgets: The privacy budgets in the node's policy, by data set.
     """
@@ -104,15 +110,18 @@ class PrivacyGuard:
             method_of(job),
         )
         self._secrets, self._open_log, self._ledgers, self._budgets = secrets, logs, ledgers, budgets or {}
+        # In an aggregation tree, `period` lists for each layer how many rounds it runs per round of the layer above.
         period = job.method.get("period")
         self._planned_trainings = job.train.rounds * (prod(period) if isinstance(period, list) else 1)
         self._planned_evaluations = planned_evaluations(job)
         self.noise: tuple[tuple[float, float], ...] = ()
-        """The distinct (sigma, rate) of the job's ledger entries, known from the preflight on. Other threads read it.
-        """
+        """The distinct (sigma, rate) of the job's ledger entries, first set by `preflight`. Other threads read it."""
 
     def preflight(self, slots: Iterable[int]) -> list[str]:
-        """Return the reasons why the rest of the job does not fit the budgets of these slots' data, or [] if it does."""
+        """Check before training starts that the rest of the job fits the budgets of these slots' data.
+
+        Return the reasons why it does not, or [] if it does.
+        """
         try:
             for slot in slots if (dp := self._job.privacy.dp) else ():
                 assert dp
@@ -133,6 +142,7 @@ class PrivacyGuard:
         return []
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
+        """Run an op with the secrets, the noise and the ledger entries that it needs."""
         job, dp = self._job, self._job.privacy.dp
         if self._method.op(op).secrets:
             inputs = {**inputs, "secrets": self._secrets}
@@ -148,7 +158,7 @@ class PrivacyGuard:
             }
         elif dp and op == "evaluate_local":
             return {}, self._evaluate(dp, task, inputs, params)
-        elif dp and dp.unit == "node" and op == "combine":
+        elif dp and dp.unit == "node" and op == "combine":  # the server's aggregation of a round's updates
             expected_updates = (
                 self._roster_size if job.participation is None else job.participation.sample_size(self._roster_size)
             )
@@ -248,7 +258,10 @@ class PrivacyGuard:
         return digest.digest()
 
     def _training_entry(self, dp: DifferentialPrivacy, slot: int, round_number: int) -> LedgerEntry:
-        """Return the ledger entry of one training. Sampling nodes amplifies nothing, because it is public who trains."""
+        """Return the ledger entry of one training.
+
+        Client sampling gives no privacy amplification, because it is public which nodes train.
+        """
         rate, steps = self._backend.poisson_schedule(slot) if dp.unit == "row" else (1.0, 1)
         sigma = noise_multiplier(
             dp.epsilon, dp.delta, rate, steps * self._planned_trainings, tuple(self._planned_evaluations.values())
@@ -288,13 +301,16 @@ class PrivacyGuard:
         self.noise = tuple(dict.fromkeys([*self.noise, *((each.sigma, each.sample_rate) for each in charges)]))
 
     def _fits_job_budget(self, dp: DifferentialPrivacy, entries: list[LedgerEntry], entry: LedgerEntry) -> bool:
-        """Whether the entry fits its share of ε. Trainings, evaluations and the final evaluation each have their own."""
+        """Whether the entry fits its share of ε.
+
+        Trainings, evaluations and the final evaluation each have their own share.
+        """
         if entry.purpose == "training":
             return self._committed_epsilon(dp, [*entries, entry]) <= dp.epsilon
         return len(self._entries_of_job(entries, entry.purpose)) < self._planned_evaluations[entry.purpose].steps
 
     def _committed_epsilon(self, dp: DifferentialPrivacy, entries: list[LedgerEntry]) -> float:
-        """Return the ε of the job's trainings so far and of all its evaluations, which count as spent from the start."""
+        """Return the ε of the job's trainings so far and of all planned evaluations, which count as already spent."""
         return compute_epsilon(
             [*(each.charge for each in self._entries_of_job(entries, "training")), *self._planned_evaluations.values()],
             dp.delta,
@@ -334,4 +350,5 @@ def _save_evaluation(log: TaskLog, evaluation: _SavedEvaluation) -> None:
     record_number = max(log.entry_numbers(), default=-1) + 1
     if not log.append(record_number, msgspec.msgpack.encode(evaluation)):
         raise OpError("privacy.dp: an evaluation cannot be saved; check the space and the owner of the state folder")
+    # Each evaluation has two records, one with its noise and one with its result.
     log.trim(record_number + 1 - 2 * CACHED_RESULTS)

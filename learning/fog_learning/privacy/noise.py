@@ -1,7 +1,7 @@
-"""Secret random numbers from a stream cipher.
+"""Secret random numbers from a stream cipher, for differential privacy noise and secure aggregation.
 
 The job's seed is public, so nothing that protects data may be derived from it. This module imports only numpy and
-cryptography, because it also runs in the environment of a user's Learner.
+cryptography, because it also runs in the Python environment of a user's own training code.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ BLOCK_VALUES = 1 << 16
 
 
 class DpSgdMechanism(NamedTuple):
-    """The parameters of one DP-SGD training that the node's privacy ledger has recorded.
+    """The parameters of one DP-SGD training that the node has recorded in its ledger of spent privacy budget.
 
-    `sigma` is the noise multiplier, `rate` the probability that a row is in a batch, and `clip` the largest norm of a
-    row's gradient. If `rate` and `sigma` are 0, the training reads no row.
+    `sigma` is the noise multiplier, `rate` the probability that a row (training example) is in a batch, and `clip`
+    the largest norm of a row's gradient. If `rate` and `sigma` are 0, the training reads no row.
     """
 
     sigma: float
@@ -34,8 +34,9 @@ class DpSgdMechanism(NamedTuple):
 
 
 def dry_run_mechanism(rate: float, steps: int) -> DpSgdMechanism:
-    """Return a mechanism that no ledger records and whose key is no secret, so all that it computes must be thrown
-    away.
+    """Return the parameters for a test run of DP-SGD.
+
+    No ledger records it and its key is no secret, so all that it computes must be thrown away.
     """
     return DpSgdMechanism(sigma=1.0, rate=rate, steps=steps, clip=1.0, key="00" * 32)
 

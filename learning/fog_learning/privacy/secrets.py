@@ -1,4 +1,7 @@
-"""The secrets that a node passes to an op which is declared with `Op.secrets`."""
+"""The keys and secret randomness that a node passes to computations such as those of secure aggregation.
+
+An op (a named tensor computation) gets them as an input only if it is declared with `Op.secrets`.
+"""
 
 from __future__ import annotations
 
@@ -21,4 +24,4 @@ class NodeSecrets(Struct, frozen=True):
     has_aes_instructions: bool = True
     """Whether the processor has AES instructions."""
     max_row_share: float | None = None
-    """The largest share of the rows in a secure sum that the node's policy allows it to hold."""
+    """The largest fraction of the training rows behind a securely aggregated sum that this node agrees to supply."""

@@ -1,7 +1,8 @@
-"""The file that holds a base, which is a pretrained network without a head. Does not import torch.
+"""Define, find and read the file that holds a base, which is a pretrained network without a head.
 
-It is a safetensors file with the checkpoint's tensors under their original names. One extra tensor holds a
-`BaseDescription` as JSON.
+A job that fine-tunes a Hugging Face model sends it to the nodes as this one file. It is a safetensors file with the
+checkpoint's tensors under their original names. One extra tensor holds a `BaseDescription` as JSON. This module does
+not import torch.
 """
 
 from __future__ import annotations
@@ -49,13 +50,15 @@ class BaseDescription(Struct, frozen=True):
     width: Annotated[int, Meta(ge=0, le=1 << 16)] = 0
     """The number of features that the base produces for one example."""
     provenance: Provenance | UnsetType = UNSET
-    """Only in a base that is packed for a registry. A simulation's base has none, so that any machine can pack the same
-    bytes again.
+    """Where the checkpoint came from, and its licence.
+
+    It is only set in a file that is made for the coordinator's model registry. A simulation's file has none, so that
+    any machine can produce the same bytes again.
     """
 
 
 def base_cache() -> FolderFileStore:
-    """Return the store of bases that were packed or pulled on this machine, for simulations and loading results."""
+    """Return the cache of base files that were made or downloaded on this machine, for simulating and loading."""
     return FolderFileStore(
         Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")) / "foglearn" / "bases"
     )
@@ -74,7 +77,11 @@ def file_matches(file: Path, expected: StoredFile) -> bool:
 
 
 def find_base(section: Pretrained, files: Mapping[str, str]) -> Path:
-    """Find the exact base file with which a job was submitted. `files` maps names of weights to their paths.
+    """Find the exact base file with which a job was submitted.
+
+    Args:
+        section: The job's `model` section. Its `pinned` holds the digest that was recorded at submission.
+        files: The paths of weight files that the caller supplies, by model name.
 
     Raises:
         ConfigError: The file is not on this machine.

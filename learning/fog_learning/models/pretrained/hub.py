@@ -1,4 +1,7 @@
-"""Find a checkpoint's files in a folder or on the Hugging Face Hub. Pickles and code are never fetched or opened."""
+"""Find a pretrained checkpoint's files in a folder or on the Hugging Face Hub, for a job that fine-tunes it.
+
+Pickles and code are never fetched or opened.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +46,8 @@ class HubCheckpoint:
                 "as its save_pretrained writes it"
             )
         self.folder, self.config = config.parent, _read_json_object(config)
-        self._revision, self._model_exists = self.folder.name, True  # pin the commit, so that all files match
+        # The hub's cache names the folder after the commit. Pin that commit, so that all files match.
+        self._revision, self._model_exists = self.folder.name, True
 
     def fetch_file(self, name: str) -> Path | None:
         """Return a file's local path, downloading it if necessary, or None if the checkpoint has no such file."""
@@ -79,8 +83,9 @@ class HubCheckpoint:
         return files
 
     def provenance(self) -> Provenance | UnsetType:
-        """Return the commit on the hub, and the licence that the model card names. UNSET for a folder whose card names
-        none.
+        """Return the commit on the hub, and the licence that the model card names.
+
+        Return UNSET for a folder whose card names no licence.
         """
         try:
             card = _card_metadata(self.fetch_file("README.md"))
@@ -124,6 +129,7 @@ class HubCheckpoint:
         return None if found is None else found.size or 0
 
     def _call_hub(self, request: Callable[[], Any]) -> Any:
+        """Make a request to the hub, and translate its errors. Return None if the file does not exist."""
         from huggingface_hub import constants, errors
 
         try:
@@ -134,7 +140,7 @@ class HubCheckpoint:
             raise ConfigError(
                 f"{self._source} is gated; accept its terms on the hub, and set HF_TOKEN to your token"
             ) from None
-        except Exception as error:  # also those of the hub's HTTP client
+        except Exception as error:  # the hub's HTTP client has exception types of its own
             if isinstance(error, errors.HFValidationError) or getattr(
                 getattr(error, "response", None), "status_code", 0
             ) in (401, 403, 404):

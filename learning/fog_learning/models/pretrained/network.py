@@ -1,4 +1,9 @@
-"""The torch modules of a pretrained model, built from its base file using only locally installed code."""
+"""Build the torch modules with which a node fine-tunes a pretrained `transformers` model.
+
+The pretrained network, called the base or backbone, reaches the node as one safetensors file, the base file. Only
+locally installed code is run. A `section` is the job's `model` section, and its `pinned` holds what was recorded about
+the base when the job was submitted, such as its number of features (`width`).
+"""
 
 from __future__ import annotations
 
@@ -91,7 +96,7 @@ class Backbone(nn.Module):
 
 
 class PretrainedNetwork(nn.Module):
-    """A backbone with a new head.
+    """A backbone with a new linear head. `section.train` says what is trained: "head", "lora" or "all".
 
     Its `state_dict` holds only the trained tensors, so the frozen ones (`left_out`) are neither sent nor stored. The
     constructor raises `ConfigError` if the base cannot be used.
@@ -152,7 +157,7 @@ def _add_adapters(model: nn.Module, rank: int) -> None:
 def load_backbone(section: Pretrained, files: Mapping[str, str]) -> Backbone:
     """Build the backbone in evaluation mode from the memory-mapped base file, and test it on one example.
 
-    See `find_base` for `files`. Raise `ConfigError` if the base is missing or unusable.
+    `files` maps model names to the paths of weight files. Raise `ConfigError` if the base is missing or unusable.
     """
     file = find_base(section, files)
     description = read_description(file, section.source)

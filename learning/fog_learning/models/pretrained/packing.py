@@ -1,4 +1,8 @@
-"""Pack a checkpoint into a single base file, on the operator's machine. Imports torch and transformers."""
+"""Pack a Hugging Face checkpoint into the single file that is sent to the nodes which fine-tune it.
+
+That "base file" holds the pretrained weights, and a description of the architecture and of how inputs are prepared.
+This runs on the machine that submits the job, and imports torch and transformers.
+"""
 
 from __future__ import annotations
 

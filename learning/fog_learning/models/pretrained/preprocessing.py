@@ -1,4 +1,8 @@
-"""Reproduce an image processor of `transformers` with Pillow alone, by comparing candidates on test images."""
+"""Reproduce an image processor of `transformers` with Pillow alone, by comparing candidates on test images.
+
+This is done once for a pretrained model, so that nodes can prepare its images from a few plain settings: how to resize
+and crop, and the normalisation (pixels - shift) / divide.
+"""
 
 from __future__ import annotations
 
@@ -45,6 +49,7 @@ def infer_preprocessing(processor: Any) -> Preprocessing:
 
 
 def _candidates(settings: dict[str, Any], height: int, width: int) -> Iterator[ImageInput]:
+    """Yield the ways of resizing and cropping to height x width that the processor's `settings` may mean."""
     size, resample = settings.get("size") or {}, get_args(Resample)[int(settings.get("resample", 2))]
     resized_height, resized_width = (size.get(key) or size.get("shortest_edge") or 0 for key in ("height", "width"))
     crop_fraction = settings.get("crop_pct") or 0.875

@@ -1,8 +1,10 @@
-"""The two specs of a pretrained model. Does not import torch.
+"""Describe a fine-tuned pretrained model as a `ModelSpec`, an architecture as plain data. Does not import torch.
 
-A job with `train: head` trains only a linear model, whose inputs are the features of the pretrained base. All other
-jobs, and any model that is loaded or exported, use the full network, which takes pixels or token ids. The head's
-tensors have the same names in both.
+The model is a pretrained network, the base, with a new linear head, and it has two specs. A job with `train: head`
+trains only a linear model, whose inputs are the features of the base. All other jobs, and any model that is loaded or
+exported, use the full network, which takes pixels or token ids. The head's tensors have the same names in both.
+
+A `section` is the job's `model` section. Its `pinned.width` is the number of features that the base produces.
 """
 
 from __future__ import annotations
@@ -32,7 +34,10 @@ def full_network_spec(section: Pretrained, classes: int) -> ModelSpec:
 
 
 def is_full_pretrained_network(spec: ModelSpec) -> bool:
-    """Whether `full_network_spec` has made it. A module of the registry may have the same name."""
+    """Whether `full_network_spec` made this spec.
+
+    A user's module that is `shipped` to the nodes from the model registry may have the same factory name.
+    """
     return spec.factory == PRETRAINED and spec.shipped is None
 
 

@@ -1,8 +1,12 @@
-"""Both ends of the channel that carries models and updates in asynchronous rounds (ADR 82).
+"""Decide how models and updates travel in asynchronous federated learning (FedBuff): in full, or compressed.
 
-A channel is plain or compressed, and the docstrings of the plain classes describe the interface. A *call* asks a
-trainer for the update of its next *local round*, which each trainer counts separately. A *receipt* tells a trainer
-which of its updates have counted. Nothing here does I/O.
+The server and each trainer hold one end of a *channel*, so that their own logic is the same in both cases. The
+docstrings of the plain classes describe the interface. Nothing here does I/O. Methods return ops (`RunOp`, a request
+for a named tensor computation), and tensors appear only as references (`Ref`).
+
+A trainer is identified by its *slot*, the number of its part of the data. A *call* is the server's message that asks it
+for the update of its next *local round*, which each trainer counts separately. With compression, a model is identified
+by its digest, and a *receipt* tells a trainer which of its updates were aggregated, for its error feedback.
 """
 
 from __future__ import annotations
@@ -37,13 +41,16 @@ class PlainBufferServerChannel(PlainServerChannel):
 
     @property
     def up_scheme_name(self) -> str | None:
-        """The name of the updates' compression scheme, which the op `advance` needs."""
+        """The name of the updates' compression scheme, which the aggregation needs to decode them."""
         return None
 
     def call(
         self, slot: int, local_round: int, bases: ModelVersions, weights: Ref
     ) -> LocalRoundCall | CodedLocalRoundCall:
-        """Return the call for a trainer's local round. `weights` is the model of the last version in `bases`."""
+        """Return the call for a trainer's local round.
+
+        `bases` lists the model versions from which it may train, and `weights` is the model of the last one.
+        """
         return LocalRoundCall(local_round, bases, weights)
 
     def evaluation_model(self, weights: Ref, held_digest: int) -> ModelDelivery:
@@ -58,14 +65,17 @@ class PlainBufferServerChannel(PlainServerChannel):
         """Record that a trainer's update has arrived, whether or not it will count."""
 
     def check_update_op(self, update: LocalRoundUpdate, template: Ref, tag: Tag) -> RunOp:
-        """Return the op that fails unless the update fits the server's weights."""
+        """Return the op that fails unless the update fits `template`, the server's weights."""
         return RunOp("vet", {"add": update.change, "like": template}, tag)
 
     def count_update(self, slot: int, update: LocalRoundUpdate) -> None:
         """Record that the update counts, for the receipt in the trainer's next call."""
 
     def order_commands(self, commands: list[Command]) -> list[Command]:
-        """Return the commands of one step in the order that keeps models out of replicas (see `rebuilds_models`)."""
+        """Order the server's commands for one event so that no model gets into its checkpoint's replica.
+
+        A replica is a copy of the checkpoint on another node. With compression, it leaves out the models.
+        """
         return commands
 
 
@@ -88,7 +98,7 @@ class CompressedBufferServerChannel(CompressedServerChannel, PlainBufferServerCh
         return self.main_reference.delivery_since(held_digest)
 
     def request_full_model(self, slot: int) -> bool:
-        """Arrange for the trainer to get the full model, at most once for each update."""
+        """Arrange for the trainer to get the full model, at most once for each update. Digest 0 means no model."""
         held_digest = self.held_digests.get(slot, self.broadcast_digest)
         self.held_digests[slot] = 0
         return held_digest != 0
@@ -122,11 +132,14 @@ class PlainBufferTrainerChannel(PlainClientChannel):
     """Whether the trainer must save a checkpoint before it sends each update."""
 
     def receive(self, call: LocalRoundCall | CodedLocalRoundCall) -> ModelDelivery | UnsetType:
-        """Record a call, and return how `fetch` and `encode` identify its model. UNSET means by the weights themselves."""
+        """Record a call, and return how the inherited `fetch` and `encode` identify its model.
+
+        UNSET means that they are given the weights themselves.
+        """
         return UNSET
 
     def on_fetched(self, event: OpCompleted) -> None:
-        """Handle the result of an op that `fetch` returned."""
+        """Handle the result of an op from `fetch`, which reconstructs the model of a call."""
 
     def on_fetch_failed(self, model: CallModel) -> bool:
         """Record that an op from `fetch` has failed, and return whether a full model would help."""
@@ -167,7 +180,7 @@ _PLAIN_TRAINER: Final = PlainBufferTrainerChannel()
 
 
 class ServerWithChannel(Machine, kw_only=True):
-    """The base of the server, which stores the state of its channel."""
+    """The base class of the server's state machine, which stores the state of its channel."""
 
     compressed: CompressedBufferServerChannel | None = field(default=None, name="coding")
 
@@ -181,7 +194,7 @@ class ServerWithChannel(Machine, kw_only=True):
 
 
 class TrainerWithChannel(Machine, kw_only=True):
-    """The base of a trainer, which stores the state of its channel."""
+    """The base class of a trainer's state machine, which stores the state of its channel."""
 
     compressed: CompressedBufferTrainerChannel | None = field(default=None, name="coding")
 

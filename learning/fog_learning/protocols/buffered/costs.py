@@ -1,7 +1,11 @@
-"""Estimates of the computation, memory and traffic that asynchronous rounds need.
+"""Estimate the computation, memory and traffic of asynchronous federated learning (FedBuff, Nguyen et al. 2022).
 
-They start from the estimates for a synchronous star, and use the cost model of `fog_learning.core.costs.demands` with
-one round as its cycle.
+The requirements are used to place a job on nodes, and the traffic estimate is shown beside the measured bytes. Both
+start from the estimate for synchronous rounds in a star (one server and its trainers), and adjust it. "Up" is from a
+trainer to the server, and "down" the other way.
+
+Throughout, `plan` holds the method's settings and `spec` the model's architecture. `slots` is the number of nodes with
+data, of which `job.held_out` never train.
 """
 
 from __future__ import annotations
@@ -33,7 +37,7 @@ def _equivalent_synchronous_job(job: JobFile, buffer_size: int) -> JobFile:
 def _model_bytes(
     job: JobFile, plan: StarSettings, spec: ModelSpec, buffer_size: int
 ) -> tuple[float, tuple[float, float] | None]:
-    """Return the full size of the averaged blocks, and their compressed (up, down) sizes if the job compresses."""
+    """Return the full size of the averaged layers, and their compressed (up, down) sizes if the job compresses."""
     full_bytes = float(shared_parameter_count(spec, plan.layers) * value_bytes(job))
     return full_bytes, link_bytes(job, spec, buffer_size, plan.layers)
 
@@ -70,7 +74,9 @@ def requirements(
 ) -> tuple[Requirements, ...]:
     """Return the requirements of the job. The tuple has one item, because the job can only run in one way.
 
-    `slots` is the number of trainers, each of which may have an update waiting at the server.
+    `synchronous` is the method's synchronous form, whose `demands` function returns its requirements. Their `cycle`
+    holds the phases of one round: the trainers' work, and then the server's. Memory is counted in copies of the model,
+    and each trainer may have an update waiting at the server.
     """
     assert job.rounds is not None
     assert synchronous.demands is not None
@@ -136,6 +142,8 @@ def traffic(
 
     Each counted update costs a model down and a change up, and each training that was still running after the last
     round costs a model. A federated evaluation sends a model to each trainer, which is uncompressed the first time.
+
+    `stored` is passed on to the synchronous estimate. The result's `formula_bytes` is the estimated total.
     """
     assert job.rounds is not None
     if not records:

@@ -1,11 +1,15 @@
-"""Buffered asynchronous aggregation (FedBuff, Nguyen et al. 2022; ADR 42).
+"""Give a federated averaging method an asynchronous variant (FedBuff, Nguyen et al. 2022).
 
-This is a star whose rounds close as soon as any nodes have sent `rounds.buffer` updates. The server *calls* each
-trainer for one *local round* at a time, by sending its newest model. The trainer answers with the change that its
-training made. A round takes the first updates in the buffer, and adds server_lr · Σ n (1 + s)^-½ change / Σ n to the
-model. Here n is an update's number of examples, and s is the number of rounds that have closed since its *base*, the
-model that it began from. The trainers of these updates are called again only after the round's checkpoint, so a round
-never holds two updates from one slot (one trainer's share of the data).
+A method's descriptor (`Method`) lists its roles, such as server and trainer, their messages, and their ops, which are
+the tensor computations that the roles' state machines request by name. This module derives the asynchronous descriptor
+from that of a star method, which has one server and synchronous rounds.
+
+An asynchronous round closes as soon as any nodes have sent `rounds.buffer` updates. The server *calls* each trainer for
+one *local round* at a time, by sending its newest model. The trainer answers with the change that its training made. A
+round takes the first updates in the buffer, and adds server_lr · Σ n (1 + s)^-½ change / Σ n to the model. Here n is an
+update's number of examples, and s is the number of rounds that have closed since its *base*, the model that it began
+from. The trainers of these updates are called again only after the round's checkpoint, so a round never holds two
+updates from one slot (one trainer's numbered part of the data).
 
 An update is identified by its slot and local round. It counts if that local round is open and its base is one that the
 server sent for it. Its arrival ends the local round, whether it is counted or refused. If either side restarts, the
@@ -21,10 +25,11 @@ or a custom strategy treats the result of `advance` as the round's mean, and com
 | difference | trained, base        |                                              | change          |               |
 | advance    | weights, add0, add1… | rule, byzantine, clip, updates, n0, factor0… | weights, add0?… | bytes, median |
 
-The other ops are those of `fog_learning.protocols.star.descriptor`, and `train` gets the local round as its round. A
-trainer runs the same `TrainerOps` as in the method's synchronous form, so a personalised state develops on its node
-from one local round to the next. With compression, `code_update` replaces `difference`, and `expand_update` replaces
-`vet`, the op that validates an update (`fog_learning.compression.channel`).
+`advance` applies the changes add0, add1…, which have n0… examples and the staleness weights factor0…. The other ops are
+those of `fog_learning.protocols.star.descriptor`, and `train` gets the local round as its round. A trainer runs the
+same `TrainerOps` as in the method's synchronous form, so a personalised state develops on its node from one local round
+to the next. With compression, `code_update` replaces `difference`, and `expand_update` replaces `vet`, the op that
+validates an update (`fog_learning.compression.channel`).
 """
 
 from __future__ import annotations
@@ -82,6 +87,8 @@ def asynchronous_variant(method: Method, *ops: Op) -> Method:
     return replace(
         method,
         source="Nguyen et al. 2022, Algorithm 1",
+        # The server may run on any node ("free"), needs no torch (`light`), and has its checkpoints replicated
+        # (`stateful`). There is one trainer on the node of each slot.
         roles=(
             Role(SERVER, BufferServer, bound="free", light=True, stateful=True, talks_to=("trainer", EVALUATOR)),
             Role("trainer", BufferTrainer, bound="slot", talks_to=(SERVER,)),
@@ -105,7 +112,7 @@ def asynchronous_variant(method: Method, *ops: Op) -> Method:
             *compression.OPS,
             *ops,
         ),
-        summed="",
+        summed="",  # a simulated radio cell cannot add these updates over the air
         build=partial(build, method),
         check=partial(check, method),
         demands=partial(costs.requirements, method),
@@ -114,7 +121,11 @@ def asynchronous_variant(method: Method, *ops: Op) -> Method:
 
 
 def build(synchronous: Method, job: JobFile, plan: StarSettings, peer: Peer) -> Machine:
-    """Build the state machine for one task. A trainer takes its ops from the `synchronous` method's trainer."""
+    """Build the state machine for `peer`, one instance of a role. `plan` holds the method's settings.
+
+    A trainer takes its ops from the `synchronous` method's trainer. If only some layers are averaged, their names are
+    added to the ops' params (`numbers`).
+    """
     if peer.role == EVALUATOR:
         return Evaluator()
     layers = ",".join(plan.layers)
@@ -136,6 +147,7 @@ def build(synchronous: Method, job: JobFile, plan: StarSettings, peer: Peer) -> 
 
 
 def build_server(job: JobFile, plan: OptimizerSettings, peer: Peer) -> BufferServer:
+    """Build the server. Its `StrikeCounter` excludes a node after too many refused updates."""
     assert job.rounds is not None
     return BufferServer(
         job.rounds,

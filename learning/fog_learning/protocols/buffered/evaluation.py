@@ -1,11 +1,15 @@
-"""Federated evaluation during asynchronous rounds, for both the server and the trainers.
+"""Federated evaluation during asynchronous rounds (FedBuff), for both the server and the trainers.
 
-The trainers never hold the same model, so the server sends the model of an evaluated round to all of them, and pools
-their answers. No round waits for that. With compression the server's reference model is evaluated, and is sent as the
-changes since the previous evaluation.
+The trainers never hold the same model, so the server sends the model of an evaluated round to all of them in a request
+(a *call*), and pools their answers. No round waits for that. With compression, the model is evaluated as trainers
+reconstruct it, and is sent as the changes since the previous evaluation.
 
-A trainer evaluates with the personalised state that it has when the request (a *call*) arrives. The last evaluation
-includes `adaptation`, and the slots (shares of the data) that it held out from training.
+A trainer has a slot, the number of its part of the data, and a task name, to which messages are addressed. It evaluates
+with the personalised state that it has when the call arrives. If the job has `adaptation`, the last evaluation also
+scores the model after a few steps of local fine-tuning, and includes the slots that were held out from training.
+
+The classes are parts of state machines. They do no I/O, but return commands such as `Send` and `RunOp`, which runs an
+op (a named tensor computation). An op's outcome comes back as an event with the op's tag. A `Ref` refers to tensors.
 """
 
 from __future__ import annotations
@@ -87,6 +91,7 @@ class ServerEvaluations(Struct):
     def begin(
         self, call: EvaluationCall, weights: Ref, tasks: Mapping[int, str], now: float, is_last_round: bool
     ) -> list[Command]:
+        """Open an evaluation and send its call. `tasks` holds the task names of the live trainers, by slot."""
         self.pending.append(OpenEvaluation(call, weights, now, held_out=0 if is_last_round else self.held_out))
         self.digest = call.model.digest
         return [
@@ -193,6 +198,7 @@ class TrainerEvaluations(Struct, omit_defaults=True):
     follower: ModelFollower = field(default_factory=ModelFollower)
     """Reconstructs the evaluated models from compressed changes. They differ from the models that are trained from."""
     ops: TrainerOps | UnsetType = UNSET
+    """The names of the method's ops (`rate` is the one that evaluates), and their extra params (`numbers`)."""
     adaptation: Adaptation | UnsetType = UNSET
     last_round: int = field(default=0, name="last")
     """The job's last round if its evaluation is special (personalised, adapted or private), and otherwise 0."""
@@ -211,9 +217,13 @@ class TrainerEvaluations(Struct, omit_defaults=True):
         )
 
     def step(self, event: Event, state: Ref | None) -> list[Command]:
-        """Handle any event of the trainer. `state` is its personalised state, or a Learner's `round.state`."""
+        """Handle any event of the trainer.
+
+        `state` is its personalised state, or whatever a user's training code keeps between rounds. The ops get it as
+        their input "own". The tag of each op is its kind, followed by the `_call_key`.
+        """
         match event:
-            case Restored():  # the server asks a new instance again
+            case Restored():  # after a restart, the server repeats its calls
                 self.running, self.adapted_metrics = [], {}
             case Delivered(sender, EvaluationCall() as call) if sender == SERVER and not self._find_call(
                 _call_key(call)
@@ -286,4 +296,5 @@ class TrainerEvaluations(Struct, omit_defaults=True):
 
 
 def _call_key(call: EvaluationCall) -> tuple[int, str, int]:
+    """Identify a call by its model's round, the hash of the updates in that model (`branch`), and its digest."""
     return call.base.version, call.base.branch, call.model.digest

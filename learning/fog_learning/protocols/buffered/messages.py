@@ -1,7 +1,8 @@
-"""Messages of asynchronous rounds, whose protocol is described in `fog_learning.protocols.buffered.descriptor`.
+"""The messages between the server and the trainers in asynchronous federated learning (FedBuff).
 
-A *local round* ("turn" on the wire) is one training of one trainer, and each trainer counts its own. Its *base* is the
-server's model from which it begins.
+A *local round* ("turn" on the wire) is one training of one trainer, and each trainer counts its own. The server opens
+it with a *call*. Its *base* is the server's model from which it begins. An update *counts* if the server aggregates it.
+Tensors travel apart from the messages, which hold references (`Ref`) to them. `descriptor.py` describes the protocol.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from fog_learning.compression.messages import ModelDelivery, Receipt, UpdateId
 
 SERVER: Final = "server"
 MAX_BASES: Final = 4
+"""How many models the server accepts as the base of one local round. A repeated call may add a newer one."""
 
 
 class ModelVersion(Struct, frozen=True, array_like=True):
@@ -57,6 +59,7 @@ class CodedLocalRoundCall(CatchUpMessage, frozen=True, tag="CodedTurnCall"):
 
     @property
     def is_catch_up(self) -> bool:
+        """Whether this brings the full model to a trainer that is new or behind. Such bytes are counted separately."""
         return self.model.full_model is not None
 
 
@@ -80,6 +83,7 @@ class LocalRoundUpdate(Struct, frozen=True, tag="TurnUpdate", omit_defaults=True
     digest: NonNegativeInt = 0
     """With compression, the digest of the base as the trainer reconstructed it."""
     update_id: UpdateId | None = field(default=None, name="stamp")
+    """With compression, the ID by which a later receipt names this update."""
     metrics: Metrics | UnsetType = UNSET
     """The further training metrics of a Learner (user code), named `train_NAME`."""
 
@@ -109,7 +113,8 @@ class EvaluationCall(Struct, frozen=True, tag="EvaluationCall"):
 class EvaluationAnswer(Struct, frozen=True, tag="EvaluationAnswer", omit_defaults=True):
     """A trainer's answer to the EvaluationCall with this `base` and `digest`.
 
-    `metrics` has the form of `core.evaluation_sums`. If it is empty, `reason` tells the user why.
+    `metrics` is a partial result that the server pools with the others (`core.evaluation_sums`). If it is empty,
+    `reason` tells the user why.
     """
 
     base: ModelVersion
@@ -117,5 +122,4 @@ class EvaluationAnswer(Struct, frozen=True, tag="EvaluationAnswer", omit_default
     metrics: Metrics = field(default={}, name="part")
     reason: Text = field(default="", name="why")
     needs_full_model: bool = field(default=False, name="behind")
-    """Whether the call's changes apply to no model that the trainer holds. The server then sends the full model, once.
-    """
+    """Whether the call's changes apply to no model that the trainer holds. The server then sends it in full, once."""

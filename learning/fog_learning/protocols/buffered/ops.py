@@ -1,8 +1,11 @@
-"""The arithmetic of asynchronous rounds (Nguyen et al. 2022, Algorithms 1 and 2).
+"""The arithmetic of buffered asynchronous aggregation (FedBuff, Nguyen et al. 2022, Algorithms 1 and 2).
 
-`difference` computes a trainer's change to a model, and `advance` applies a buffer of such changes. Tensors that no
-gradient changes, such as running statistics and counters, are sent as values and averaged, because stale differences
-could make a variance negative.
+The two public functions are ops: tensor computations that a job's state machines request by name. Each takes named
+tensor `inputs` and scalar `params`, and returns named outputs and metrics.
+
+`difference` computes a trainer's change to a model, and `advance` applies a buffer of such changes on the server.
+Tensors that no gradient changes, such as running statistics and counters, are sent as values and averaged, because
+stale differences could make a variance negative.
 """
 
 from __future__ import annotations
@@ -39,10 +42,12 @@ def difference(backend: ArrayBackend, task: str, inputs: dict[str, Any], params:
 def advance(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Return the next `weights`, by aggregating the models weights + factor{i} · add{i}.
 
-    The param `updates` is the number of changes add{i}, which the op `vet` has already validated. With the rule "mean"
-    the result is weights + Σ n{i} · factor{i} · add{i} / Σ n{i}, summed in float64 in the order of i. Other rules and
-    their params are those of `combine`. The rule "each" also returns the single models as add{i}, for a custom
-    strategy. If the changes are compressed, the param `allowed` names their scheme.
+    The inputs add{i} are the trainers' changes, which are already validated, and the param `updates` is their number.
+    n{i} is a change's number of examples, and factor{i} is the server's learning rate, discounted for staleness. With
+    the rule "mean" the result is weights + Σ n{i} · factor{i} · add{i} / Σ n{i}, summed in float64 in the order of i.
+
+    Robust rules, such as the median, are left to `combine`. The rule "each" also returns the single models as add{i},
+    for a custom strategy. If the changes are compressed, the param `allowed` names their scheme.
 
     Raises:
         OpError: The result is not finite.
@@ -57,6 +62,7 @@ def advance(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Ar
         client_models = {
             f"add{i}": _apply_changes(backend, old_weights, [changes[i]], [1.0], [factors[i]]) for i in range(count)
         }
+        # "like" is the model that the others must match, and "without" lists the layers that they lack.
         outputs, metrics = combine(backend, task, {"like": old_weights, **client_models}, {**params, "without": ""})
         return outputs | (client_models if params["rule"] == "each" else {}), metrics
     examples = [float(params[f"n{i}"]) for i in range(count)]

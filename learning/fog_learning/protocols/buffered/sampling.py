@@ -1,6 +1,7 @@
-"""Client sampling in asynchronous rounds.
+"""Client sampling in asynchronous federated learning (FedBuff, Nguyen et al. 2022).
 
-Here `participation` is the number of nodes that train at the same time, which FedBuff calls the concurrency.
+Here the job's `participation` is the number of nodes that train at the same time, which FedBuff calls the concurrency.
+A node is identified by its slot, the number of its part of the training data.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from fog_learning.job.sections import JobFile
 
 
 class ConcurrencySampler(Struct):
-    """Chooses idle slots (trainers' shares of the data) to train whenever fewer than the wanted number do.
+    """Chooses idle slots to train whenever fewer than the wanted number do.
 
     The job's sampling rule ranks the slots as in synchronous rounds, with the number of the draw as the round.
     """
@@ -25,7 +26,7 @@ class ConcurrencySampler(Struct):
     standings: dict[int, SlotSamplingStats] = field(default_factory=dict)
     """The sampling statistics of all slots so far, if the rule uses them."""
     drawn_at: dict[int, float] = field(default_factory=dict)
-    """The job time at which each slot was drawn, until it answers. It is only kept if the rule uses response times."""
+    """When each slot was drawn, in seconds of the job, until it answers. Only kept if the rule uses response times."""
 
     @classmethod
     def from_job(cls, job: JobFile) -> ConcurrencySampler | UnsetType:

@@ -1,8 +1,12 @@
-"""The server of asynchronous rounds (FedBuff).
+"""The server of buffered asynchronous federated learning (FedBuff, Nguyen et al. 2022).
 
-`fog_learning.protocols.buffered.descriptor` describes the protocol and its ops (named tensor computations). A *slot* is
-the numbered share of the data that one trainer holds. A *local round* is one training of one slot, and its *base* is
-the model from which it begins. To *call* or *invite* a trainer is to send it a base and ask for an update.
+The server is a state machine without I/O, which takes events and returns commands. One such command runs an *op*, a
+named tensor computation, whose outcome comes back as an event with the op's tag. Tensors appear only as references
+(`Ref`). In ops and round records, the field `numbers` holds the params or the metrics.
+
+A trainer has a *slot*, the number of its part of the data, and a *task* name, to which messages are addressed. A *local
+round* is one training of one slot, and its *base* is the model from which it begins. To *call* or *invite* a trainer is
+to send it a base and ask for an update. `descriptor.py` describes the protocol and its ops.
 """
 
 from __future__ import annotations
@@ -92,14 +96,15 @@ class LocalRoundTable(Struct):
         self.slot_by_task[peer.task], self.live[peer.slot] = peer.slot, True
 
     def remove(self, slot: int) -> None:
-        """Remove a trainer that has left or is excluded. Its local round stays open, since its update may be in
-        transit.
+        """Remove a trainer that has left or is excluded.
+
+        Its local round stays open, since its update may be in transit.
         """
         for group in (self.live, self.training, self.errors_by_slot):
             group.pop(slot, None)
 
     def invite(self, slot: int, base: ModelVersion) -> LocalRound:
-        """Record that a live trainer is asked to train from `base`. A training that it has already begun still counts."""
+        """Record that a live trainer is asked to train from `base`. A training already begun still counts."""
         local_round = self.by_slot[slot]
         if base not in local_round.bases:
             local_round.bases = (*local_round.bases[: MAX_BASES - 1], base)
@@ -245,13 +250,14 @@ _OP_DESCRIPTIONS: Final = {
     "rated": "the evaluation",
     **SERVER_OP_DESCRIPTIONS,
 }
+"""How an error message names a failed op, by the first item of the op's tag."""
 
 
 class BufferServer(ServerWithChannel):
     """Runs asynchronous rounds: it checks each update on arrival, and computes a new model whenever it has enough.
 
-    The server is a pure state machine, whose `channel` decides how models and updates travel. It has no phase field.
-    Its phases follow from its state:
+    Its `channel` decides whether models and updates travel in full or compressed. The server has no phase field. Its
+    phases follow from its state:
 
     - Starting: `weights` is None. Once the initial weights exist, the server saves checkpoint 0 and calls the trainers.
     - Collecting: each update passes through `unchecked` into `buffer`. This ends when the buffer is full, when the
@@ -269,15 +275,20 @@ class BufferServer(ServerWithChannel):
     - No update counts that is staler than `rounds.max_staleness`.
 
     After a crash the server resumes from a checkpoint, checks the `unchecked` updates again, and repeats its calls,
-    since later messages may be lost. With compression a replica holds no weights, and the channel first rebuilds them.
+    since later messages may be lost. With compression a replica (a checkpoint's copy on another node) holds no weights,
+    and the channel first rebuilds them.
     """
 
     settings: Asynchrony
+    """The job's `rounds` section, in which `buffer` is the number of updates that close a round."""
     round_log: RoundLog = field(name="ledger")
+    """Tracks the open round, and the closed rounds that await their evaluation."""
     aggregation: Aggregation = field(name="rules")
     strikes: StrikeCounter = field(name="conduct")
+    """Counts each node's refused updates, and excludes a node that has too many."""
     deadline_s: float | None = None
     remote_evaluation: RemoteEvaluation | None = field(default=None, name="remote")
+    """Set if a node with data evaluates the model in place of the server."""
     local_rounds: LocalRoundTable = field(default_factory=LocalRoundTable, name="turns")
     weights: Ref | None = None
     base: ModelVersion = ModelVersion(0, "")
@@ -295,14 +306,16 @@ class BufferServer(ServerWithChannel):
     """The last round that had too few updates for the job's aggregation rule."""
     stopping: bool = False
     loss_is_optional: bool | UnsetType = field(default=UNSET, name="learner")
-    """Whether updates may lack a loss. A Learner (user code) chooses its metrics, and differential privacy hides them.
-    """
+    """Whether updates may lack a loss, as with a user's own training code or with differential privacy."""
     first_weights: FirstWeightsRequest | UnsetType = UNSET
+    """Set while the server has to get the initial weights from a trainer, because a user's code creates them."""
     sampler: ConcurrencySampler | UnsetType = UNSET
     evaluations: ServerEvaluations | UnsetType = UNSET
+    """Set if the trainers evaluate the model on their own data."""
     strategy: ServerStrategy | UnsetType = UNSET
+    """A server optimiser or a custom strategy, which computes the next model from the round's mean."""
     layers: str | UnsetType = UNSET
-    """The comma-separated names of the model blocks that are averaged. UNSET means all of them."""
+    """The comma-separated names of the layers that are averaged. UNSET means all of them."""
 
     @asks_first_weights
     @evaluated_remotely
@@ -334,7 +347,7 @@ class BufferServer(ServerWithChannel):
             case Joined(peer) if peer.role == "trainer":
                 self._admit_trainer(peer)
                 return [*self._invite_slots([peer.slot]), *self._repeat_evaluation_calls([peer.slot])]
-            # With `in_order`, a new instance is already live and Joined follows, so the task is kept.
+            # The flag is True if the trainer has already restarted. Joined then follows, so the trainer is kept.
             case Left(peer, False) if peer.role == "trainer":
                 self.local_rounds.remove(peer.slot)
             case Delivered(
@@ -391,6 +404,7 @@ class BufferServer(ServerWithChannel):
         return []
 
     def waiting(self, now: float) -> Waiting | None:
+        """Describe what the server is waiting for, for the job's status."""
         if self.first_weights:
             return self.first_weights.waiting()
         if not self._is_open or self.aggregating_count:
@@ -432,7 +446,7 @@ class BufferServer(ServerWithChannel):
         return [*self.round_log.skip_evaluations(), *finish]
 
     def state_for_replica(self) -> Self | None:
-        """Return the state without the models that the channel can rebuild (ADR 40), or None to replicate all of it.
+        """Return the state without the models that the channel can rebuild, or None to replicate all of it.
 
         The job's final weights are always kept.
         """
@@ -483,6 +497,7 @@ class BufferServer(ServerWithChannel):
     # -- trainers --------------------------------------------------------------------------
 
     def _set_roster(self, roster: tuple[Peer, ...]) -> None:
+        """Replace the live trainers with those in `roster`, the list of the job's live tasks."""
         training = list(self.local_rounds.training)
         for slot in list(self.local_rounds.live):
             self.local_rounds.remove(slot)
@@ -523,8 +538,9 @@ class BufferServer(ServerWithChannel):
         return self._call_slots(slot for slot in free_slots if slot in self.local_rounds.training)
 
     def _sample_idle_slots(self, now: float) -> list[Command]:
-        """Call idle slots to fill the vacancies. Once the round has enough updates, they wait for its new model
-        instead.
+        """Call idle slots to fill the vacancies.
+
+        Once the round has enough updates, they wait for its new model instead.
         """
         if (
             not self.sampler
@@ -539,6 +555,7 @@ class BufferServer(ServerWithChannel):
 
     @property
     def _held_out_count(self) -> int:
+        """The number of slots, counted from 0, that never train and only take part in the last evaluation."""
         return self.evaluations.held_out if self.evaluations else 0
 
     @property
@@ -691,6 +708,7 @@ class BufferServer(ServerWithChannel):
         return replace(record, numbers=record.numbers | self.channel.round_metrics)
 
     def _publish_weights(self, weights: Ref, now: float) -> list[Command]:
+        """Close the round with its new model, unless the channel first has to compress that model's change."""
         return self.channel.publish(weights, self.round_log.round) or self._close_round(weights, now)
 
     def _close_round(self, weights: Ref, now: float) -> list[Command]:
@@ -701,6 +719,7 @@ class BufferServer(ServerWithChannel):
         record = self._round_record(arrivals, now)
         for arrival in arrivals:
             self.channel.count_update(arrival.slot, self.buffer.pop(arrival.slot).update)
+        # A model's `branch` is a hash of the updates in it. It tells apart two models of one round after a rollback.
         update_keys = [
             (arrival.update.local_round, (arrival.slot,), arrival.update.base.branch) for arrival in arrivals
         ]
@@ -734,8 +753,9 @@ class BufferServer(ServerWithChannel):
 
     @property
     def _model(self) -> Ref:
-        """The weights that are evaluated and become the result. Trainers can only evaluate the model as they received
-        it.
+        """The weights that are evaluated and become the result.
+
+        With compression, trainers can only evaluate the model as they received it.
         """
         assert self.weights is not None
         return self.channel.as_received(self.weights) if self.evaluations else self.weights

@@ -1,6 +1,9 @@
-"""The trainer of asynchronous rounds (FedBuff).
+"""The trainer (client) of buffered asynchronous federated learning (FedBuff, Nguyen et al. 2022).
 
-`fog_learning.protocols.buffered.descriptor` describes the protocol and its ops (named tensor computations).
+The trainer is a state machine without I/O, which takes events and returns commands. One such command runs an *op*, a
+named tensor computation, whose outcome comes back as an event with the op's tag. Tensors appear only as references
+(`Ref`), and a field `numbers` holds an op's params or metrics. The trainer's `channel` decides whether models and
+updates travel in full or compressed. `descriptor.py` describes the protocol and its ops.
 """
 
 from __future__ import annotations
@@ -59,14 +62,17 @@ class BufferTrainer(TrainerWithChannel):
     """
 
     slot: int
+    """The number of this trainer's part of the training data."""
     steps: int
     prox_mu: float = 0.0
+    """The weight of FedProx's proximal term."""
     server_instance: tuple[str, int, int] = field(default=("", 0, 0), name="server")
-    """The server's node, view (placement number) and incarnation (restart count)."""
+    """Identifies the server's process, by its node, the number of its placement there, and its restart count."""
     newest_call: tuple[int, int] = field(default=(0, 0), name="newest")
     """The local round and model version of the newest call from that server instance."""
     local_round: int = field(default=0, name="turn")
     base: ModelVersion = ModelVersion(0, "")
+    """The server's model from which the local round begins: its round, and a hash of its updates (`branch`)."""
     running_tag: Tag = field(default=(), name="running")
     """The tag of the running op, whose first item says which op it is. It is empty while none runs."""
     base_weights: Ref | None = field(default=None, name="weights")
@@ -77,7 +83,7 @@ class BufferTrainer(TrainerWithChannel):
     """The finished update of `local_round`, for a server that asks again."""
     waiting_since: float = field(default=0.0, name="since")
     state: LearnerState | UnsetType = UNSET
-    """The state of a Learner (user code), or the personalised state if `ops` keeps one."""
+    """What a user's training code keeps between rounds, or the personalised state if `ops` keeps one."""
     checkpoint_count: int | UnsetType = field(default=UNSET, name="saves")
     """The number of checkpoints so far, which also labels them."""
     evaluations: TrainerEvaluations | UnsetType = UNSET
@@ -86,7 +92,10 @@ class BufferTrainer(TrainerWithChannel):
     remembered_updates: list[LocalRoundUpdate] | UnsetType = field(default=UNSET, name="made")
     """The updates that must be resent unchanged if their call is repeated."""
     ops: TrainerOps | UnsetType = UNSET
-    """UNSET means the ops of federated averaging. The job's `layers` is passed as one of their params."""
+    """The method's training and evaluation ops. UNSET means those of federated averaging.
+
+    If only some layers are averaged, their names are in the param "layers".
+    """
 
     @gives_first_weights
     def step(self, event: Event, now: float) -> list[Command]:
@@ -194,6 +203,7 @@ class BufferTrainer(TrainerWithChannel):
         if isinstance(weights_or_op, RunOp):
             return self._track_op(weights_or_op)
         self.base_weights = weights_or_op
+        # After several updates that did not count, a compressed channel sends its residual without training again.
         return self._track_op(
             self.channel.skip_training_op(self.local_round, model, self._op_tag("encoded"))
             or self._training_op(weights_or_op)

@@ -1,1 +1,5 @@
-"""Evaluation on a node with data, in place of the root (`evaluation.by: data_node`). Read `remote.py` first."""
+"""Evaluate a job's model on nodes with data, in place of the server that aggregates it.
+
+`remote.py`, which is best read first, delegates to one such node (`evaluation.by: data_node`). `federated.py` asks all
+of them (`evaluation.where: federated`).
+"""

@@ -1,6 +1,8 @@
-"""The evaluator role, which evaluates the model on a node with data (`evaluation.by: data_node`).
+"""The evaluator, which evaluates the model on a node with data (`evaluation.by: data_node`).
 
-A method adds it to its descriptor if its root, the task that closes rounds, can delegate evaluation.
+It works for the root, the participant that closes a job's rounds, such as the server of federated averaging. A training
+method whose root can delegate evaluation adds `role(...)` and `MESSAGES` to the roles (kinds of participant) and
+messages that it declares.
 """
 
 from __future__ import annotations
@@ -13,11 +15,16 @@ from fog_learning.protocols.evaluator.remote import EVALUATOR, EvaluationRequest
 
 
 class Evaluator(Machine):
-    """Evaluates each model that the root sends. It is stateless and can restart on any node, since the root asks again."""
+    """A state machine that runs the op (named tensor computation) `evaluate` on each model that the root sends.
+
+    The op's tag, which comes back with its outcome, holds the sender and the two numbers of the request's ID. So the
+    evaluator keeps no state. It can restart on any node, since the root asks again.
+    """
 
     def step(self, event: Event, now: float) -> list[Command]:
         match event:
             case Delivered(root, EvaluationRequest(request_id, round_number, weights, local_state)):
+                # The input "own" supplies the layers that are not averaged, which `weights` lacks.
                 refs = {"weights": weights} if local_state is None else {"weights": weights, "own": local_state}
                 return [RunOp("evaluate", refs, (root, *request_id), {"round": round_number})]
             case OpCompleted((str(root), int(view), int(count)), _, metrics):
@@ -31,7 +38,10 @@ MESSAGES: Final = (EvaluationRequest, EvaluationResult)
 
 
 def role(root: str) -> Role:
-    """Return the role of an evaluator that works for the role `root`."""
+    """Return the role of an evaluator that works for the role `root`.
+
+    It is not tied to a part of the training data ("free"), and `rates` marks it as the role that evaluates.
+    """
     return Role(
         EVALUATOR,
         Evaluator,

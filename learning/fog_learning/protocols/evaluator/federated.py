@@ -1,8 +1,10 @@
-"""Federated evaluation outside the training rounds (`evaluation.where: federated`), as the root sees it.
+"""The root's side of federated evaluation outside the training rounds (`evaluation.where: federated`).
 
-The root, the task that closes rounds, sends a model to all peers with data, and each evaluates it on its held-out rows.
-The root does not keep the model, so that its checkpoints stay small. A peer that leaves or does not answer is left out.
-Only the evaluation of the final result waits briefly for it to return.
+The root is the participant that closes a job's rounds. It sends a model to all peers with data, and each evaluates it
+on its held-out rows. The root does not keep the model, so that its checkpoints stay small. A peer that leaves or does
+not answer is left out. Only the evaluation of the final result waits briefly for it to return.
+
+Nothing here does I/O. Methods return the messages to send as commands, and a `Ref` is a reference to tensors.
 """
 
 from __future__ import annotations
@@ -46,6 +48,7 @@ class PeerEvaluations(Struct):
         now: float,
         role: str = "peer",
     ) -> list[Command]:
+        """Ask all participants of the kind `role` to evaluate the weights, and await the answers of `peers`."""
         self.pending[round_number] = PendingEvaluation(request_id, list(peers), now, now + self.wait_s)
         return [Broadcast(role, EvaluationRequest(request_id, round_number, weights))]
 
@@ -88,11 +91,13 @@ class PeerEvaluations(Struct):
         }
 
     def wake_times(self) -> list[float]:
+        """Return the times at which a wait runs out, for the root's timer."""
         return [
             time for request in self.pending.values() for time in (request.deadline_at, *request.absent_until.values())
         ]
 
     def waiting(self, role: str = "peer") -> Waiting | None:
+        """Describe the wait for the newest evaluation, for the job's status."""
         if not self.pending:
             return None
         request = self.pending[max(self.pending)]

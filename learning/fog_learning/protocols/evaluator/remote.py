@@ -1,8 +1,12 @@
-"""Delegates evaluation from the root to a node with data (`evaluation.by: data_node`).
+"""Delegate a job's evaluation from its root to a node with data (`evaluation.by: data_node`).
 
-The root is the task that closes rounds. Its `evaluate` ops are intercepted and sent to the evaluator task, and each
-answer is handed back as if the op had completed locally. Training never waits for the evaluator, and the evaluator
-cannot fail the job. A round stays unevaluated if its evaluation fails, is implausible or takes too long.
+The root is the task (participant of the job) that closes rounds, such as the server of federated averaging. It is a
+state machine, whose `step` takes an event and returns commands. One such command runs an op, a named tensor computation
+on inputs that are given as references (`Ref`).
+
+The root's `evaluate` ops are intercepted and sent to the evaluator task, and each answer is handed back as if the op
+had completed locally. Training never waits for the evaluator, and the evaluator cannot fail the job. A round stays
+unevaluated if its evaluation fails, is implausible or takes too long.
 """
 
 from __future__ import annotations
@@ -40,16 +44,17 @@ EVALUATOR: Final = "rater"
 """The name of the evaluator's role and task."""
 
 RequestId = tuple[NonNegativeInt, NonNegativeInt]
-"""The view (placement number) in which the root was placed, and the number of the request.
+"""The root's view and the number of the request.
 
-A round that is closed again after a rollback has other weights, and gets another ID.
+The view is a number that rises whenever the job's tasks are placed on nodes anew. A round that is closed again after a
+rollback has other weights, and gets another ID.
 """
 
 
 class EvaluationRequest(Struct, frozen=True, tag="RateModel"):
     """The root's request to evaluate these weights. A request that arrives twice is answered twice.
 
-    Model blocks that `weights` lacks are taken from `local_state`.
+    Layers that are not averaged, which `weights` lacks, are taken from `local_state` (the op's input "own").
     """
 
     request_id: RequestId = field(name="ticket")
@@ -61,7 +66,7 @@ class EvaluationRequest(Struct, frozen=True, tag="RateModel"):
 class EvaluationResult(Struct, frozen=True, tag="ModelRated"):
     """The evaluator's answer. Only the answer to the oldest open request counts.
 
-    `metrics` has the form of `core.evaluation_sums`. If it is empty, `reason` says why.
+    `metrics` is what the `evaluate` op returned. If it is empty, `reason` says why.
     """
 
     request_id: RequestId = field(name="ticket")
@@ -80,6 +85,7 @@ class RemoteEvaluation(Struct):
 
     root_task: str = field(name="me")
     view: int = 0
+    """The view in which the root was placed."""
     request_count: int = field(default=0, name="count")
     """The number of the newest request, which forms its ID together with `view`."""
     evaluator_is_live: bool = field(default=False, name="live")
@@ -101,6 +107,7 @@ class RemoteEvaluation(Struct):
         """Run one step of the root, and turn its evaluation ops into requests.
 
         After the last round the root no longer needs its timer, so this uses it for the evaluation's timeout.
+        `round_log` is the root's record of its rounds, and holds the job's evaluation settings.
         """
         in_flight, commands = self.requests[:1], list[Command]()
         events: list[Event] = [event]
@@ -140,6 +147,7 @@ class RemoteEvaluation(Struct):
         return [*commands, SetTimer(self.waiting_since + wait_s)] if self.waiting(round_log) else commands
 
     def set_roster(self, roster: tuple[Peer, ...]) -> None:
+        """Take the evaluator's presence and the root's view (`since`) from the list of the job's live tasks."""
         self.evaluator_is_live = any(peer.role == EVALUATOR for peer in roster)
         self.view = next((peer.since for peer in roster if peer.task == self.root_task), 0)
 

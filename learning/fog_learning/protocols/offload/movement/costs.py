@@ -1,7 +1,11 @@
-"""The prices of processing and sending a training row, and the metrics that report them in a round's record.
+"""Price the processing and sending of training rows (examples), and name the metrics that report those costs.
 
-The metrics are `cost/COMPONENT`, `plan/COMPONENT` and `rows/I.J`. A "flow" is the rows that one trainer sends to
-another. Trainers are identified by their slot number.
+In network-aware learning (Tu et al. 2020), trainers send rows to nodes that process them more cheaply, following a
+plan. A "flow" is the rows that one trainer sends to another. A trainer is identified by its slot, the number of its
+part of the data. A round's metrics include `cost/COMPONENT`, `plan/COMPONENT` and `rows/I.J`.
+
+`Prices` gives the price of a second (`latency`), a joule (`energy`) and a megabyte (`bytes`). In a `NodeLink`, `core_w`
+is the power of a busy core in watts, and `byte_j` the joules that it takes to transfer a byte.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""The job key `method.movement`, and the messages, ops and checks that a method declares if its rows may move."""
+"""What a training method declares to support network-aware learning (Tu et al. 2020).
+
+Training rows (examples) arrive at the trainers in intervals, several to a round. A planner decides which of them are
+processed where they arrive, sent to a cheaper node, or discarded. This module has the job key `method.movement`, its
+checks, and the messages and ops (named tensor computations) that the method needs.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +23,7 @@ from fog_learning.protocols.offload.movement.planner import FlowPlanner
 from fog_learning.protocols.offload.movement.row_queue import RowQueue
 
 PlanningMethod = Literal["none", "theorem3", "optimal"]
+""""theorem3" is the closed-form plan of Theorem 3 in Tu et al. 2020."""
 
 
 class Movement(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -53,6 +59,7 @@ class Movement(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         return int(self.way != "none")
 
     def ineffective_keys(self) -> Iterator[IneffectiveKeys]:
+        """Yield the keys that have no effect with this `way`, as (section, keys, reason, remedy), to warn the user."""
         if self.way == "none":
             yield IneffectiveKeys(
                 "method.movement",
@@ -76,7 +83,10 @@ class Movement(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         return FlowPlanner(self.way, self.error_cost, self.discard, self.load, self.prices, intervals)
 
     def build_row_queue(self, slot: int, intervals: int, rounds: int) -> RowQueue:
-        """Return a trainer's row queue. `intervals` is the number of intervals in a round."""
+        """Return the row queue of the trainer with this slot, the number of its part of the data.
+
+        `intervals` is the number of intervals in a round.
+        """
         return RowQueue(slot, intervals, rounds, self.prices, self.window)
 
 
@@ -101,7 +111,10 @@ def check_movement(job: JobFile, plan: Movement) -> None:
 
 
 def example_limit(job: JobFile) -> Literal["all", "any"]:
-    """Return how many examples an update may claim, as `StrikeCounter.example_limit` defines it."""
+    """Return how many examples the server lets one update claim.
+
+    "all" allows the rows of all nodes together. "any" sets no limit, because the nodes' files keep growing.
+    """
     return "any" if job.data.arrive is not None and job.data.arrive.rate == "live" else "all"
 
 

@@ -1,6 +1,15 @@
-"""The dual prices of a movement problem, which bound how much cheaper than a given plan any other can be.
+"""Compute the dual prices of the min-cost flow that decides which node processes which training data.
 
-`problem.py` defines the notation: T intervals, n nodes, L links, and the load G. A "point" is one training row.
+The problem is that of network-aware learning (Tu et al. 2020), and `problem.py` defines it. The prices say what more
+capacity would be worth, and bound how much cheaper than a given plan any other can be.
+
+There are n nodes, L links and T intervals, plus one for points that were sent in the last. A "point" is one training
+example. It is processed where it arrives, sent over a link and processed one interval later, or discarded. A node's
+load G is the number of points that it processes in an interval. Points "carried over" were sent before interval 0. The
+"error cost" prices lost accuracy, and in its `sqrt` form is f (G+1)^(-1/2) for each node and interval.
+
+The flow network's vertices are one source for each interval and node, then one processing vertex for each, and last the
+sink. An arc runs from its tail to its head.
 """
 
 from __future__ import annotations
@@ -39,8 +48,8 @@ def capacity_prices(problem: MovementProblem, plan: MovementPlan) -> CapacityPri
     marginal_node_cost = residual_distances(network, flows, to_sink=True)[problem.arrivals.size : -1].reshape(
         load.shape
     )
-    # a point that leaves its source for one more place at a node: from the node's own source, or over a link with
-    # capacity left
+    # Extra capacity at a node is filled by the point that gains most. It comes from the node's own source, or over a
+    # link with capacity left.
     best_gain = np.full(load.shape, -np.inf)
     best_gain[:-1] = source_savings
     has_spare_capacity = plan.moved < problem.transfer_capacity
@@ -68,7 +77,7 @@ def capacity_prices(problem: MovementProblem, plan: MovementPlan) -> CapacityPri
 
 
 def residual_distances(network: FlowNetwork, flows: Integers, to_sink: bool = False) -> Floats:
-    """Return the cost of the cheapest residual path from the sink to each node, or from each node to the sink.
+    """Return the cost of the cheapest residual path from the sink to each vertex, or from each to the sink.
 
     A residual path adds one point to arcs with spare capacity, or takes one back from arcs in the opposite direction.
     The distance is inf if there is no such path. If the flows are optimal, the distances in either direction are dual
@@ -118,15 +127,14 @@ def lagrangian_relaxation(
     with np.errstate(divide="ignore", invalid="ignore"):
         ideal = np.where(excess > 0, (problem.error_cost / (2 * excess)) ** (2 / 3) - 1 - carried, max_loads)
     floor_load = np.floor(np.clip(ideal, 0, max_loads))
-    # the cost is convex: the best whole number is beside the ideal one
+    # The cost is convex, so the best whole load is one of the two around the real-valued optimum.
     loads = np.stack([floor_load, np.minimum(floor_load + 1, max_loads)])
     node_costs = np.where(is_usable, excess, 0) * loads + problem.error_cost / np.sqrt(loads + carried + 1)
     best_loads = np.where(node_costs[0] <= node_costs[1], loads[0], loads[1]).astype(np.int64)
     tails, heads = network.tails[: network.first_process_arc], network.heads[: network.first_process_arc]
     costs = np.zeros(len(tails))
-    costs[network.first_move_arc : network.first_discard_arc] = problem.transfer_cost[
-        network.moves
-    ]  # those of the network are rounded
+    # Take the problem's transfer costs, because the network's are rounded.
+    costs[network.first_move_arc : network.first_discard_arc] = problem.transfer_cost[network.moves]
     route_costs = network.capacities[: len(tails)] * np.minimum(0, costs - prices[tails] + prices[heads])
     sources, has_carried = network.supplies > 0, problem.carried > 0
     fixed_cost = (problem.compute_cost[0, has_carried] * problem.carried[has_carried]).sum() + (

@@ -1,7 +1,9 @@
-"""The server's record of which moved rows each trainer has used, so that every row is processed exactly once.
+"""The server's record of which moved training rows each trainer has used, so that each is processed exactly once.
 
-When the server gives a trainer up as lost, the owners of the rows that were sent to it need to know which ones to take
-back. A "portion" (`RowPortion`) is a group of sent rows that are processed in one round.
+In network-aware learning (Tu et al. 2020), the trainer at which rows arrive, their owner, may send them to another
+trainer. When the server gives that receiver up as lost, the owners need to know which rows to take back. A "portion"
+(`RowPortion`) is a group of sent rows that are processed in one round. A trainer is identified by its slot, the number
+of its part of the data, and its update "counts" if the server aggregates it.
 """
 
 from __future__ import annotations
@@ -33,14 +35,14 @@ class LostTrainers(Struct):
     """The round in which each slot's trainer was given up."""
 
     def mark_lost(self, slot: int, round_number: int, update_counts: bool = True) -> None:
-        """Record that the slot's trainer is lost. `update_counts` says whether its update of this round still counts."""
+        """Record that the slot's trainer is lost. `update_counts` says whether its update of this round counts."""
         if not update_counts:
             self.used_portions.get(slot, {}).pop(round_number, None)
         portions = sorted(portion for each in self.used_portions.get(slot, {}).values() for portion in each)
         previous = self.lost_by_slot.get(slot)
-        known_from = (
-            min(self.used_portions[slot], default=round_number) if slot in self.used_portions else 0
-        )  # transfers may have waited long for the slot's turn
+        # Owners treat portions from before `known_from` as used. It goes back to the slot's oldest remembered update,
+        # because rows may have waited many rounds for the slot to be sampled.
+        known_from = min(self.used_portions[slot], default=round_number) if slot in self.used_portions else 0
         self.lost_by_slot[slot] = LostTrainer(
             previous.generation + 1 if previous else 1,
             max(0, min(known_from, round_number - HISTORY_ROUNDS + 1)),
@@ -61,7 +63,7 @@ class LostTrainers(Struct):
         """Forget the portions of a long-lost trainer once the trainers of all other `slots` know about it.
 
         An update from a later round proves that its sender knows. A trainer that is away may yet come back with
-        transfers that it had sent to the lost one.
+        rows that it had sent to the lost one.
         """
         last_update_round = {slot: max(self.used_portions.get(slot, ()), default=0) for slot in slots}
         for slot in [

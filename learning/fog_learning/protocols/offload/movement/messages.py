@@ -1,7 +1,11 @@
-"""The messages with which training rows move between trainers.
+"""The messages with which training rows (examples) move between trainers.
 
-Rows arrive at a trainer, their "owner", in intervals, of which each round has several. A trainer's "generation" is the
-number of times that the server has given it up as lost. `row_queue.py` describes the protocol.
+The method is network-aware learning (Tu et al. 2020). Rows arrive at a trainer, their "owner", in intervals, of which
+each round has several. A planner tells the owner which fractions of them to send to cheaper nodes or to discard. A
+trainer is identified by its slot, the number of its part of the data. Its "generation" is the number of times that the
+server has given it up as lost.
+
+Tensors travel apart from the messages, which hold references (`Ref`) to them. `row_queue.py` describes the protocol.
 """
 
 from __future__ import annotations
@@ -44,7 +48,7 @@ class RowTransfer(RowMessage, frozen=True, tag="Parcel"):
     last_interval: Round = field(name="last")
     rows: Ref
     generation: NonNegativeInt = field(name="era")
-    """The receiver's generation, according to the owner's newest call from the server."""
+    """The receiver's generation, as the server last announced it to the owner."""
     rows_per_interval: NonNegativeFloat = field(name="rate")
     """The mean number of rows in an interval."""
     oldest_open_round: Round = field(name="open")
@@ -86,15 +90,16 @@ class RowNode(Struct, frozen=True):
 
 
 class FlowPlan(Struct, frozen=True, tag="Flows"):
-    """Tells a trainer how to distribute the rows that arrive from now on. `row_ops.py` gives the format of `flows`."""
+    """Tells a trainer how to distribute the rows that arrive from now on."""
 
     round: Round
     """The round in which the plan was made. A trainer ignores a plan that is older than its current one."""
     flows: Ref
+    """The fraction of the rows to send to each receiver, and the fraction to discard (see `row_ops.py`)."""
     discard_price: NonNegativeFloat = field(name="discard")
     """Price of a discarded row."""
     planned_costs: Annotated[tuple[NonNegativeFloat, ...], Meta(max_length=3)] = field(default=(), name="planned")
-    """The planned mean cost of an arriving row, for each of `costs.COST_COMPONENTS`."""
+    """The planned mean cost of an arriving row, split into processing, sending and discarding."""
 
 
 class LostTrainer(Struct, frozen=True, array_like=True):
@@ -105,7 +110,7 @@ class LostTrainer(Struct, frozen=True, array_like=True):
     known_from_round: Round = 0
     """Portions from earlier rounds are no longer remembered, and count as used."""
     used_portions: RowPortions = ()
-    """The portions in those of its updates that counted."""
+    """The portions in those of its updates that the server aggregated."""
 
     def has_used(self, portion: RowPortion) -> bool:
         return portion.round < self.known_from_round or portion in self.used_portions

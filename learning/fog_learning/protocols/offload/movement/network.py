@@ -1,14 +1,22 @@
-"""Expresses a movement problem as a min-cost flow. `problem.py` defines the notation.
+"""Express the choice of which node processes which training data as a min-cost flow.
 
-Each point (training row) takes one of these paths from its source, interval t at node i, to the sink:
+The problem is that of network-aware learning (Tu et al. 2020), and `problem.py` defines it. There are n nodes, L links
+and T intervals, plus one for points that were sent in the last. A "point" is one training example. It is processed
+where it arrives, sent over a link and processed one interval later, or discarded. A node's load G is the number of
+points that it processes in an interval. Points "carried over" were sent before interval 0. Square brackets give array
+shapes.
+
+Each point takes one of these paths from its source, interval t at node i, to the sink:
 
 - source (t, i) -> node (t, i) -> sink, if it is processed where it arrived;
 - source (t, i) -> node (t+1, j) -> sink, if it is sent over the link i -> j;
 - source (t, i) -> sink, if it is discarded.
 
-The error cost f (G+1)^(-1/2) is convex in a node's load G. It becomes several arcs from the node to the sink with
-rising costs, each a chord of the curve over a range of G. If every G of a plan lies between chords that are one point
-wide, the plan is optimal for the curve itself, because one point more or less then costs what it does on the curve.
+The error cost prices lost accuracy with a factor f. It is either f for each discarded point (`linear`), or f
+(G+1)^(-1/2) for each node and interval (`sqrt`), which is convex in G. That curve becomes several arcs from the node to
+the sink with rising costs, each a chord (segment) between two of K loads, the breakpoints. If every G of a plan lies
+between chords that are one point wide, the plan is optimal for the curve itself, because one point more or less then
+costs what it does on the curve.
 """
 
 from __future__ import annotations
@@ -36,15 +44,15 @@ It is about 1e-14. MAX_COST_UNITS raises it to 1e-12 when nodes times intervals 
 ROUGH_COST_RESOLUTION: Final = 2.0**-7
 """The rounding of costs for a first, rough solution, as a fraction of the median cost."""
 MAX_COST_UNITS: Final = 2.0**54
-"""The limit on the largest cost times the number of nodes. OR-tools sums up to 2^9 such products in 64 bits."""
+"""The limit on the largest cost times the number of vertices. OR-tools sums up to 2^9 such products in 64 bits."""
 
 
 @dataclass(frozen=True, eq=False)
 class FlowNetwork:
     """A flow network, as arrays with one entry for each arc.
 
-    The arcs come in four groups: keep, move, discard and process. The nodes are the sources (numbered t n + i), then
-    the processing nodes, and last the sink.
+    The arcs come in four groups: keep, move, discard and process. Each runs from its tail to its head. The
+    vertices are the sources (numbered t n + i), then the processing nodes, and last the sink.
     """
 
     tails: Indices
@@ -54,7 +62,7 @@ class FlowNetwork:
     """Each arc's cost per point. They are multiples of `cost_unit`, a power of two, so their sums are exact."""
     cost_unit: float
     supplies: Integers
-    """The supply of each node. They sum to 0."""
+    """The supply of each vertex. They sum to 0."""
     moves: tuple[Integers, Integers]
     """The (interval, link) of each move arc."""
     discards: tuple[Integers, Integers]
@@ -153,7 +161,7 @@ def point_cost(problem: MovementProblem, start: Integers, end: Integers) -> Floa
     if problem.error == "linear":
         return compute
     a, b = (np.sqrt(load + problem.carried_over()[..., None] + 1.0) for load in (start, end))
-    # this form is exact where the curve is flat, too
+    # This is the chord's slope (1/b - 1/a) / (b² - a²), in a form that loses no digits where the curve is flat.
     costs: Floats = compute - problem.error_cost[..., None] / (a * b * (a + b))
     return costs
 
@@ -173,7 +181,7 @@ def build_network(problem: MovementProblem, breakpoints: Integers, rough: bool =
     first_point_cost = np.where(
         problem.free_capacity() > 0, point_cost(problem, zero_load, zero_load + 1)[..., 0], np.inf
     )
-    # a path that costs as much as discarding from its first point on is never needed
+    # Leave out each path on which even the first, cheapest point costs as much as discarding it.
     keeps = np.nonzero(first_point_cost[:-1] < discard_cost)
     move_costs = (
         np.where(problem.transfer_capacity > 0, problem.transfer_cost, np.inf) + first_point_cost[1:, problem.receivers]
@@ -190,6 +198,7 @@ def build_network(problem: MovementProblem, breakpoints: Integers, rough: bool =
     )
     receivers, processors = (moves[0] + 1) * nodes + problem.receivers[moves[1]], segments[0] * nodes + segments[1]
     arrived = arrivals.ravel()
+    # The (tails, heads, capacities, costs) of the keep, move, discard and process arcs.
     groups = (
         (keep_sources, source_count + keep_sources, arrived[keep_sources], np.zeros(len(keep_sources))),
         (
@@ -202,7 +211,7 @@ def build_network(problem: MovementProblem, breakpoints: Integers, rough: bool =
         (source_count + processors, np.full(len(processors), sink), widths, slopes),
     )
     tails, heads, capacities, costs = (np.concatenate(column) for column in zip(*groups, strict=True))
-    # the same for all breakpoints, so that their networks agree on the cost of a point
+    # The cost unit must not depend on the breakpoints, so that all networks of a problem round a point's cost alike.
     extremes = (
         problem.transfer_cost[moves],
         discard_cost[discards],

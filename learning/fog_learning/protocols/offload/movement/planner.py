@@ -1,4 +1,11 @@
-"""The planner task, which decides from time to time where each trainer's rows are processed."""
+"""The planner of network-aware learning (Tu et al. 2020), which decides where training rows are processed.
+
+Rows (examples) arrive at the trainers in intervals, several to a round, and may be sent to cheaper nodes or discarded.
+A trainer is identified by its slot, the number of its part of the data. The job's other participants have slot -1.
+
+The planner is a state machine without I/O, which takes events and returns commands. It has the optimisation done by an
+op, a named computation whose outputs (`refs`) and metrics come back in an `OpCompleted` event.
+"""
 
 from __future__ import annotations
 
@@ -37,13 +44,16 @@ class FlowPlanner(Machine):
     """
 
     planning_method: Literal["none", "theorem3", "optimal"] = field(name="way")
+    """"optimal" respects the nodes' capacities. "theorem3", the closed form of the paper's Theorem 3, ignores them."""
     error_model: Literal["linear", "sqrt"] = field(name="error")
+    """How lost accuracy is priced: per discarded row, or by the inverse square root of a node's processed rows."""
     discard_factor: float = field(name="discard")
     """The cost of discarding a row, as a multiple of the mean cost of processing one."""
     max_load_factor: float = field(name="load")
     """The most rows that a node processes, as a multiple of its share if all rows were divided by speed."""
     prices: Prices
     intervals: int
+    """The number of intervals in a round."""
     trainers: dict[int, Peer] = field(default_factory=dict)
     """The live trainer of each slot."""
     reports: dict[int, RowReport] = field(default_factory=dict)
@@ -60,7 +70,7 @@ class FlowPlanner(Machine):
                 self.trainers = {peer.slot: peer for peer in roster if peer.slot >= 0}
             case Joined(peer) if peer.slot >= 0:
                 self.trainers[peer.slot] = peer
-            case Left(peer, False) if peer.slot >= 0:
+            case Left(peer, False) if peer.slot >= 0:  # False: no restarted instance has taken its place
                 self.trainers.pop(peer.slot, None)
                 return self._plan_if_ready()
             case Delivered(sender, RowReport(slot) as report):
@@ -69,6 +79,7 @@ class FlowPlanner(Machine):
                 self.reports[slot] = report
                 return self._plan_if_ready()
             case OpCompleted(("planned", round_number), refs, metrics):
+                # The op reports the largest flows as the metrics "partI.J", and outputs slot I's plan as "flowsI".
                 self.saved_fraction = metrics["saving"]
                 self.largest_flows = {
                     name.removeprefix("part"): part for name, part in metrics.items() if name.startswith("part")

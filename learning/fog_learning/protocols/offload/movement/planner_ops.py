@@ -1,4 +1,10 @@
-"""The planner's op, which works out from the trainers' measurements where their rows should be processed."""
+"""Work out from the trainers' measurements where their training rows (examples) should be processed.
+
+This is the planning step of network-aware learning (Tu et al. 2020). Rows arrive at the trainers in intervals, and each
+is processed there, sent to a cheaper node or discarded. A trainer is identified by its slot, the number of its part of
+the data, and a "flow" is the fraction of its rows that it sends to another. `plan_rows` is an op, a computation that
+the planner's state machine requests by name.
+"""
 
 from __future__ import annotations
 
@@ -31,12 +37,13 @@ IDLE_TIME_DECAY: Final = 0.9
 MIN_SAVING_FRACTION: Final = 0.1
 """The fraction of its cost that sending a row must save. Smaller differences between nodes are noise."""
 MAX_SHOWN_FLOWS: Final = 5
-"""The number of flows that the status shows."""
+"""The number of flows that the job's status shows."""
 
 
 def plan_rows(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Output `flows{slot}` for each node in the param `nodes`, in the format that `row_ops.py` describes.
+    """Output the plan `flows{slot}` for each node in the param `nodes`.
 
+    It holds the receivers' slots in `to`, the fraction of the rows for each in `sent`, and the fraction `discarded`.
     Links between nodes that do not both consent are left out. The metrics are:
 
     - `saving`, the fraction of the cost without movement that the plan saves;
@@ -81,6 +88,10 @@ def solve_row_plan(
     """Find the cheapest plan for these nodes.
 
     Args:
+        params: `how` is the planning method, where "theorem3" is the paper's closed form that ignores capacities.
+            `discard` is the cost of discarding a row, as a multiple of the mean cost of processing one, and `error`
+            says how it prices lost accuracy. `load` is a node's capacity, as a multiple of its share of the rows by
+            speed. `intervals` is the number of intervals to plan.
         may_move: Says whether rows may move from a sender's slot to a receiver's slot.
 
     Returns:

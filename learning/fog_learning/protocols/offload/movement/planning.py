@@ -1,4 +1,12 @@
-"""Finds the cheapest plan for a movement problem. `problem.py` defines the terms."""
+"""Find the cheapest plan for which node processes which training data, by min-cost flow.
+
+The problem is that of network-aware learning (Tu et al. 2020), and `problem.py` defines it. A "point" is one training
+example, which is processed where it arrives, sent over a link to another node, or discarded. A node's load G is the
+number of points that it processes in an interval, not counting those "carried over" from before the first interval.
+
+The "error cost" prices lost accuracy. It is either `linear` in the discarded points, or proportional to (G+1)^(-1/2)
+(`sqrt`). A flow network approximates that convex curve by chords between chosen loads, the breakpoints.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +68,7 @@ def _solve_by_refinement(problem: MovementProblem, within: float, solver: FlowSo
     """Solve a series of networks that approximate the `sqrt` error cost ever more exactly.
 
     Each is exact around the loads that are best at the dual prices of the one before. The first prices come from a
-    sample of the links.
+    sample of the links. A `rough` network has coarsely rounded costs, and is faster to solve.
     """
     sample = _subsample_links(problem)
     max_loads = max_processable(sample)

@@ -1,4 +1,10 @@
-"""Previews how a job that has not been submitted yet would move its rows. numpy is imported only to plan."""
+"""Preview how a job that has not been submitted yet would move its training rows (examples) between nodes.
+
+In network-aware learning (Tu et al. 2020), a planner sends rows to the nodes that process them most cheaply, or
+discards them. The preview runs that planner on a dry run, which is the coordinator's answer to where the job's tasks
+(its participants, each with a role such as planner) would be placed, and how fast its nodes are. numpy is imported only
+to plan.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +49,7 @@ def preview_movement(job: JobFile, dry_run: DryRun) -> MovementPreview | None:
 
     Raises:
         ImportError: numpy is not installed.
-        ConfigError: The error cost needs a solver, and none is installed.
+        ConfigError: The job's way of pricing lost accuracy needs a solver, and none is installed.
     """
     method, plan = resolve_method(job)
     roles = {role.name for role in method.roles if issubclass(role.machine, FlowPlanner)}
@@ -54,7 +60,8 @@ def preview_movement(job: JobFile, dry_run: DryRun) -> MovementPreview | None:
     assert isinstance(planner, FlowPlanner)
     try:
         return _plan_preview(planner, job.privacy.share_samples, dry_run.rows)
-    except ConfigError:  # no solver
+    except ConfigError:
+        # No solver is installed, so use the closed form of the paper's Theorem 3, which ignores capacities.
         planner.planning_method = "theorem3"
         return replace(_plan_preview(planner, job.privacy.share_samples, dry_run.rows), ignores_capacity=True)
 
@@ -65,6 +72,7 @@ def _plan_preview(
     from fog_learning.protocols.offload.movement.planner_ops import solve_row_plan
 
     def may_move(sender: int, receiver: int) -> bool:
+        """Whether the job's and both nodes' consent allows it. `sharer` holds a node's name and sharing policy."""
         return not row_refusal(sharing, node_profiles[sender].sharer, node_profiles[receiver].sharer)
 
     nodes = [

@@ -1,7 +1,10 @@
-"""The optimisation problem of moving training rows between nodes, and the plan that solves it.
+"""The optimisation problem of moving training data between nodes, and the plan that solves it.
 
-There are n nodes, T intervals and L directed links. A "point" is one training row. A point that arrives at node i in
-interval t is processed there in t, or sent over a link and processed by the receiver in t+1, or discarded. An extra
+It is the problem of network-aware learning (Tu et al. 2020), which minimises the cost of processing, sending and
+discarding data within the capacities of nodes and links. `planning.py` solves it.
+
+There are n nodes, T intervals and L directed links. A "point" is one training example. A point that arrives at node i
+in interval t is processed there in t, or sent over a link and processed by the receiver in t+1, or discarded. An extra
 interval T, after the last, takes the points that were sent in T-1. A link from a node to itself lets points wait for
 one interval.
 
@@ -33,7 +36,7 @@ MAX_POINTS: Final = 2**31
 
 @dataclass(frozen=True, eq=False)
 class MovementProblem:
-    """The arrivals, costs and capacities. Build one with `movement_problem`, which checks values and fills in shapes."""
+    """The arrivals, costs and capacities. Build one with `movement_problem`, which checks and broadcasts them."""
 
     arrivals: Integers
     """The points that arrive, [T, n]."""
@@ -54,8 +57,8 @@ class MovementProblem:
     error_cost: Floats
     """The factor f of the error cost, [T+1, n].
 
-    With `linear`, each discarded point costs f, and row T is unused. With `sqrt`, a node costs f (G+1)^(-1/2) in each
-    interval.
+    With `linear`, each discarded point costs f, and interval T is unused. With `sqrt`, a node costs f (G+1)^(-1/2) in
+    each interval.
     """
     error: ErrorCost = "linear"
 

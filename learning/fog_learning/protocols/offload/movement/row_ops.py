@@ -1,12 +1,17 @@
-"""The ops with which a trainer distributes its arriving rows, and trains on its own and on those that it is sent.
+"""Distribute a trainer's arriving training rows (examples), and train on its own rows and those that it is sent.
 
-Intervals are counted from 1 over the whole job. A row that arrives in interval t is processed in t, or discarded, or
-sent to another trainer, which processes it from t+1 on. The ops exchange these values:
+These are the trainer's ops in network-aware learning (Tu et al. 2020). An op is a tensor computation that a state
+machine requests by name. It takes named `inputs` and scalar `params`, and returns outputs and metrics. A trainer is
+identified by its slot, the number of its part of the data, and `Weights` is any dict of named tensors.
 
-- `flows` is one slot's part of the plan. It holds the receivers' slots in `to` (int64), the fraction of the arriving
-  rows for each in `sent` (float64), and the fraction to discard in `discarded` (a float64 scalar).
+Each round has several intervals, which are counted from 1 over the whole job. A row that arrives in interval t is
+processed in t, or discarded, or sent to another trainer, which processes it from t+1 on. The ops exchange these values:
+
+- `flows` is one slot's part of the plan for where rows go. It holds the receivers' slots in `to` (int64), the fraction
+  of the arriving rows for each in `sent` (float64), and the fraction to discard in `discarded` (a float64 scalar).
 - `kept` describes the rows that stay. It holds the index `row` and the `interval` of each (int64).
-- A transfer holds packed rows (`fog_learning.training.packed_rows`) and the `interval` of each (int64).
+- A transfer holds the rows for one receiver, as inputs `x` and targets `y` (`fog_learning.training.packed_rows`), and
+  the `interval` of each (int64).
 """
 
 from __future__ import annotations
@@ -46,7 +51,7 @@ def receive_rows(backend: TensorBackend, task: str, inputs: dict[str, Any], para
     arrive = backend.job.data.arrive
     if arrive is None:
         raise OpError("no rows arrive during this job: it does not set data.arrive")
-    if arrive.rate == "live":
+    if arrive.rate == "live":  # rows really arrive, by being added to the node's files
         backend.rows.for_slot(slot).refresh()
     rows, known_rows = backend.rows.train(slot), int(params.get("known", 0))
     if arrive.rate == "live":
@@ -109,8 +114,7 @@ def _assign_destinations(row_count: int, fractions: list[float]) -> np.ndarray[A
     The destinations are interleaved, so that each gets close to its fraction after any number of rows.
     """
     cumulative_fractions = np.minimum(np.cumsum(fractions), 1.0)
-    # the k-th row lies at a point of a sequence that fills [0, 1) evenly from the first point on (additive recurrence,
-    # golden ratio)
+    # Multiples of the golden ratio, modulo 1, are spread evenly over [0, 1) however few of them are taken.
     points = (np.arange(row_count) * 0.6180339887498949) % 1.0
     destinations = np.searchsorted(cumulative_fractions, points, side="right") + 1
     return np.where(destinations > len(fractions), 0, destinations).astype(np.int64)

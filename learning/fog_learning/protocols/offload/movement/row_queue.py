@@ -1,8 +1,13 @@
-"""The trainer's side of row movement: the rows that it processes, both its own and those that others send it.
+"""The trainer's side of network-aware learning (Tu et al. 2020), in which training rows move between nodes.
 
-Each round is divided into intervals, in which new training rows arrive at a trainer, their "owner". A "transfer" holds
-the rows that an owner sends to one receiver in one round. A "portion" is the part of a transfer that is processed in
-one round. Trainers are identified by their slot number.
+Each round is divided into intervals, in which new rows (examples) arrive at a trainer, their "owner". A planner tells
+it which fractions of them (`flows`) to send to cheaper nodes or to discard. A "transfer" holds the rows that an owner
+sends to one receiver in one round. A "portion" is the part of a transfer that is processed in one round.
+
+Each participant of the job is a task, whose name is its address. A trainer also has a slot, the number of its part of
+the data, and other tasks have slot -1. Nothing here does I/O. Methods return commands, such as one to run an op (a
+named tensor computation), whose outcome comes back as an event with the op's tag. Tensors appear only as references
+(`Ref`).
 """
 
 from __future__ import annotations
@@ -110,13 +115,15 @@ class RowQueue(Struct):
        rounds in between, both its own and those sent to it, in its first interval.
     3. After the last interval, `finish_training` tells the owners which portions were used, and reports to the planner.
 
-    In the updates that count, each row is processed once or discarded once, even after crashes:
+    In the updates that count (that the server aggregates), each row is processed once or discarded once, even after
+    crashes:
 
     - A transfer is identified by its owner and round, and is accepted once. A repeated round begins with the same rows
       as it did the first time.
     - All rows of a portion are processed in one round, so that one update includes them all.
-    - The owner keeps a transfer until the receiver has used it, and for some rounds longer.
-    - A trainer that the server has given up starts a new "generation", which the server's next call to train announces
+    - The owner keeps a transfer until the receiver has used it, and for MAX_SPOOLED_PER_TYPE rounds longer. That is
+      also how many recent rounds a trainer can repeat.
+    - A trainer that the server has given up starts a new "generation", which the server announces with the next round
       (`LostTrainer`). The owners then take back whatever it has not used in an update that counted, and process it
       themselves. The trainer drops those transfers, and the server drops its older updates.
     """
@@ -131,7 +138,7 @@ class RowQueue(Struct):
     """Rounds between two reports to the planner."""
     planner: str = ""
     parent: str = ""
-    """The task above this trainer in the tree. Rows move only between its children."""
+    """The aggregator to which this trainer reports. Rows move only between trainers with the same one."""
     training_count: int = field(default=0, name="turn")
     """The number of trainings begun. It tags their ops, because a new one may begin while an earlier one still runs."""
     final_op_tag: Tag = field(default=(), name="tag")
@@ -149,6 +156,7 @@ class RowQueue(Struct):
     rows_by_round: dict[int, RoundRows] = field(default_factory=dict, name="begun")
     """The rows with which each recent round began."""
     held_rows: dict[PortionKey, HeldRows] = field(default_factory=dict, name="held")
+    """The portions that this trainer has received or taken back."""
     next_intervals: dict[PortionKey, int] = field(default_factory=dict, name="since")
     """For each held portion, the first interval whose rows have not been processed."""
     oldest_open_rounds: dict[int, int] = field(default_factory=dict, name="open")
@@ -169,6 +177,7 @@ class RowQueue(Struct):
     interval: int = 0
     weights: Ref | None = None
     opt: Ref | None = None
+    """The optimiser's state, which is carried from one interval of a round to the next."""
     busy_s: float = 0.0
     """Seconds that the ops of the newest training took."""
     row_s: float = 0.0
@@ -223,9 +232,7 @@ class RowQueue(Struct):
                 self.busy_s += seconds
                 self.weights, self.opt = refs["weights"], refs.get("opt")
                 return [self._next_interval_op(metrics)]
-            case OpCompleted(tag, _, _, seconds) if (
-                tag == self.final_op_tag
-            ):  # the last op of the training, which the trainer handles too
+            case OpCompleted(tag, _, _, seconds) if tag == self.final_op_tag:
                 self.busy_s += seconds
             case OpCompleted(("checked", name)) if name in self.unchecked_transfers:
                 return self._accept_transfer(self.unchecked_transfers.pop(str(name)))
@@ -234,7 +241,7 @@ class RowQueue(Struct):
                 return [ReportMetric("updates", 1, "bad")]
         return []
 
-    # -- others ------------------------------------------------------------------------
+    # -- other tasks and their messages ------------------------------------------------
 
     def set_roster(self, roster: Iterable[Peer]) -> list[Command]:
         """Replace the known tasks with all that are live after a start or a rollback."""
@@ -281,7 +288,7 @@ class RowQueue(Struct):
         self.sent_transfers = still_open
 
     def was_lost(self, lost_trainers: Mapping[int, LostTrainer]) -> bool:
-        """Whether the server has given this trainer up since its last call."""
+        """Whether this announcement gives the trainer up once more than the last one did."""
         return self.slot in lost_trainers and lost_trainers[self.slot].generation > self.generation
 
     def receive_message(self, sender: str, message: RowTransfer | RowsUsed | FlowPlan) -> list[Command]:
@@ -321,6 +328,7 @@ class RowQueue(Struct):
         return [ReportMetric("updates", 1, "bad")]
 
     def _accept_transfer(self, transfer: RowTransfer) -> list[Command]:
+        """Hold the portions of a validated transfer. If it is a repeat, tell its owner which ones are already used."""
         owner, round_number = transfer.slot, transfer.round
         self.oldest_open_rounds[owner] = max(transfer.oldest_open_round, self.oldest_open_rounds.get(owner, 0))
         if round_number < self.oldest_open_rounds[owner] or transfer.generation < self.generation:
@@ -374,6 +382,7 @@ class RowQueue(Struct):
             if other > round_number
         }
         if (round_rows := self.rows_by_round.get(round_number)) is not None:
+            # The round is being repeated, so rewind to the rows with which it first began.
             if round_rows.next_intervals is not None:
                 self.next_intervals = {
                     key: round_rows.next_intervals.get(key, held.first_interval) for key, held in self.held_rows.items()
@@ -383,7 +392,7 @@ class RowQueue(Struct):
         flows = {} if self.flows is None or round_number >= self.rounds else {"flows": self.flows}
         intervals_to_keep = int(round_number - self.last_timed_round > MAX_IDLE_ROUNDS)
         reach_params = {}
-        if self.nearby:  # the transfers of a whole round must get through
+        if self.nearby:  # a receiver must stay in range long enough for a whole round's rows
             sending_s = (
                 self.intervals
                 * self.arrival_rate_and_size[0]
@@ -416,6 +425,7 @@ class RowQueue(Struct):
         return Slots.of(*(slot for slot, task in self.trainers.items() if nearby.seconds.get(task, 0.0) > seconds))
 
     def _on_rows_routed(self, refs: dict[str, Ref], metrics: Metrics, checkpoint_label: int) -> list[Command]:
+        """Take the outputs of `receive_rows`: keep the rows in "kept", and send those in "toJ" to slot J."""
         first, last = self.last_routed_interval + 1, max(self.last_routed_interval, self.round_number * self.intervals)
         self.rows_by_round = {
             round_number: round_rows
@@ -478,7 +488,10 @@ class RowQueue(Struct):
         }
 
     def _next_interval_op(self, metrics: Metrics | None = None) -> RunOp:
-        """Return the op that trains on the rows of the next interval."""
+        """Return the op that trains on the rows of the next interval.
+
+        `metrics` are those of the previous interval's op, which the next one continues.
+        """
         assert self.weights is not None
         self.interval += 1
         is_first_interval, is_last_interval = (
@@ -562,13 +575,15 @@ class RowQueue(Struct):
         return tuple(used), [*sends, *self._report_to_planner(examples)]
 
     def _report_to_planner(self, examples: int) -> list[Command]:
+        """Update the time per row, and send the planner a report if one is due."""
         if examples:
             row_s = self.busy_s / examples
             is_recent = self.last_timed_round > 0 and self.round_number - self.last_timed_round <= 1
             self.row_s, self.last_timed_round = (self.row_s + row_s) / 2 if is_recent else row_s, self.round_number
+        # The round of the previous training, which is not the last round if this trainer has skipped some.
         previous_round = min(
             self.round_number - 1, (self.rows_by_round[self.round_number].first_interval - 1) // self.intervals
-        )  # the round of the training before this one
+        )
         if (
             not (self.planner and self.row_s)
             or self.round_number // self.report_every == previous_round // self.report_every

@@ -1,5 +1,9 @@
 """Integer min-cost flow solvers: OR-tools, or scipy's HiGHS where OR-tools is missing.
 
+They solve the flow network that decides which node processes which training example ("point"). In a `FlowNetwork`, each
+arc runs from its tail to its head, and all costs are multiples of `cost_unit`. A "rough" network has a much larger
+unit, and is faster to solve.
+
 HiGHS is reached through scipy because the package highspy cannot be imported together with OR-tools.
 """
 
@@ -19,7 +23,7 @@ from fog_learning.protocols.offload.movement.problem import Floats, Integers
 FlowSolver = Callable[[FlowNetwork], Integers]
 """Returns the flow of each arc at minimum cost.
 
-It raises ConfigError if the points (training rows) do not fit the capacities, and OpError if the solver fails.
+It raises ConfigError if the points do not fit the capacities, and OpError if the solver fails.
 """
 TIE_MARGIN_UNITS: Final = 6
 """The number of rough cost units by which the dual prices of the first solution may be wrong."""
@@ -62,7 +66,7 @@ def solve_with_ortools(network: FlowNetwork) -> Integers:
         for ends in (network.tails, network.heads)
     )
     flows[tied] = _push_relabel(tied_network, reduced_costs[tied], network.supplies - outflow + inflow)
-    # prices at which all arcs agree with their flows prove that nothing is cheaper
+    # The flows are optimal if there are dual prices at which all arcs satisfy complementary slackness.
     shift = relax_distances(np.zeros(node_count), tied_network, flows[tied], reduced_costs[tied])
     reduced_costs += shift[network.tails] - shift[network.heads]
     if ((reduced_costs >= 0) | (flows == network.capacities)).all() and ((reduced_costs <= 0) | (flows == 0)).all():
@@ -98,7 +102,7 @@ def solve_with_highs(network: FlowNetwork) -> Integers:
     )
     bounds = np.stack([np.zeros(len(arcs)), network.capacities], axis=1)
     options = {"dual_feasibility_tolerance": HIGHS_TOLERANCE, "primal_feasibility_tolerance": HIGHS_TOLERANCE}
-    # one unit of cost is as small as the tolerance allows
+    # Scale the costs so that one cost unit equals the solver's tolerance.
     solution = linprog(
         network.costs / network.cost_unit * HIGHS_TOLERANCE,
         A_eq=balance,

@@ -1,4 +1,10 @@
-"""Theorems 2 to 6 of Tu et al., INFOCOM 2020, as functions. A "point" is one training row."""
+"""Theorems 2 to 6 of Tu et al. 2020, "Network-Aware Optimization of Distributed Learning for Fog Computing".
+
+A "point" is one training example. Points arrive at the nodes in each time interval, and each is processed there, sent
+over a link and processed by a neighbour in the next interval, or discarded. The "error cost" prices the accuracy that
+is lost, and in its linear form is a fixed cost for each discarded point. A `MovementProblem` holds the arrivals, costs
+and capacities as arrays indexed by [interval, node] or [interval, link].
+"""
 
 from __future__ import annotations
 
@@ -95,7 +101,8 @@ def expected_overloads(
     """
     ends = np.asarray(links, dtype=np.int64).reshape(-1, 2)
     degree = np.bincount(ends[:, 0], minlength=nodes)
-    offload_probability = degree / (degree + 1.0)  # the cheapest of k+1 is a neighbour
+    # The probability that the cheapest of a node and its neighbours is a neighbour.
+    offload_probability = degree / (degree + 1.0)
     received = np.bincount(ends[:, 1], offload_probability[ends[:, 0]] / degree[ends[:, 0]], nodes)
     received_by_degree = np.bincount(degree, received) / np.maximum(1, np.bincount(degree))
     load = arrivals * (1 - offload_probability + received_by_degree[degree])

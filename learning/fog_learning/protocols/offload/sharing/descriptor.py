@@ -1,4 +1,9 @@
-"""The messages, ops, role and checks that a method declares if its nodes may share rows (`data.shared`)."""
+"""What a training method declares so that its nodes may share some of their rows (`data.shared`).
+
+Each trainer sends a sample of its rows (training examples) to the keeper, which passes them on to the other trainers.
+That helps when the nodes' data differs (Zhao et al. 2018). This module lists the messages, the ops (named tensor
+computations), the keeper's role (its kind of participant in the job), and the checks of the job's settings.
+"""
 
 from __future__ import annotations
 
@@ -16,17 +21,24 @@ from fog_learning.protocols.offload.sharing.sharer import KEEPER_ROLE, SampleSha
 
 
 def keeper_count(job: JobFile, plan: Struct) -> int:
-    """Return the number of keeper tasks, which collect the shared rows and pass them on."""
+    """Return how many keepers the job needs. The method's settings, `plan`, make no difference."""
     return int(job.data.shared is not None)
 
 
 MESSAGES: Final = (RowSample, SharedRowSet)
 OPS: Final = ops_named("sample_rows", "check_samples", "share_rows")
 ROLE: Final = Role(KEEPER_ROLE, RowKeeper, bound="free", count=keeper_count, insight=True, talks_to=("trainer",))
+"""The keeper's role.
+
+It is not tied to a node with data ("free"), but runs only on a node that may see other nodes' rows (`insight`).
+"""
 
 
 def build_sharer(job: JobFile, slot: int) -> SampleSharer | None:
-    """Return the part of a trainer that shares its rows, or None if the job shares none."""
+    """Return the component with which a trainer shares its rows, or None if the job shares none.
+
+    `slot` is the number of the trainer's part of the data.
+    """
     return None if job.data.shared is None else SampleSharer(slot)
 
 

@@ -1,6 +1,11 @@
-"""The keeper task, which collects the rows that nodes share and passes them on.
+"""The keeper, which collects samples of the trainers' rows (training examples) and passes them on to all.
 
-It sees other nodes' rows, so it runs only on a node that has the right to see them.
+Such shared data helps when the nodes' data differs (`data.shared`; Zhao et al. 2018). The keeper sees other nodes'
+rows, so it runs only on a node that has the right to see them. A trainer is identified by its slot, the number of its
+part of the data, and is addressed by its task name. The job's other participants have slot -1.
+
+The keeper is a state machine without I/O, which takes events and returns commands. One such command runs an op, a named
+tensor computation, whose outcome comes back as an event. Tensors appear only as references (`Ref`).
 """
 
 from __future__ import annotations
@@ -49,8 +54,8 @@ class RowKeeper(Machine):
     wait for the missing ones times out. A sample that comes later leads to another set, and a trainer that joins is
     sent the newest one.
 
-    The keeper saves no checkpoint, so that no replica can carry rows to another node. After a crash it starts empty,
-    and the trainers send their samples again.
+    The keeper saves no checkpoint, because checkpoints may be copied to other nodes. After a crash it starts empty, and
+    the trainers send their samples again.
     """
 
     trainers: dict[int, str] = field(default_factory=dict)
@@ -74,7 +79,7 @@ class RowKeeper(Machine):
             case Joined(peer) if peer.slot >= 0:
                 self.trainers[peer.slot] = peer.task
                 return self._share_rows_op([peer.slot]) if self.set_number else []
-            case Left(peer, False) if peer.slot >= 0:
+            case Left(peer, False) if peer.slot >= 0:  # False: no restarted instance has taken its place
                 self.trainers.pop(peer.slot, None)
                 return self._make_set_if_ready(now)
             case TimerFired():
@@ -105,6 +110,7 @@ class RowKeeper(Machine):
         return []
 
     def waiting(self, now: float) -> Waiting | None:
+        """Describe what the keeper is waiting for, for the job's status."""
         missing = tuple(task for slot, task in sorted(self.trainers.items()) if slot not in self.samples)
         if not missing:
             return Waiting("more trainers")
@@ -133,13 +139,14 @@ class RowKeeper(Machine):
         return self._share_rows_op(self.trainers)
 
     def _share_rows_op(self, receivers: Iterable[int]) -> list[Command]:
-        """Choose rows of the newest set for these slots."""
+        """Return the op that chooses rows of the newest set for these slots, which it is given as a bitmap in hex."""
         receiver_slots = Slots.of(*receivers)
         refs = {f"slot{slot}": self.samples[slot].rows for slot in self.included_slots}
         refs |= {f"labels{slot}": self.samples[slot].labels for slot in receiver_slots if slot in self.samples}
         return [RunOp("share_rows", refs, ("shared", self.set_number), {"to": receiver_slots.bits().hex()})]
 
     def _send_set(self, name: str, rows: Ref) -> list[Command]:
+        """Send one output of `share_rows`. Its name encodes the slots that get it, and those whose rows it holds."""
         receivers, owners = parse_set_name(name)
         message = SharedRowSet(owners, self.set_number, rows)
         return [Send(self.trainers[slot], message, latest=True) for slot in receivers if slot in self.trainers]
