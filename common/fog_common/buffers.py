@@ -1,4 +1,4 @@
-"""Helpers for buffers that are as large as a model (ADR 65).
+"""Allocates, maps and hashes buffers as large as a model, while keeping the process's memory small (ADR 65).
 
 Memory from `allocate` returns to the operating system when it is freed. Files are mapped and read in chunks, so that
 they stay out of the process's resident memory.
@@ -15,9 +15,9 @@ from weakref import WeakValueDictionary
 from blake3 import blake3
 
 LARGE_BYTES = 8 << 20
-"""The size above which a buffer is large. Only `is_large` reads it, so that fault-injection runs can lower it."""
+"""The size above which a buffer is large. Only `is_large` reads it, so that tests can lower it."""
 MAX_BLOB_BYTES: Final = 250 << 30
-"""The size limit of a model or a stored file. A transfer has at most 2^20 chunks of 256 KiB each."""
+"""The size limit of a model or a stored file. A network transfer can carry at most 2^20 pieces of 256 KiB each."""
 CHUNK_BYTES: Final = 2 << 20
 """How much of the mapped files is read before their pages are released. It is also the usual size of a huge page."""
 
@@ -52,7 +52,7 @@ class MappedFile(mmap.mmap):
     """A read-only mapping of a file that no longer changes."""
 
     temporary_file: IO[bytes] | None = None
-    """The open file, as long as it has no name on disk. Naming it stores the bytes without writing them again."""
+    """The open file, as long as it has no name on disk. Linking it into a folder keeps its bytes without a copy."""
 
     def __del__(self) -> None:
         if self.temporary_file is not None:
@@ -79,7 +79,7 @@ def map_file(file: IO[bytes], is_temporary: bool = False) -> memoryview:
 
 
 def record_bytes_read(size_bytes: int) -> None:
-    """Record that a loop has read `size_bytes`, possibly from a mapped file, and release pages when that is due.
+    """Record that the caller has read `size_bytes`, possibly from a mapped file, and release pages when that is due.
 
     A page that was read counts as the process's memory until it is released. It then stays in the kernel's cache while
     there is room, and the next read finds it there. The pages of all large mapped files are released together, because
@@ -91,7 +91,7 @@ def record_bytes_read(size_bytes: int) -> None:
         _bytes_since_release = 0
         for reference in _mapped_files.valuerefs():
             if (mapped := reference()) is not None:
-                with suppress(OSError):  # locked pages
+                with suppress(OSError):  # pages that are locked in memory cannot be released
                     mapped.madvise(mmap.MADV_DONTNEED)
 
 

@@ -1,7 +1,7 @@
 """Controls how much of an error's text may leave the node on which it happened (ADR 75).
 
-An error's text may quote a row of the node's data. A private job therefore withholds it, unless the code that raises
-the error declares what may leave:
+An error's text may quote a row (one example) of the node's data. A private job, one that promises not to reveal those
+rows, therefore withholds the text, unless the code that raises the error declares what may leave:
 
     raise ConfigError(public(f"layer {name} is not supported"))
     raise OpError(Problem(f"label {label} is too large", public="a label is too large"))
@@ -22,7 +22,7 @@ from fog_common.errors import FogError, Refused
 WITHHELD_TEXT: Final = "an error whose text may quote private rows"
 RUN_CHECK_HINT: Final = "run `fog-agent check` on the node for the details"
 PUBLIC_PREFIX: Final = "privacy.dp:"
-"""A text that begins with it explains a rule of differential privacy, and must hold nothing from the rows."""
+"""The start of texts that explain a rule of differential privacy. They count as public, so they must quote no rows."""
 
 _QUOTED: Final = re.compile(r"""(?<!\w)b?['"].*['"]""")
 _NUMBER: Final = re.compile(
@@ -30,7 +30,7 @@ _NUMBER: Final = re.compile(
 )
 """Matches a number that is neither a position in a file nor a size."""
 _DECIMAL_MARK_REMEDY: Final = " to '.' or ','"
-"""The end of the advice about decimal marks. Its quotes contain no data, so it is not masked."""
+"""The end of the error that asks the user to set a table's decimal mark. Its quotes hold no data and stay as is."""
 
 
 class Problem(str):
@@ -39,8 +39,9 @@ class Problem(str):
     public: str
     """The form that reveals nothing about the rows, except their number and the names of their columns."""
     unsealed: str
-    """The form that may travel unencrypted in a job that is not private. It quotes no value, but may name a file and a
-    line. It defaults to `public`.
+    """The form that may travel unsealed, that is without end-to-end encryption, in a job that is not private.
+
+    It quotes no value, but may name a file and a line. It defaults to `public`.
     """
 
     def __new__(cls, text: str, public: str = WITHHELD_TEXT, unsealed: str | None = None) -> Problem:

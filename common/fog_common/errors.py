@@ -1,6 +1,7 @@
 """The hierarchy of foglearn's errors.
 
-An error's message gives the values involved and says what to do. A peer's fault has a different type from a local one.
+An error's message gives the values involved and says what to do. A fault of a peer (any other program on the network)
+has a different type from a local one. A command that ends with an error exits with the code shown here.
 
 FogError
 ├── ConfigError      a file or option of the user is wrong          (exit 2)
@@ -9,7 +10,7 @@ FogError
 ├── Refused          policy or permission                           (exit 4)
 ├── TimedOut         a time limit expired while waiting             (exit 5)
 ├── JobFailed        the job itself failed                          (exit 1)
-├── OpError          a tensor computation failed; the task receives `OpFailed`
+├── OpError          a tensor computation (an "op"), such as training, failed
 └── WireError        a peer sent something we must not act on: counted and dropped, never fatal
     └── TooLarge     a payload over a limit
 """
@@ -28,7 +29,7 @@ class ConfigError(FogError):
 
     exit_code = 2
     key: tuple[str | int, ...] = ()
-    """The place in a file that is at fault, if it is known."""
+    """The path of keys and list indices to the faulty value in the file, if it is known."""
     others: tuple[ConfigError, ...] = ()
     """Further problems that the same check has found."""
     details: dict[str, list[str]]
@@ -67,7 +68,7 @@ class JobFailed(FogError):
 
 
 class OpError(FogError):
-    """A tensor computation failed. The task that asked for it receives an `OpFailed` event."""
+    """An op, a named tensor computation, failed. The state machine that requested it receives an `OpFailed` event."""
 
 
 class WireError(FogError):

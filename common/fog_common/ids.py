@@ -1,4 +1,4 @@
-"""The syntax of ids, such as the names of nodes, sites and jobs.
+"""The syntax of ids, such as the names of nodes, jobs and sites (groups of nodes that share a local network).
 
 An id is validated where it enters the program, and trusted afterwards.
 """
@@ -13,9 +13,10 @@ from msgspec import Meta
 from fog_common.errors import ConfigError
 
 COORDINATOR: Final = "coordinator"
-"""The coordinator's address as a node; its site is CLOUD_SITE."""
+"""The node id under which the coordinator is addressed. Its site is CLOUD_SITE."""
 CLOUD_SITE: Final = "cloud"
 TIERS: Final = ("thing", "edge", "fog", "cloud")
+"""The kinds of nodes, from the smallest devices up to the data centre."""
 
 _ID = re.compile(r"[a-z0-9][a-z0-9-]{0,31}")
 Id = Annotated[
@@ -25,7 +26,7 @@ Id = Annotated[
 
 
 def validate_id(text: str, subject: str = "id") -> str:
-    """Return `text` if it is a valid id. Dots and slashes are excluded because they break brokers.
+    """Return `text` if it is a valid id. Dots and slashes are excluded because they separate topic levels in brokers.
 
     Args:
         text: The value to check.
@@ -42,5 +43,5 @@ def validate_id(text: str, subject: str = "id") -> str:
 
 
 def is_id(text: str) -> bool:
-    """Whether `text` is a valid id. Use this for input from a peer, which must not raise a `ConfigError`."""
+    """Whether `text` is a valid id. Use this for input from the network, which must not raise a `ConfigError`."""
     return bool(_ID.fullmatch(text))

@@ -1,4 +1,4 @@
-"""Derives the password and the payload limit for the broker from the `broker:` section of a configuration file."""
+"""Derives the password and the payload limit for the MQTT broker from a configuration's `broker:` section."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from fog_common.system.credentials import read_credential
 HEADER_RESERVE_BYTES: Final = 1024
 """The part of the broker's packet limit that is reserved for the topic and the MQTT header."""
 MQTT_MAX_PAYLOAD: Final = 268_435_455 - HEADER_RESERVE_BYTES
+"""The largest payload that fits in the largest packet that MQTT can encode."""
 
 
 def payload_limit(config: BrokerConfig, packet_bytes: int | None = None) -> int:

@@ -1,4 +1,4 @@
-"""Parses the broker's address, as it is written on a command line or under `broker:` in a configuration file."""
+"""Parses the MQTT broker's address, as it is written on a command line or under `broker:` in a configuration file."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def parse_address(text: str, tls: bool = False) -> tuple[str, int]:
 
 
 def parse_endpoint(text: str, port: int) -> tuple[str, int]:
-    """Return the host and the port of `host` or `host:port`.
+    """Return the host and the port of one item of `broker.hosts`, which is written `host` or `host:port`.
 
     `port` is the default. Raises ValueError for other forms.
     """

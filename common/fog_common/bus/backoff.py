@@ -1,4 +1,7 @@
-"""Chooses the wait before the next connection attempt. Waits are random, so that a fleet does not reconnect at once."""
+"""Chooses how long an MQTT client waits before it tries to reconnect to the broker.
+
+The waits are random, so that the nodes do not all reconnect at the same moment after an outage.
+"""
 
 from __future__ import annotations
 
@@ -11,16 +14,16 @@ EndKind = Literal["no_link", "unreachable", "refused", "lost", "taken_over"]
 """How a connection, or an attempt to connect, has ended.
 
 - "no_link" means that nothing answered.
-- "unreachable" means that the machine answered, but no broker listens there, or it is too busy for a TLS handshake.
-- "refused" means that the broker sent no CONNACK, or one with an error.
+- "unreachable" means that the broker's host answered, but no broker listens there, or it is too busy for TLS.
+- "refused" means that the broker did not answer the MQTT login (no CONNACK), or answered with an error.
 - "lost" means that the broker or the network failed, or that somebody closed the connection.
-- "taken_over" means that the same user has connected again elsewhere (see `shared_state.ConnectionClaim`).
+- "taken_over" means that another machine has connected under this client's name (see `shared_state.ConnectionClaim`).
 """
 
 
 @dataclass(slots=True)
 class Backoff:
-    """The reconnection policy of one bus, with a separate schedule for a dead link, a takeover, and all other ends."""
+    """The reconnection policy of one client. It has three schedules: for "no_link", "taken_over" and all other ends."""
 
     initial_s: float = 1.0
     """The longest wait at the start of an outage.
@@ -30,9 +33,9 @@ class Backoff:
     max_s: float = 30.0
     """The longest wait for a broker that is down."""
     takeover_s: float = 10.0
-    """After a newer machine with the same name has taken over, wait half to all of this.
+    """The longest wait after another machine with the same name has taken over. The shortest is half of it.
 
-    It doubles at each takeover.
+    Both double with each further takeover.
     """
     max_takeover_s: float = 600.0
     """The limit of that doubling. A connection that has lasted at least this long resets it."""

@@ -1,6 +1,7 @@
-"""The interface of the message bus, its events, and the configuration of the broker.
+"""The interface of the bus, its events, and the configuration of the broker.
 
-A bus publishes and subscribes, and passes all events to one handler. `mqtt.py` implements it.
+The bus is a program's connection to the MQTT broker, over which agents, the coordinator and the command line `fogctl`
+talk to each other. It publishes and subscribes, and passes all events to one handler. `mqtt.py` implements it.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ class Connected:
     refused: tuple[str, ...] = ()
     """The topic filters that the broker's access list refuses. No message arrives on them."""
     all_refused: bool = False
-    """Whether the access list refuses this certificate every filter, as it does for a revoked node.
+    """Whether the access list refuses every filter to this client's certificate, as it does for a revoked node.
 
     Only MQTT 5 can tell this apart from a broker that is not ready.
     """
@@ -52,6 +53,8 @@ class SubscriptionDenied:
 
 @dataclass(frozen=True, slots=True)
 class Received:
+    """A message has arrived on a subscribed topic."""
+
     topic: str
     payload: bytes
     retain: bool = False
@@ -64,8 +67,9 @@ class LinkStats(Struct, frozen=True):
     """What a bus has measured of its link to the broker, over all its connections. None means not measured yet."""
 
     sent_bytes: int = 0
-    """IP bytes, with headers, TLS, acknowledgements and retransmissions. Failed handshakes are missing, and only Linux
-    counts.
+    """The bytes sent at the IP level, including headers, TLS, acknowledgements and retransmissions.
+
+    Failed handshakes are not counted. On systems other than Linux it stays 0.
     """
     received_bytes: int = 0
     up_bytes_per_s: float | None = None
@@ -80,7 +84,7 @@ class LinkStats(Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Will:
-    """A message that the broker publishes when the connection ends without a DISCONNECT."""
+    """MQTT's last will: a message that the broker publishes when the connection ends without a DISCONNECT."""
 
     topic: str
     payload: bytes
@@ -165,6 +169,7 @@ class BrokerConfig(Struct, frozen=True, forbid_unknown_fields=True):
     """
     tls_key: str = ""
     """A PEM file with the private key for `tls_cert`."""
+    # To seal a job is to encrypt its messages end to end, so that the broker can neither read nor alter them.
     insecure: bool = False
     """Allow plain text: connections without TLS to hosts other than loopback, and jobs that are not sealed. A
     coordinator with this setting does not seal new jobs.

@@ -1,6 +1,9 @@
-"""A single MQTT connection to the broker. Only this module and `paho_client` use the paho library.
+"""Runs a single MQTT connection to the broker. Only this module and `paho_client` use the paho MQTT library.
 
-Each complete message is passed to the bus's handler, and nothing more is read until the handler returns. While a
+The bus (`mqtt.MqttBus`, a program's reconnecting client) creates one connection for each attempt, and runs it on its
+background thread. The send queue and the subscriptions are in the `BusState`, which outlives the connection.
+
+Each complete message is passed to the bus's event handler, and nothing more is read until the handler returns. While a
 handler blocks, this side holds only the data of one read, and the broker queues or drops later messages.
 """
 
@@ -52,9 +55,9 @@ MAX_IN_FLIGHT: Final = 32
 """How many QoS 1 messages may be unacknowledged, unless the broker's limit is lower."""
 FILTERS_PER_PACKET: Final = 8
 SEND_AHEAD_S: Final = 0.5
-"""paho is given as much at once as the link sends in this time, and half as much may wait in the kernel.
+"""One batch for paho holds as many bytes as the link sends in this time, and half as many may wait in the kernel.
 
-The rest stays in our queue, where control messages can overtake it.
+The rest stays in our queue, where control messages (QoS 1) can overtake bulk data (QoS 0).
 """
 MIN_SEND_AHEAD_BYTES: Final = 32 * 1024
 MAX_SEND_AHEAD_BYTES: Final = 512 * 1024
@@ -85,7 +88,10 @@ class ConnectionEnd(NamedTuple):
     credentials_refused: bool = False
     revoked: bool = False
     login_refused: bool = False
-    """Whether the login was refused. A cluster's other nodes would refuse it too, and RabbitMQ takes 3 s each time."""
+    """Whether the login was refused, so that the other nodes of a broker cluster are not tried.
+
+    They would refuse it too, and RabbitMQ takes 3 s for each refusal.
+    """
     planned: bool = False
     """Whether this side has disconnected in order to reconnect at once."""
 
@@ -102,6 +108,7 @@ class ConnectionOptions:
     """The prefix of the MQTT client id."""
     will: Will | None
     claim: ConnectionClaim | None
+    """Detects that another machine has connected under the same name, through tokens published on a private topic."""
     batch_delay_s: float = 0.0
     """The pause after a read that needs no answer, so that small messages are read in batches. Publishing ends it."""
     client_id: str = field(init=False)
@@ -109,13 +116,14 @@ class ConnectionOptions:
     keepalive_s: int = field(init=False)
     """The keepalive interval, which starts as the one in `config`."""
     nat_timeout: NatTimeout = field(default_factory=NatTimeout)
+    """What earlier connections have shown about how soon a NAT on the path forgets a silent connection."""
 
     def __post_init__(self) -> None:
         self.keepalive_s = self.config.keepalive_s
         self.renew_client_id()
         check_plain_text(self.config)
         self.password = read_password(self.config)
-        tls_context(self.config)
+        tls_context(self.config)  # built only to report unusable certificate files early
 
     def renew_client_id(self) -> None:
         """Use a new random client id for future connections."""
@@ -160,9 +168,11 @@ class MqttConnection:
         self._options, self._state, self._close_request, self.version = options, state, close_request, version
         self.connack_received = False
         self.connected_at = 0.0
+        """The time at which `Connected` was emitted, or 0 until then."""
         self._end: ConnectionEnd | None = None
         self._disconnect_reason = "no reason given"
         self._window = MAX_IN_FLIGHT
+        """How many QoS 1 messages may be unacknowledged on this connection."""
         self._subscriptions = Subscriptions()
         self._all_refused = False
         self._unacknowledged: deque[tuple[paho.MQTTMessageInfo, QueuedMessage]] = deque()
@@ -228,7 +238,8 @@ class MqttConnection:
         client.on_subscribe = self._on_subscribe
         client.on_socket_open = set_no_delay
         client.on_socket_close = self._on_socket_close
-        client.on_socket_register_write = lambda *_: None  # otherwise publish() writes at once, within paho's own calls
+        # With this callback set, paho's publish() only queues a packet, and this class decides when to write it.
+        client.on_socket_register_write = lambda *_: None
         return client
 
     def run(self) -> ConnectionEnd | None:
@@ -275,6 +286,10 @@ class MqttConnection:
             self._state.meter.on_closed()
 
     def _poll_loop(self, connack_deadline: float) -> ConnectionEnd | None:
+        """Read, write and check the keepalive until the connection ends. The result is that of `run`.
+
+        Other threads interrupt the poll through the `waker` when they have queued something to send.
+        """
         waker, client = self._state.waker, self._client
         poll = select.poll()
         polled_fd = -1
@@ -349,7 +364,7 @@ class MqttConnection:
                 self._send_ahead_bytes = send_ahead_bytes
                 limit_unsent(sock, send_ahead_bytes // 2)
         if not isinstance(client, PahoClient):
-            client.loop_misc()
+            client.loop_misc()  # the fallback client leaves the keepalive to paho
             return
         if not self.connack_received:
             return
@@ -459,7 +474,8 @@ class MqttConnection:
                 state.publish(claim.topic, claim.token, 1, False)
             refused = tuple(name for name in subscriptions.refused if claim is None or name != claim.topic)
             self._all_refused = subscriptions.all_refused
-            all_refused = self._all_refused and bool(self._config.tls_cert)  # a revoked password fails at the login
+            # This suggests a revocation only with a certificate. A revoked password would have failed at the login.
+            all_refused = self._all_refused and bool(self._config.tls_cert)
             state.emit(
                 Connected(0 if state.max_payload == MQTT_MAX_PAYLOAD else state.max_payload, refused, all_refused)
             )
@@ -509,7 +525,7 @@ class MqttConnection:
         if not self.connected_at or self._is_drained():
             self._disconnect()
             return True
-        return now >= self._close_deadline  # without the final message, the broker publishes the will
+        return now >= self._close_deadline  # closing without DISCONNECT makes the broker publish the will
 
     def _is_drained(self) -> bool:
         return not self._state.has_sendable(1) and not self._unacknowledged and not self._client.want_write()
@@ -565,13 +581,15 @@ class MqttConnection:
     def _on_subscribe(
         self, client: paho.Client, userdata: Any, packet_id: int, reasons: list[ReasonCode], properties: Any
     ) -> None:
+        # For each filter, None if it was granted, and otherwise whether the refusal is final.
         refusals = [str(reason) == "Not authorized" if reason.is_failure else None for reason in reasons]
         refused = self._subscriptions.record_suback(packet_id, refusals, time.monotonic())
         for name in refused:
             log.error("the broker refuses %s the subscription %s; check its access list", self._config.login_text, name)
         if refused and self.connected_at:  # before that, Connected carries the refused filters
             self._state.emit(SubscriptionDenied(tuple(refused)))
-        self._sync_subscriptions()  # Connected precedes the retained messages of the same read
+        # Emit `Connected` now, before any retained messages that arrived in the same read.
+        self._sync_subscriptions()
 
     def _on_message(self, client: paho.Client, userdata: Any, message: paho.MQTTMessage) -> None:
         try:

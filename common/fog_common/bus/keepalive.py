@@ -1,4 +1,4 @@
-"""Decides when a connection sends a ping, and when it counts as dead. This module does no I/O.
+"""Decides when an MQTT connection sends a ping, and when it counts as dead. This module does no I/O.
 
 MQTT's rule that a ping must be answered in time fails on a slow link, where the ping is queued behind data. So a
 backlog that the other end keeps acknowledging also counts as a sign of life. Conversely, TCP packets that stay
@@ -29,6 +29,7 @@ TCP has retried about three times by then.
 SUSPECT_IDLE_S: Final = 20.0
 """A connection that fails at its first packet after a silence this long may have been forgotten by a NAT."""
 NAT_MEMORY_S: Final = 86_400.0
+"""How long a shorter NAT timeout is remembered once it has been observed."""
 
 KeepaliveAction = Literal["alive", "ping", "dead"]
 
@@ -61,7 +62,8 @@ class Keepalive:
     def check(self, now: float, info: TcpInfo | None, receiving: bool) -> KeepaliveAction:
         """Return what to do now.
 
-        After "ping", the caller must send one. `receiving` means that a message has partly arrived.
+        After "ping", the caller must send one. `info` holds the kernel's TCP counters, if the system provides them.
+        `receiving` means that a message has partly arrived.
         """
         ack_timeout_s = MIN_ACK_TIMEOUT_S
         if info is not None:
@@ -82,7 +84,8 @@ class Keepalive:
     def _track_acks(self, now: float, info: TcpInfo) -> None:
         if info.acked_bytes > self._last_sample.acked_bytes:
             self.alive_at, self._unacked_since, self.idle_before_s = now, None, 0.0
-            # Only a backlog excuses a late answer: the kernel of a frozen broker still acknowledges small messages.
+            # Restart the ping's timeout only if it is queued behind other data. Acknowledgements alone prove too
+            # little, because the kernel of a frozen broker still acknowledges small messages.
             if self._pinged_at is not None and (info.unsent_bytes or self._last_sample.unsent_bytes):
                 self._pinged_at = now
         if not info.unacked_packets:

@@ -1,8 +1,8 @@
-"""Measures the link to the broker from the traffic that flows over it anyway. This module does no I/O.
+"""Estimates the bandwidth and round trip of the link to the MQTT broker, from the traffic that flows over it anyway.
 
 A rate can be measured only while the link is the bottleneck. For the uplink that is while bytes wait in the kernel, and
 for the downlink while a message is arriving. At other times the throughput is only a lower bound, which can raise an
-estimate but not lower it.
+estimate but not lower it. This module does no I/O: the connection passes in the kernel's TCP counters.
 """
 
 from __future__ import annotations
@@ -60,22 +60,23 @@ class RateEstimate:
 
 
 class LinkMeter:
-    """Collects `LinkStats` over all connections of one bus.
+    """Collects `LinkStats` over all the successive connections of one MQTT client.
 
-    Only its thread calls the methods, but any may read `stats`.
+    Only the client's network thread calls the methods, but any thread may read `stats`.
     """
 
     def __init__(self) -> None:
         self.stats = LinkStats()
         self._up_rate, self._down_rate = RateEstimate(), RateEstimate()
         self._earlier_sent_bytes = self._earlier_received_bytes = 0
-        """The IP bytes of the connections that have ended."""
+        """The bytes, including IP and TCP headers, of the connections that have ended."""
         self._last_sample, self._last_sample_at, self._was_receiving = TcpInfo(), 0.0, False
         self._rtt_s: float | None = None
         self._reconnections = 0
         self._current_outage: tuple[float, str] | None = None
         """The start time and the reason of the current outage."""
         self._last_outage = (0.0, "")
+        """The duration in seconds and the reason of the last outage that has ended."""
 
     def sample(self, now: float, info: TcpInfo, receiving: bool) -> None:
         """Record the kernel's counters for the open connection.

@@ -1,7 +1,7 @@
-"""The MQTT implementation of the bus, which runs its connection on a background thread.
+"""Implements the bus: the publish/subscribe client that keeps a program connected to the MQTT broker.
 
-That thread owns the connection. Other threads put messages into a bounded queue and wake it. An exception in the event
-handler never ends the thread.
+A background thread owns the connection. Other threads put messages into a bounded queue and wake it. An exception in
+the event handler never ends the thread.
 
 Each attempt to connect uses a new paho client and a clean session, so no state carries over. Subscriptions are renewed,
 and unsent messages stay in our own queue. Client ids are random, and change after the broker has closed a connection,
@@ -61,8 +61,9 @@ class MqttBus:
         name: The prefix of the client id, for people who read the broker's log.
         on_event: Handles each event, on the bus's thread.
         will: The message that the broker publishes if the connection breaks.
-        claim_topic: The topic of a `ConnectionClaim`, for a program of which only one instance may be connected.
-        batch_delay_s: See `ConnectionOptions.batch_delay_s`.
+        claim_topic: For a program of which only one instance may be connected. Each instance announces itself on this
+            topic, and an older one then gives way (see `ConnectionClaim`).
+        batch_delay_s: How long to pause after a read, so that small messages are read in batches.
         backoff: Chooses the waits between attempts to connect.
         max_control_messages: How many QoS 1 messages may be queued.
         max_bytes: How many payload bytes may be queued.
@@ -124,7 +125,7 @@ class MqttBus:
         self.state.waker.wake()
 
     def set_rate_limit(self, bytes_per_s: float | None) -> None:
-        """Limit the IP bytes per second in each direction. None lifts the limit. QoS 1 messages are sent regardless."""
+        """Limit the bytes per second in each direction. None lifts the limit. QoS 1 messages are sent regardless."""
         self.state.up_throttle.bytes_per_s = self.state.down_throttle.bytes_per_s = bytes_per_s
         self.state.waker.wake()
 
@@ -140,7 +141,12 @@ class MqttBus:
         self.state.unsubscribe(filters)
 
     def publish(self, topic: str, payload: bytes | bytearray | memoryview, qos: int = 0, retain: bool = False) -> None:
-        """Queue a message as `Bus.publish` describes. A topic of more than 512 characters also raises ValueError."""
+        """Queue a message without blocking. Delivery is not guaranteed (see `Bus.publish`).
+
+        Raises:
+            TooLarge: The payload exceeds the broker's limit.
+            ValueError: The topic is empty, contains a wildcard, or has more than 512 characters.
+        """
         self.state.publish(topic, payload, qos, retain)
         self.flush()
 
@@ -222,6 +228,7 @@ class MqttBus:
                 if len(failures) < len(endpoints) and not end.login_refused:
                     log.info("%s; trying the next node of the broker", end.reason)
                     continue
+                # Report the failure that tells the user the most.
                 end = max(failures, key=lambda each: (each.revoked, each.credentials_refused, each.kind == "refused"))
             failures = []
             fast_failover = was_connected and len(endpoints) > 1

@@ -1,8 +1,12 @@
 """Splits a byte stream into MQTT packets, with a fast path for bulk data. This module does no I/O.
 
-Bulk data travels in PUBLISH packets with QoS 0 and no properties. Only these are parsed and built here, because they
-involve no session state and paho would copy their payload several times in each direction. All other packets are passed
-to paho unparsed.
+Bulk data, such as model weights, travels in PUBLISH packets with QoS 0 and no MQTT 5 properties. Only these are parsed
+and built here, because they involve no session state and the MQTT library paho would copy their payload several times
+in each direction. All other packets are passed to paho unparsed.
+
+Such a packet consists of a byte with type and flags, the remaining length (7 bits a byte, lowest first, with the top
+bit set if another byte follows), the topic's length in two bytes, the topic, under MQTT 5 a zero byte for the length of
+the properties, and the payload.
 """
 
 from __future__ import annotations
@@ -38,8 +42,7 @@ class PacketReader:
         self._partial_header = b""
         """The start of a packet whose header is not complete yet."""
         self._topic_and_retain: tuple[str, bool] | None = None
-        """The topic and the retain flag if `_chunks` holds a bulk payload, or None if it holds a raw packet for paho.
-        """
+        """The topic and retain flag if `_chunks` holds a bulk payload, or None if it holds a raw packet for paho."""
         self._chunks: list[memoryview] = []
         self.missing_bytes = 0
         """The bytes that the current packet still lacks, or 0 if its length is not known yet."""
@@ -73,7 +76,8 @@ class PacketReader:
     def _parse_header(self, view: memoryview) -> int:
         """Parse a packet's header, and return the offset of the bytes to keep.
 
-        Raises IndexError if it is incomplete.
+        That is the start of the payload for a bulk message, and 0 for a packet that paho will parse. Raises IndexError
+        if the header is incomplete.
         """
         length = 0
         for offset in range(1, 5):

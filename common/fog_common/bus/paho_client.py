@@ -1,4 +1,4 @@
-"""Extends paho's MQTT client to report who ended a connection, send bulk data without copies, and tune its socket.
+"""Extends paho's MQTT client to report who ended a connection, send large payloads without copies, and tune its socket.
 
 `PahoClient` overrides private methods of paho. If the installed version lacks them, `client_class` falls back to
 `PlainClient`.
@@ -55,7 +55,10 @@ class PlainClient(paho.Client):
 
     @property
     def has_partial_packet(self) -> bool:
-        """Whether reading should go on without a pause."""
+        """Whether a packet is still arriving, so that reading should go on without a pause.
+
+        This client cannot see paho's parser, so it reports whether any bytes wait in the socket.
+        """
         if (sock := self.socket()) is None:
             return False
         poll = select.poll()
@@ -109,7 +112,9 @@ class PahoClient(PlainClient):
         self._v5 = self.protocol == paho.MQTTv5
         self._reader = PacketReader(self._v5)
         self._paho_input = io.BytesIO()
+        """A packet that `read` has already taken from the socket. `_sock_recv` gives it to paho to parse."""
         self._low_water = 1
+        """The socket's current SO_RCVLOWAT: how many bytes must have arrived before it polls as readable."""
         self._unsent: list[bytes | bytearray | memoryview] = []
         """The headers and payloads that are still to be written. They are older than any packet queued in paho."""
 

@@ -1,7 +1,7 @@
 """The queue of outgoing MQTT messages, bounded in number and in bytes. It uses no thread, socket or clock.
 
-Control messages (QoS 1) go before bulk data (QoS 0), so that a state report does not wait behind a model. Messages with
-the same QoS keep their order.
+Control messages (QoS 1) go before bulk data (QoS 0), so that a status report does not wait behind model weights.
+Messages with the same QoS keep their order.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ class QueuedMessage(Struct, eq=False):
     qos: int = 0
     retain: bool = False
     attempts: int = 0
+    """How many connections were lost while this message was unacknowledged."""
 
 
 class SendQueue:
@@ -48,7 +49,7 @@ class SendQueue:
     def put(self, message: QueuedMessage, connected: bool) -> None:
         """Queue a message, or drop it if it has QoS 0 and there is no connection.
 
-        Over a limit the oldest messages are dropped, and bulk data goes before control messages.
+        Over a limit the oldest messages are dropped, bulk data first and control messages last.
         """
         if message.qos == 0 and not connected:
             self.dropped += 1

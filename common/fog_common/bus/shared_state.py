@@ -1,4 +1,8 @@
-"""The state that a bus's callers share with its thread, and the helpers that wake it and detect a duplicate client."""
+"""The state that the callers of the bus, a program's MQTT client, share with its network thread.
+
+Callers queue messages and subscriptions in `BusState`, and interrupt the thread's poll with a `Waker`. The thread takes
+them from there and sends them. `ConnectionClaim` detects a second machine that connects under the same name.
+"""
 
 from __future__ import annotations
 
@@ -23,8 +27,8 @@ class ConnectionClaim:
     """Detects two machines that connect under the same name, so that the older connection can give way.
 
     Client ids are random, so that nobody can end a connection by presenting its id. As a result, the broker does not
-    notice the duplicate. Instead, each process publishes its random `token` on `topic`, which only its own user may
-    read and write. A foreign token that arrives after our own is from a newer connection.
+    notice the duplicate. Instead, each process publishes its random `token` on `topic`, which only clients with the
+    same broker login may use. A foreign token that arrives after our own is from a newer connection.
     """
 
     def __init__(self, topic: str, token: str) -> None:
@@ -96,7 +100,9 @@ class BusState:
         self._on_event, self._queue = on_event, queue
         self._lock = threading.Lock()
         self._filters: dict[str, int] = {}
+        """The QoS of each topic filter that should be subscribed to."""
         self._subscription_changes: deque[SubscriptionChange] = deque()
+        """The changes still to be sent, each as (topic filter, QoS). A QoS of None means to unsubscribe."""
         self._connected = False
         self._in_flight_bytes = 0
         self._after_read_callbacks: list[Callable[[], None]] = []
@@ -105,7 +111,7 @@ class BusState:
         self.meter = LinkMeter()
         self.up_throttle, self.down_throttle = Throttle(), Throttle()
 
-    # -- callers ---------------------------------------------------------------------------
+    # -- called from any thread ------------------------------------------------------------
 
     def subscribe(self, filters: Iterable[str], qos: int) -> None:
         with self._lock:
@@ -149,7 +155,7 @@ class BusState:
     def dropped(self) -> int:
         return self._queue.dropped
 
-    # -- the thread ------------------------------------------------------------------------
+    # -- called from the network thread ----------------------------------------------------
 
     def resubscribe_all(self) -> None:
         """Subscribe to all filters again, because a new connection has no subscriptions."""
@@ -178,6 +184,7 @@ class BusState:
         """Remove and return the next message to send, or None.
 
         Nothing is returned while a change of subscriptions waits, so that it precedes the messages published after it.
+        `window` is how many more QoS 1 messages may be unacknowledged. `allow_bulk` says whether QoS 0 may be sent.
         """
         with self._lock:
             message = None if self._subscription_changes else self._queue.take(window, allow_bulk)

@@ -1,4 +1,4 @@
-"""Tracks the broker's answers to the subscriptions of one connection. This module does no I/O.
+"""Tracks the MQTT broker's answers (SUBACKs) to the subscriptions of one connection. This module does no I/O.
 
 A refusal is final if its reason is the access list, which only MQTT 5 can say. Any other refusal is retried, because
 the brokers of a cluster refuse everything while they elect a leader.
@@ -26,6 +26,7 @@ class Subscriptions:
         self._final_refusal_flags: set[bool] = set()
         """Contains True if any answer was a final refusal, and False if any answer was not."""
         self._awaiting_suback: dict[int, list[SubscriptionChange]] = {}
+        """The filters of each unanswered SUBSCRIBE, by its packet id."""
         self._pending_retries: list[SubscriptionChange] = []
         self._attempts: dict[str, int] = {}
 

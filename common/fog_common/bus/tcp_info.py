@@ -1,4 +1,7 @@
-"""Reads the kernel's counters for a TCP connection (`struct tcp_info` in linux/tcp.h)."""
+"""Reads the kernel's counters for a TCP connection (`struct tcp_info` in linux/tcp.h).
+
+The MQTT client uses them to measure its link to the broker, and to notice early that the link is down.
+"""
 
 from __future__ import annotations
 

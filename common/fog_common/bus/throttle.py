@@ -1,11 +1,11 @@
-"""Limits the rate of one direction of a connection. This module does no I/O."""
+"""Limits the byte rate of one direction of the connection to the MQTT broker. This module does no I/O."""
 
 from __future__ import annotations
 
 from typing import Final
 
 IP_OVERHEAD: Final = 1.04
-"""The IP bytes sent for each byte of a large message. The limit applies to what the link actually carries."""
+"""The bytes on the link, with IP and TCP headers, for each byte of a large message. The limit applies to those."""
 MAX_CREDIT_S: Final = 0.25
 """How much unused time may be made up for later, so that late wake-ups do not lower the rate."""
 

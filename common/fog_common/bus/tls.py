@@ -1,4 +1,4 @@
-"""Decides when a connection to the broker needs TLS, builds its context, and explains TLS errors to the user."""
+"""Decides when a connection to the MQTT broker needs TLS, builds its context, and explains TLS errors to the user."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from fog_common.bus.base import BrokerConfig
 from fog_common.errors import ConfigError
 
 MIN_VALID_CLOCK: Final = 946_684_800.0
-"""The Unix time of 2000-01-01, from which certificates are valid.
+"""The Unix time of 2000-01-01.
 
-A clock that shows an earlier time has not been set.
+A clock that shows an earlier time has not been set, so the dates of certificates are not checked against it.
 """
 _NO_CHECK_TIME: Final = 0x200000
 """OpenSSL's X509_V_FLAG_NO_CHECK_TIME, for which `ssl` has no name."""
+# OpenSSL's X509_V_ERR_… codes, which say why a certificate failed verification.
 _NOT_YET_VALID, _EXPIRED, _HOSTNAME_MISMATCH, _IP_ADDRESS_MISMATCH = 9, 10, 62, 64
 _UNKNOWN_ISSUER: Final = (2, 7, 18, 19, 20, 21)
-"""These, like the four above, are OpenSSL's X509_V_ERR_… codes."""
 _ALERT_TEXTS: Final = {
     "ALERT_CERTIFICATE_EXPIRED": (
         "reports that the certificate {certificate} has expired; "
@@ -37,6 +37,7 @@ _ALERT_TEXTS: Final = {
         "needs a client certificate: set broker.tls_cert and tls_key, or the port of its listener for passwords"
     ),
 }
+"""What to tell the user when the broker rejects this client's certificate, by the end of the TLS alert's name."""
 
 
 def check_plain_text(config: BrokerConfig) -> None:
@@ -92,6 +93,7 @@ def _load_trusted_cas(context: ssl.SSLContext, ca: str) -> None:
     if ca:
         context.load_verify_locations(Path(ca).expanduser())
     elif (folder := ssl.get_default_verify_paths().capath) and any(Path(folder).glob("*.0")):
+        # OpenSSL looks a CA up in the folder under the name HASH.0, so a folder without such files is of no use.
         context.load_verify_locations(capath=folder)
     else:
         context.load_default_certs()

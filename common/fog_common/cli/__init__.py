@@ -1,3 +1,4 @@
-"""What the command lines of all programs share: the `--json` envelope, errors, help texts and a plot. Read
-`json_envelope.py` first.
+"""What the command lines of all programs share: the output of `--json`, errors, help texts and a plot.
+
+Read `json_envelope.py` first.
 """

@@ -1,4 +1,8 @@
-"""Reports the error that ends a daemon's command, as one line of text or as the JSON envelope."""
+"""Reports the error that ends a command of the agent or the coordinator, and chooses the exit code.
+
+The error is one line on standard error or, with `--json`, the envelope: the JSON object that wraps every command's
+result. A `FogError` is an expected failure with its own exit code. Any other exception is reported as a bug.
+"""
 
 from __future__ import annotations
 

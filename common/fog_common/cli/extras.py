@@ -1,4 +1,7 @@
-"""The extras of pyproject.toml, for errors that say what to install."""
+"""Turns a missing optional library into an error that says what to install.
+
+The error names one of the extras in pyproject.toml, as in `pip install 'foglearn[torch]'`.
+"""
 
 from __future__ import annotations
 
@@ -58,9 +61,7 @@ def require_extra(extra: str, *libraries: str, purpose: str) -> None:
 
 
 def missing_extra_error(error: Exception) -> ConfigError | None:
-    """Turn the failed import of an optional library into an error that names its extra. Return None for any other
-    error.
-    """
+    """Turn the failed import of an optional library into an error that names its extra. Otherwise return None."""
     if not isinstance(error, ModuleNotFoundError):
         return None
     library = (error.name or "").partition(".")[0]

@@ -1,4 +1,7 @@
-"""Orders and draws a heat map that has one value for each pair of nodes. The caller imports matplotlib."""
+"""Orders and draws the heat map of a symmetric matrix with a value from -1 to 1 for each pair of a job's nodes.
+
+The caller imports matplotlib and passes in the axes.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +20,7 @@ def order_by_clustering(pairs: PairMatrixInfo) -> PairMatrixInfo:
 
     The new order is that of the leaves of an agglomerative clustering with average linkage.
     """
+    # A group is keyed by its lowest node index. `linkage_sums[a, b]`, with a < b, sums the values between two groups.
     groups = {slot: [slot] for slot in range(len(pairs.nodes))}
     linkage_sums = {(a, b): pairs.values[a][b] for b in groups for a in range(b)}
     # Merge the two groups with the highest mean value between their members, until one group is left.

@@ -1,4 +1,4 @@
-"""Formats the output of every command that is run with `--json`.
+"""Formats the envelope: the JSON object in which every command that is run with `--json` prints its result.
 
 Success is `{"schema_version": 1, "status": "ok", "data": …}`. A failure has `"status": "error"` and `"error": {"kind",
 "message", "exit_code", …}`. The message is one line that names the problem and the remedy. The entries of an

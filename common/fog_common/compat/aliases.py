@@ -1,6 +1,8 @@
-"""The one table of names that an earlier release had: modules, names in modules, and keys of files. Rows are never removed.
+"""Lists the modules, the names in modules and the configuration keys of earlier releases, with what replaces each.
 
-`fog_common.compat.deprecation` and `fog_common.config` read it only when a name is not found. docs/reference/compatibility.md says how to add a row.
+With these tables, old imports and old configuration files keep working and give a warning. Rows are never removed. The
+old names are data here, so their meaning does not matter. `fog_common.compat.deprecation` and `fog_common.config` read
+the tables only when a name is not found. docs/reference/compatibility.md says how to add a row.
 """
 
 from __future__ import annotations
@@ -10,29 +12,40 @@ from typing import Any, Final, NamedTuple
 
 
 class Kept(NamedTuple):
-    """A name without an equal today, whose old behaviour is kept at `place`. instead: what new code uses."""
+    """An old name that has no exact replacement, so that its old implementation is kept.
+
+    `place` is the dotted name of that implementation, and `instead` tells the user what new code should use.
+    """
 
     place: str
     instead: str
 
 
 class Gone(NamedTuple):
-    """A name that cannot work any more. advice: what to do, for the ImportError."""
+    """An old name that cannot work any more. `advice` tells the user what to do, in the text of the ImportError."""
 
     advice: str
 
 
 Rewrite = Callable[[Any, dict[str, Any]], dict[str, Any]]
-"""(value of an old key, the rest of its section) -> today's keys with the same meaning. ValueError says why there are none."""
+"""Converts a deprecated configuration key.
+
+It takes the key's value and the rest of its section, and returns the current keys and values that mean the same. If
+there are none, it raises a ValueError that says why.
+"""
 
 
 def _moved(old: str, new: str, names: str) -> dict[str, str]:
-    """Rows for the names that went from `old` to `new`, each written as NAME or OLD_NAME:NEW_NAME."""
+    """Return the rows for names that moved from the module or package `old` to `new`.
+
+    `names` is separated by spaces, and each is NAME or OLD_NAME:NEW_NAME. For example, `_moved("a", "b", "x y:z")`
+    returns `{"a.x": "b.x", "a.y": "b.z"}`.
+    """
     return {f"{old}.{name.partition(':')[0]}": f"{new}.{name.rpartition(':')[2]}" for name in names.split()}
 
 
 def _renamed(module: str, names: str) -> dict[str, str]:
-    """Rows for names that were renamed within their module, each written as OLD_NAME:NEW_NAME."""
+    """Return the rows for names that were renamed within their module, each written as OLD_NAME:NEW_NAME."""
     return _moved(module, module, names)
 
 
@@ -736,7 +749,10 @@ MODULES: Final[dict[str, str]] = {
     "fog_lab.papers.stage": "fog_lab.papers.fixed_fleet",
     "fog_sim.experiments.stage": "fog_lab.papers.fixed_fleet",
 }
-"""A module that no longer exists -> the module that has its names. The row of a package holds for all modules inside it."""
+"""Maps a module that no longer exists to the module that now has its names.
+
+The row of a package also applies to all modules inside it.
+"""
 
 BECAME_PACKAGES: Final[dict[str, str]] = {
     "fog_agent.daemon": "fog_agent.daemon.service",
@@ -752,7 +768,10 @@ BECAME_PACKAGES: Final[dict[str, str]] = {
     "fog_learning.training.process": "fog_learning.training.process.parent",
     "fog_learning.training.torch_learner": "fog_learning.training.torch_learner.learner",
 }
-"""A module whose name is now that of a package -> the module that has its names. The package needs `deprecation.keep_old_names`."""
+"""Maps a former module whose name now belongs to a package to the module that has its names.
+
+The package must call `deprecation.keep_old_names`.
+"""
 
 NAMES: Final[dict[str, str | Kept | Gone]] = {
     **_moved("fog_agent.http.columns", "fog_agent.shared.captured_rows", "ID_CHARS:MAX_ID_CHARS short_id"),
@@ -1010,7 +1029,14 @@ NAMES: Final[dict[str, str | Kept | Gone]] = {
     **_renamed("fog_learning.protocols.secure.channel", "Opened:SumUnmasked"),
     **_renamed("fog_learning.serving.inference.request_sample", "Answered:AnsweredRequest"),
 }
-"""A name that was renamed, or is not in the module that MODULES gives -> where it is. A module that still exists needs `deprecation.keep_old_names`."""
+"""Maps an old class, function or constant to where it is now, if it was renamed or MODULES would not find it.
+
+If the old module still exists, it must call `deprecation.keep_old_names`.
+"""
+
+
+# The functions below rewrite the deprecated keys of the energy model, in an agent's configuration and in the
+# simulator's `--links` file. `send_j` and `receive_j` are joules per byte, and `core_w` is the watts of one busy core.
 
 
 def _amount(value: Any) -> float:
@@ -1024,7 +1050,7 @@ def _flat_radio(joules_per_byte: Any) -> dict[str, float]:
 
 
 JOULES_PER_BYTE: Final = {"lan": 1e-8, "wifi": 1.7e-6, "lte": 2.0e-6}
-"""Defaults of `energy.joules_per_byte`."""
+"""The defaults of the deprecated key `energy.joules_per_byte`, by the kind of network interface."""
 
 
 def _agent_link(by_link: Any, energy: dict[str, Any]) -> dict[str, Any]:
@@ -1062,4 +1088,7 @@ KEYS: Final[dict[str, dict[str, str | Rewrite]]] = {
     "fog_sim.links.LinkModel": {"joules_per_byte": _simulated_link},
     "fog_sim.links.NodeModel": {"joules_per_flop": _simulated_core},
 }
-"""The struct of a section, by its present name -> an old key -> its new name, or how to rewrite it."""
+"""The deprecated keys of each configuration section, which is identified by the current name of its struct.
+
+Each old key maps to its new name, or to a function that rewrites it.
+"""

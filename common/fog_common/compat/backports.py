@@ -1,5 +1,7 @@
-"""Names of Python 3.11 that fog_common and fog_learning use. Both also run on 3.10, in the process of a Learner or a
-Strategy.
+"""Provides the names from Python 3.11's `typing` that fog_common and fog_learning use.
+
+Both packages must also run on 3.10, because they are imported in the process that runs a user's own training or
+aggregation code.
 """
 
 from __future__ import annotations

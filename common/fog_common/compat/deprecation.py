@@ -1,6 +1,8 @@
-"""Makes the old modules and names of `fog_common.compat.aliases` importable, with a warning.
+"""Keeps the module, function and class names of earlier releases importable, with a warning.
 
-Nothing here runs, and the table is not loaded, until an import or an attribute is not found in the usual way.
+The tables in `fog_common.compat.aliases` say what replaces each old name. An import hook resolves old modules, and a
+module-level `__getattr__` resolves old names in modules that still exist. The tables are not loaded until an import or
+an attribute is not found in the usual way.
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ PACKAGES: Final = (
     "fogctl.",
 )
 _WARNED: Final[dict[Any, Any]] = {}
+"""The registry in which `warnings` records the texts that `warn_operator` has already shown."""
 
 
 def warn(old: str, new: str, stacklevel: int = 2) -> None:
@@ -36,7 +39,10 @@ def warn(old: str, new: str, stacklevel: int = 2) -> None:
 
 
 def warn_operator(text: str) -> None:
-    """Warn about a deprecated command or configuration key, without naming a line of Python. Each text appears once."""
+    """Warn the person who runs a program about a deprecated command or configuration key.
+
+    The warning names no line of Python, and each text appears once.
+    """
     warnings.warn_explicit(text, FutureWarning, "<foglearn>", 0, __name__, _WARNED)
 
 
@@ -128,9 +134,12 @@ def _resolve_old_name(module: str, name: str, successor: ModuleType | None = Non
             raise _attribute_error(module, name)
         found = getattr(successor, name)
         is_submodule = isinstance(found, ModuleType) and found.__name__ == f"{successor.__name__}.{name}"
-        return import_module(old) if is_submodule else found  # only the old module has the old names
-    if isinstance(alias, Gone):  # `from … import` would replace the message of an AttributeError
+        # A submodule is imported under its old name, because only that stand-in resolves the old names inside it.
+        return import_module(old) if is_submodule else found
+    if isinstance(alias, Gone):
+        # This is not an AttributeError, because `from … import` would replace its message.
         raise ImportError(f"{old} no longer exists: {alias.advice}")
+    # A `Kept` name resolves to its preserved old implementation, while the warning recommends something else.
     target, replacement = alias if isinstance(alias, Kept) else (alias, alias)
     warn(old, replacement, stacklevel=3)
     target_module, _, attribute = target.rpartition(".")

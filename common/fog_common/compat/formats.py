@@ -1,4 +1,4 @@
-"""The format version of everything that foglearn stores.
+"""Checks the format version of stored data, so that a release never misreads what a newer one has written.
 
 Versions 1 and 2 are not marked, so a reader tells them apart by their fields. From version 3 on, every record names its
 version.
@@ -8,13 +8,18 @@ Where each format is marked and converted:
 - checkpoints (key `format`): fog_learning/migrations.py
 - the agent's state files (`format_version`): fog_agent/shared/state_files.py,
   fog_agent/daemon/node/assignment_files.py
-- the journal (row `format` of the table `meta`): fog_coordinator/restart/journal_migrations.py
-- results (`foglearn_format`): fog_learning/serving/results/result_file.py
-- records of the registry: fog_coordinator/registry/version_records.py
-- numbered on their own, from 1: loops (fog_coordinator/state/retraining.py), captured rows
-  (fog_agent/shared/capture_store.py), the reference for drift (fog_agent/worker/monitor/drift_references.py), and a
-  job's copy of the captured rows (fog_learning/training/captured.py)
-- backups (`format` in backup.json, numbered on their own): fog_coordinator/shell/backup.py
+- the journal, which is the coordinator's database (row `format` of the table `meta`):
+  fog_coordinator/restart/journal_migrations.py
+- the files of trained models (`foglearn_format`): fog_learning/serving/results/result_file.py
+- records of the model registry: fog_coordinator/registry/version_records.py
+
+These formats have their own version numbers, which start at 1:
+
+- the state of the automatic retraining of served models: fog_coordinator/state/retraining.py
+- the inputs captured from requests to a served model: fog_agent/shared/capture_store.py
+- a training job's copy of those inputs: fog_learning/training/captured.py
+- the reference against which drift of the inputs is measured: fog_agent/worker/monitor/drift_references.py
+- backups (`format` in backup.json): fog_coordinator/shell/backup.py
 """
 
 from __future__ import annotations
@@ -28,8 +33,9 @@ from fog_common.errors import ConfigError
 FORMAT: Final = 3
 """The version that this release writes, and the newest that it reads."""
 CHECKPOINT_FORMAT: Final = 4
-"""The newest version of checkpoints. Only jobs whose state differs from version 3 write it, so that the others also run
-on older nodes.
+"""The newest version of checkpoints.
+
+A job writes it only if its state cannot be stored as version 3, so that all other jobs also run on older nodes.
 """
 
 

@@ -1,4 +1,4 @@
-"""Changes some keys in the text of a configuration file, and keeps its other keys and its comments."""
+"""Changes some keys in the text of a YAML configuration file, and keeps its other keys and its comments."""
 
 from __future__ import annotations
 
@@ -40,6 +40,7 @@ def replace_keys(text: str, sections: Mapping[str, Any]) -> str:
     expected_content = {**parse_mapping(text), **sections}
     insert_offset = len(text := text.rstrip("\n") + "\n" if text else "")
     for key, value in sections.items():
+        # The key's line, and the following lines that are indented or begin with a closing brace.
         old_match = re.search(rf"^{key}:.*\n(?:\n*[ \t}}].*\n)*", text, re.MULTILINE)
         start, end = old_match.span() if old_match else (insert_offset, insert_offset)
         line = to_flow_yaml({key: value})

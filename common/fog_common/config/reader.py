@@ -7,6 +7,9 @@ Every error is a one-line ConfigError that names the file, the line, the key, th
     convert(section, Plan, key="method")
     # method.local_stepz: unknown key, did you mean 'local_steps'? …
 
+Reading has two stages. `compose` parses the text into a `Document` of dicts, lists and scalars, and `Document.to`
+converts that to a msgspec struct. A key path, such as ('nodes', 'names', 2), locates a value in the document.
+
 The reader accepts a subset of YAML: one document with a mapping at its root, and no anchors, aliases, tags, merge keys,
 duplicate keys, NaN or infinity. Plain scalars follow YAML 1.2, so `1e-3` is a number, and `no` and `on` are text. There
 are two exceptions. A key that takes only a boolean accepts `on`, `off`, `yes` and `no`, and a key that takes only text
@@ -58,13 +61,15 @@ class Document:
 
     root: dict[str, Any]
     source: str
+    """The name by which errors refer to the document, which is usually the path of its file."""
     lines: dict[KeyPath, int] = field(default_factory=dict)
+    """The line number of each key."""
     override_options: dict[KeyPath, str] = field(default_factory=dict)
     """For each overridden key, the command-line option that gave its value."""
     blank_keys: tuple[KeyPath, ...] = ()
     """The keys that have no value in the file, or only empty quotes."""
     number_literals: dict[KeyPath, str] = field(default_factory=dict)
-    """For each key whose value is a number, that number as it was written."""
+    """For each key whose value is a number, that number as it was written, in case the key takes text (`1.10`)."""
 
     def with_override(self, option: str, key: str, value: Any) -> Document:
         """Return a copy with another value at a key, adding any sections that are missing.
@@ -218,9 +223,8 @@ def decode_text(raw: bytes | bytearray, source: str) -> str:
     try:
         return raw.decode(utf16_encoding or "utf-8-sig")
     except UnicodeDecodeError as error:
-        if (
-            not utf16_encoding and raw.decode(errors="ignore").isascii()
-        ):  # with a character of UTF-8 in it, the file is a mix of two encodings
+        # Windows-1252 is tried only if the file has no valid multi-byte UTF-8. Otherwise it mixes two encodings.
+        if not utf16_encoding and raw.decode(errors="ignore").isascii():
             with contextlib.suppress(UnicodeDecodeError):
                 return raw.decode("cp1252")
         line, byte = error.object[: error.start].count(10) + 1, error.object[error.start]
@@ -257,7 +261,10 @@ def format_key_path(path: KeyPath) -> str:
 
 
 class _Composer:
-    """Builds dicts, lists and scalars from the parser's events, and rejects all YAML that is not plain data."""
+    """Builds dicts, lists and scalars from the parser's events, and rejects all YAML that is not plain data.
+
+    In PyYAML's scalar events, `implicit[0]` is true if the scalar was written without quotes.
+    """
 
     def __init__(self, source: str) -> None:
         self.source = source
@@ -266,7 +273,7 @@ class _Composer:
         self.number_literals: dict[KeyPath, str] = {}
 
     def compose(self, text: str) -> Document:
-        import yaml  # imported here because workers read no files, and use less memory without it
+        import yaml  # imported late: worker processes read no YAML, and use less memory without it
 
         try:
             text = _NO_BREAK_INDENT.sub(lambda match: match[0].replace("\xa0", " "), text)
@@ -404,6 +411,10 @@ class _Composer:
 
 
 def _convert_value(document: Document, value: Any, type: type[T], path: KeyPath) -> T:
+    """Convert `value`, which lies at `path` in the document, to `type`.
+
+    A value that does not fit gets a second chance after deprecated keys are rewritten and scalars are coerced.
+    """
     if (too_deep_path := _find_too_deep_path(value)) is not None:
         raise document.error((*path, *too_deep_path), f"nested deeper than {MAX_VALUE_DEPTH} levels")
     if any(find_problems(value, type, path)):
@@ -418,9 +429,9 @@ def _convert_value(document: Document, value: Any, type: type[T], path: KeyPath)
         )
     try:
         return msgspec.convert(value, type)
-    except (
-        msgspec.ValidationError
-    ) as error:  # raised by a __post_init__, or by a type that find_problems does not check
+    except msgspec.ValidationError as error:
+        # Raised by a __post_init__, or by a type that find_problems does not check. msgspec words it as
+        # "MESSAGE - at `$.section.key`".
         text, _, error_location = str(error).rpartition(" - at `$")
         inner_path = tuple(part for part in error_location.rstrip("`").split(".") if part) if text else ()
         message_path = _parse_key_path(text.partition(": ")[0]) if ": " in text else ()

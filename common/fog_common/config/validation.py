@@ -1,4 +1,8 @@
-"""Checks plain data against a type, and describes each mismatch in words that a user can act on."""
+"""Checks the plain data read from a configuration or job file against a type, such as a msgspec struct.
+
+Each mismatch is described in words that a user can act on. The functions walk the value together with msgspec's
+description of the type (`msgspec.inspect`).
+"""
 
 from __future__ import annotations
 
@@ -100,7 +104,8 @@ def _find_problems(value: Any, type_info: kinds.Type, path: KeyPath) -> Iterator
         case kinds.UnionType():
             problems_by_option = [list(_find_problems(value, option, path)) for option in type_info.types]
             if all(problems_by_option):
-                # Prefer the option of the right kind, whose problem is nested or a missing key.
+                # No member of the union fits. If just one has the right outer shape, so that its first problem is
+                # deeper down or a missing key, report that member's problems.
                 nested_problems = [
                     option_problems
                     for option_problems in problems_by_option
@@ -152,7 +157,7 @@ def _coerce_scalars(value: Any, type_info: kinds.Type, number_literals: Mapping[
             if isinstance(value, int | float) and any(
                 isinstance(option, kinds.IntType | kinds.FloatType) for option in type_info.types
             ):
-                return value  # a number out of range
+                return value  # a number that is out of range must not be accepted as text instead
             return next(
                 (
                     coerced

@@ -1,1 +1,1 @@
-"""Ciphers, key derivation and the signatures of shipped code. Read `cipher.py` first."""
+"""Ciphers, key derivation, and the signatures of user code that is sent to nodes. Read `cipher.py` first."""

@@ -1,6 +1,7 @@
-"""The interfaces through which pure code uses the two ciphers, AES-GCM and ChaCha20-Poly1305.
+"""The interfaces to the two ciphers that encrypt messages end to end, AES-GCM and ChaCha20-Poly1305.
 
-To seal means to encrypt and authenticate. `primitives.py` has the implementations.
+Protocol code depends only on these interfaces, so that it imports no cryptography library and draws no randomness of
+its own. To seal means to encrypt and authenticate. `primitives.py` has the implementations.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from fog_common.wire.types import CipherName
 
-if TYPE_CHECKING:  # the daemon needs no tensors
+if TYPE_CHECKING:  # keeps the tensor module out of the agent's daemon, which does not need it
     from fog_common.wire.tensors import Buffer
 
 KEY_BYTES: Final = 32
@@ -42,7 +43,7 @@ class Cipher(Protocol):
 
 
 class Primitives(Protocol):
-    """Key derivation, ciphers and randomness, as they are passed to pure code."""
+    """Key derivation, ciphers and randomness, bundled so that they can be passed to protocol code."""
 
     def derive_key(self, secret: bytes, info: bytes) -> bytes:
         """Derive a key of KEY_BYTES by HKDF with SHA-256 (RFC 5869)."""

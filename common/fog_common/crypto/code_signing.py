@@ -1,6 +1,8 @@
-"""Signs shipped modules and projects with Ed25519 keys, and verifies their signatures.
+"""Signs the user's code that is shipped to nodes, and verifies those signatures, with Ed25519 keys.
 
-The package `cryptography` is imported only on first use.
+The code is either a module (one Python file that defines a model) or a project (an archived folder with training or
+aggregation code). This module checks only that a signature is genuine. Which keys a node trusts is up to its agent's
+policy. The package `cryptography` is imported only on first use.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Implements the interfaces of `cipher.py` with the package `cryptography` and the kernel's random bytes."""
+"""Implements authenticated encryption, key derivation and random bytes, the interfaces of `cipher.py`.
+
+It uses the package `cryptography` and the kernel's randomness. To seal means to encrypt and authenticate, and to open
+means to decrypt and verify.
+"""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Energy, measured by sensors or modelled. Read `meter.py` first."""
+"""A node's energy use, measured by sensors or estimated from CPU time and traffic. Read `meter.py` first."""

@@ -1,4 +1,4 @@
-"""Measures a node's energy use with the gauge of its battery."""
+"""Measures a node's energy use with its battery's gauge, the remaining level that Linux reports in sysfs."""
 
 from __future__ import annotations
 
@@ -21,9 +21,12 @@ class Battery:
     the full charge would not give the stored energy, because the voltage varies with the load.
 
     The gauge moves in steps. Until it falls below its lowest reading so far, the energy used since the last step is not
-    yet known, so the interval stays open and is not counted as zero.
+    yet known. The reader then sets `interval_open`, which tells the energy meter to extend its current accounting
+    interval instead of recording zero joules for it.
     """
 
+    # What every energy reader declares: its name, how its values are labelled, the longest time between two readings,
+    # and which part of the machine it measures.
     name, source, period_s = "battery", "measured", 30.0
     covers: SensorCoverage = "node"
 
@@ -49,6 +52,7 @@ class Battery:
         return battery if battery._lowest_level is not None else None
 
     def read_joules(self, now: float) -> float | None:
+        """Return the joules supplied since this reader was created, or None while they cannot be measured."""
         gauge, status = self._read_gauge(), read_string(self._folder / "status")
         self.interval_open, self.failure_reason = (
             False,
@@ -86,9 +90,8 @@ class Battery:
         """
         level = read_int(self._folder / ("charge_now" if self._reports_charge else "energy_now"))
         microvolts = read_int(self._folder / "voltage_now") if self._reports_charge else 1_000_000
-        if (
-            level is None or microvolts is None or not (0 <= level < 1 << 31 and 0 < microvolts < 1 << 31)
-        ):  # the kernel reports these as C ints
+        # The kernel reports these as C ints.
+        if level is None or microvolts is None or not (0 <= level < 1 << 31 and 0 < microvolts < 1 << 31):
             return None
         return level, microvolts * 3600e-12
 

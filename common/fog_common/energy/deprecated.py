@@ -1,6 +1,7 @@
-"""The energy model without radio states, kept for programs that import its old names.
+"""The energy model of earlier releases, kept for programs that import its old names.
 
-`fog_common.compat.aliases` maps those names to this module.
+It charges a radio a fixed number of joules per byte, whereas the current model also knows whether the radio is asleep,
+connected or waiting to fall asleep. `fog_common.compat.aliases` maps the old names to this module.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ def modelled(
 
 
 class Radio(Struct, frozen=True):
-    """A radio's joules per byte at the given rates. Unlike in `hardware.Radio`, they include the connected power."""
+    """A radio's joules per byte at the given rates. Unlike in `hardware.Radio`, they include its constant power."""
 
     send_j: float
     receive_j: float

@@ -1,4 +1,8 @@
-"""Wraps an energy reader so that a faulty sensor cannot block or crash its caller, or report implausible values."""
+"""Wraps an energy reader so that a faulty sensor cannot block or crash its caller, or report implausible values.
+
+A reader returns a running total of joules. The energy meter polls it, and counts the difference between two totals as
+the energy of that interval. While `interval_open` is set there is no new total yet, and the meter extends the interval.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,7 @@ from fog_common.system.guarded_calls import GuardedCaller
 
 
 class GuardedReader:
-    """Runs an energy reader in a background thread, through a `GuardedCaller`.
+    """Runs an energy reader in a background thread, and waits at most `wait_s` for each reading.
 
     A slow sensor's reading is returned by a later call. If the sensor fails or hangs, the total is unknown (None).
     """
@@ -32,8 +36,9 @@ class GuardedReader:
     def read_joules(self, now: float) -> float | None:
         self.started_reading = self._caller.start(partial(self._read, now))
         if (result := self._caller.take_result()) is None:
-            # A GPU reader never holds the interval open, because its joules are only added to the board's and can be
-            # counted later. Two readers that held it open in turn would never let it end.
+            # The reading is still under way. A reader of GPUs ("cards") never holds the interval open, because its
+            # joules are only added to those of the rest of the machine, and can be counted later. Two readers that
+            # held it open in turn would never let it end.
             self.interval_open = self.covers != "cards"
         else:
             self._total_j, self.failure_reason, self.interval_open = (

@@ -1,6 +1,7 @@
-"""The power consumption of boards and radios, with its sources.
+"""The power consumption of boards (computers) and radios (network interfaces), with the source of each figure.
 
-Agents, placement, the simulator and the experiments all take their values from this table.
+The agents' energy estimates, the coordinator's placement of work, the simulator and the experiments all take their
+values from here. In names, `_w` stands for watts, `_j` for joules, `_s` for seconds and `_bytes_s` for bytes a second.
 """
 
 from __future__ import annotations
@@ -50,8 +51,10 @@ class Radio(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The typical receiving rate in bytes per second."""
 
     def send_joules(self, size_bytes: float, seconds: float | None = None) -> float:
-        """Return the joules of sending, without the tail. The time on air, `seconds`, defaults to the
-        typical rate's."""
+        """Return the joules of sending, without the tail.
+
+        `seconds` is how long the transfer takes. By default it follows from the typical rate.
+        """
         return size_bytes * self.send_j + self.connected_w * (
             size_bytes / self.send_bytes_s if seconds is None else seconds
         )
@@ -94,7 +97,7 @@ LTE: Final = Radio(
     receive_bytes_s=12.74 * BYTES_PER_MBIT,
 )
 """From Huang et al., A Close Examination of Performance and Power Characteristics of 4G LTE Networks, MobiSys 2012,
-tables 3 and 4, with the median rates measured there. The promotion is the 12.76 J of a single packet minus its tail.
+tables 3 and 4, with the median rates measured there. `promotion_j` is the 12.76 J of a single packet minus its tail.
 """
 OLD_WIFI: Final = Radio(
     send_j=283.17 * MW_PER_MBIT_S,
@@ -129,7 +132,7 @@ RADIOS: Final[dict[RadioName, Radio]] = {"lan": ETHERNET, "wifi": WIFI, "old_wif
 def resolve_board(name: BoardName | None, tier: str, idle_w: float | None = None, core_w: float | None = None) -> Board:
     """Return a board from the table, with the given watts overriding its defaults.
 
-    Without a name, the board is a server for the tier `cloud` and a Raspberry Pi 5 otherwise.
+    Without a name, the board is a server if the tier (the kind of node) is `cloud`, and a Raspberry Pi 5 otherwise.
     """
     board = BOARDS[name or ("server" if tier == "cloud" else "pi5")]
     return Board(board.idle_w if idle_w is None else idle_w, board.core_w if core_w is None else core_w)

@@ -1,4 +1,7 @@
-"""Measures the power of Jetson boards with their INA3221 monitor."""
+"""Measures the power of NVIDIA Jetson boards with their INA3221, a chip that monitors voltage and current.
+
+The base class `PowerIntegrator` turns the readings of watts into joules for the node's energy meter.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +27,7 @@ class Ina3221(PowerIntegrator):
 
     @classmethod
     def detect(cls, config: EnergyConfig, root: Path) -> Self | None:
+        """Return a reader that has passed a test reading, or None without such a rail. `root` contains `sys`."""
         for folder in sorted((root / "sys/bus/i2c/devices").glob("*/hwmon/hwmon*")):
             if read_string(folder / "name") != "ina3221":
                 continue

@@ -1,6 +1,8 @@
-"""Accumulates a node's energy use since the agent started, from sensors or else from the energy model.
+"""Accumulates a node's energy use since the agent started, from sensors or else from an estimate.
 
-The meter has no timer. Its owner calls `sample` at least every `period_s`.
+Each sensor has a reader, which returns a running total of joules. A reader covers the whole node, the board (the
+machine without its GPUs), or only the GPUs ("cards"). The estimate comes from the energy model, which turns CPU time
+and network traffic into joules. The meter has no timer. Its owner calls `sample` at least every `period_s`.
 """
 
 from __future__ import annotations
@@ -46,29 +48,32 @@ class EnergyMeter:
             config: The agent's `energy` section.
             root: The folder that contains `sys`.
             readers: Readers to use instead of detecting this machine's sensors.
-            tier: The node's tier, which selects the default board of the model.
+            tier: The kind of node, such as `edge` or `cloud`, which selects the default board of the model.
             wait_s: The longest wait for a sensor. A slower reading is counted at a later sample.
         """
         self.config, self.wait_s = config, wait_s
         self._model = config.power_model(tier)
         self._tail = RadioTail(self._model.radio)
+        """Estimates the energy with which the radio wakes up, and stays awake after each transfer (its tail)."""
         self._discovery = SensorDiscovery(config, root, wait_s) if readers is None else None
         self._readers = self._discovery.readers() if self._discovery is not None else readers or []
         self._counted_at: dict[str, float] = {}
+        """The last time at which each reader gave a usable total."""
         self._failed_readers: dict[str, str] = {}
         """The reason, for each reader that has measured nothing for SENSOR_FAILURE_TIMEOUT_S or since the start."""
         self._last_totals: dict[str, float] = {}
         self._joules: dict[str, float] = {}
         self._joules_by_use: dict[str, float] = {}
         self._interval_start: tuple[float, ...] | None = None
+        """The snapshot at the start of the current interval: the time, followed by the six counters of `sample`."""
         self._snapshot_at_request: tuple[float, ...] = ()
-        """The time and the totals when the board's sensor was last asked for a reading."""
+        """The snapshot from when the board's sensor was last asked for a reading."""
         self.watts: float | None = None
         """Mean power over the last interval; None if unknown."""
 
     @property
     def source(self) -> str:
-        """The source as the node's profile shows it, such as 'measured rapl+nvml', 'fitted pmic' or 'modelled'.
+        """The source as it is shown to the user, such as 'measured rapl+nvml', 'fitted pmic' or 'modelled'.
 
         It is empty if the energy is unknown.
         """
@@ -102,10 +107,10 @@ class EnergyMeter:
 
     @property
     def joules_by_use(self) -> dict[str, float]:
-        """The joules so far, keyed by `joules_counter(source, use)`.
+        """The joules so far, under keys of the form `joules/SOURCE/USE`.
 
-        A board sensor's joules are split by `EnergyBreakdown.scale_to_measurement`. Without a model their use is
-        unknown. The joules of GPUs count as compute.
+        The uses are idle, compute, send, receive and tail. A board sensor's joules are split among them with the help
+        of the model. Without a model their use is unknown. The joules of GPUs count as compute.
         """
         return dict(self._joules_by_use)
 
@@ -123,7 +128,7 @@ class EnergyMeter:
 
         Args:
             now: The current time in seconds.
-            cpu_seconds: The CPU time of all workers.
+            cpu_seconds: The CPU time of all workers, the processes that run jobs on this node.
             sent_bytes: The bytes that all workers have sent.
             received_bytes: The bytes that all workers have received.
             agent_totals: The same three counters for the agent itself.
@@ -138,7 +143,7 @@ class EnergyMeter:
         self._track_failures(now, totals)
         end = self._interval_end((now, cpu_seconds, sent_bytes, received_bytes, *agent_totals))
         if self._interval_start is not None and any(reader.interval_open for reader in self._readers):
-            return self.joules  # the interval goes on
+            return self.joules  # a reader has no new total yet, so the interval goes on
         start, self._interval_start = self._interval_start, end
         if start is None:
             for reader, total in totals:
@@ -171,7 +176,7 @@ class EnergyMeter:
         return dict(self._joules)
 
     def _interval_end(self, current_snapshot: tuple[float, ...]) -> tuple[float, ...]:
-        """Return the time and totals that end the interval.
+        """Return the snapshot that ends the interval.
 
         An interval ends when the board's sensor was asked, however late the answer arrives.
         """
@@ -184,7 +189,10 @@ class EnergyMeter:
         return current_snapshot
 
     def _track_failures(self, now: float, totals: list[tuple[EnergyReader, float | None]]) -> None:
-        """Record which readers measure nothing. That includes a reader that answers only every other time."""
+        """Record which readers measure nothing.
+
+        That includes a reader that answers only every other time, because a measurement needs two totals in a row.
+        """
         self._failed_readers = {
             reader.name: self._failed_readers[reader.name]
             for reader, _ in totals

@@ -1,6 +1,8 @@
-"""The energy configuration, and the model that estimates joules from CPU time and traffic.
+"""The `energy:` section of an agent's configuration, and the model that estimates a node's energy use.
 
-This module is pure. It measures nothing, and its results are reported under the source `modelled`.
+The model turns CPU time and traffic into joules, from the power figures of a board (the computer) and a radio (its
+network interface). The default board depends on the tier, the kind of node, such as `edge` or `cloud`. This module
+measures nothing and does no I/O. Its results are labelled `modelled`, to tell them from those of sensors.
 """
 
 from __future__ import annotations
@@ -22,9 +24,11 @@ READERS_WITHOUT_SENSOR: Final = ("model", "none")
 
 
 class PmicFit(Struct, frozen=True, forbid_unknown_fields=True):
-    """watts = slope x (sum of the PMIC's rails) + offset_w: the PMIC does not see the 5 V consumers.
+    """A linear correction of the power that a Raspberry Pi 5's power management chip (PMIC) reports.
 
-    Defaults: fit of github.com/jfikar/RPi5-power over 50 s means.
+    The chip does not see what is connected to the 5 V supply, so the node's watts are taken to be
+    `slope * (sum of the chip's rails) + offset_w`. The defaults are the fit of github.com/jfikar/RPi5-power over means
+    of 50 s.
     """
 
     slope: Annotated[float, Meta(gt=0)] = 1.1451
@@ -48,8 +52,7 @@ class EnergyConfig(Struct, frozen=True, forbid_unknown_fields=True):
     """
     board: BoardName | None = None
     """The board that supplies the energy model's defaults for `idle_w` and `core_w`. `null` means `server` for the tier
-    `cloud`, and `pi5`
-    otherwise."""
+    `cloud`, and `pi5` otherwise."""
     idle_w: NonNegative | Literal["board"] | None = "board"
     """The node's idle power in watts, for the energy model. `board` takes the value from the key `board`.
     With `null` nothing is modelled."""
@@ -59,8 +62,7 @@ class EnergyConfig(Struct, frozen=True, forbid_unknown_fields=True):
     """The node's network interface in the energy model, given by name or as a section with its own figures."""
     pmic: PmicFit = PmicFit()
     """The correction for the reader `pmic`, which does not see what is connected to the 5 V supply. The defaults are
-    the fit from
-    github.com/jfikar/RPi5-power."""
+    the fit from github.com/jfikar/RPi5-power."""
     gco2_per_kwh: NonNegative | None = None
     """The carbon intensity of the node's electricity, in grams of CO₂ per kWh. With `null` no emissions are
     reported."""
@@ -74,8 +76,8 @@ class EnergyConfig(Struct, frozen=True, forbid_unknown_fields=True):
 class EnergyBreakdown(Struct):
     """Joules, split by what they were used for.
 
-    `compute`, `send` and `receive` are the workers' share. `idle` is the board at rest plus the agent itself, and
-    `tail` is the radio's use between transfers.
+    `compute`, `send` and `receive`, together called `work`, are used by the processes that run jobs. `idle` is the
+    board at rest plus the agent itself. `tail` is what the radio uses to wake up, and to stay awake after a transfer.
     """
 
     idle: float = 0.0
@@ -130,4 +132,5 @@ def carbon_g(joules: float, gco2_per_kwh: float | None) -> float | None:
     return None if gco2_per_kwh is None else joules / JOULES_PER_KWH * gco2_per_kwh
 
 
+# Lets the names that this module had in earlier releases still be imported.
 keep_old_names(__name__)

@@ -1,4 +1,4 @@
-"""Measures the energy of NVIDIA GPUs through NVML.
+"""Measures the energy of NVIDIA GPUs through the NVIDIA Management Library (NVML), for a node's energy meter.
 
 The library is native code that may crash or hang, so it is loaded in a child process, which runs this module.
 """
@@ -36,6 +36,8 @@ class Nvml:
     UNKNOWN.
     """
 
+    # What every energy reader declares. `period_s` is the longest time between two readings, `interval_open` would mean
+    # that a reading is not final yet, and "cards" says that only the GPUs are measured.
     name, source, period_s, interval_open = "nvml", "measured", 1.0, False
     failure_reason: str | None = None
     covers: SensorCoverage = "cards"
@@ -108,8 +110,11 @@ def _kill_child(child: subprocess.Popen[bytes]) -> None:
 
 
 class NvmlDevices:
-    """The GPUs as the child reads them. It uses their energy counters (mJ) if all have one, and else
-    integrates power."""
+    """Reads the GPUs inside the child process.
+
+    It uses their energy counters (in mJ) if all have one, and otherwise integrates their power (in mW). Each function
+    of NVML returns 0 on success.
+    """
 
     def __init__(self, library: ctypes.CDLL, devices: list[ctypes.c_void_p]) -> None:
         self._library, self._devices = library, devices
@@ -173,9 +178,9 @@ def _run_child(library: str) -> None:
 
     It exits at the end of its input, or by SIGALRM if the library hangs.
     """
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the agent, which may drain first
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the parent, which may finish its work first
     reply_fd = os.dup(1)
-    os.dup2(2, 1)  # the library may print
+    os.dup2(2, 1)  # keeps anything that the library prints out of the replies
     signal.alarm(CALL_TIMEOUT_S)
     if (devices := NvmlDevices.open(library)) is None:
         return

@@ -1,6 +1,7 @@
 """Measures the power of a Raspberry Pi 5 from the rails of its power management chip (PMIC).
 
-The readings come from `vcgencmd pmic_read_adc`.
+The readings come from the Pi's firmware tool, `vcgencmd pmic_read_adc`. The base class `PowerIntegrator` turns the
+watts into joules for the node's energy meter.
 """
 
 from __future__ import annotations
@@ -23,7 +24,11 @@ RETRY_EVERY: Final = 12
 
 
 class Pmic(PowerIntegrator):
-    """Reads the PMIC and corrects its sum with a `PmicFit`. After repeated failures it tries only occasionally."""
+    """Sums the power of the PMIC's rails. After repeated failures it tries only occasionally.
+
+    The chip does not see all consumers, so a linear fit (`PmicFit`) corrects the sum, and the result is labelled
+    "fitted" instead of "measured".
+    """
 
     name, source, period_s = "pmic", "fitted", 5.0
 

@@ -1,4 +1,8 @@
-"""Measures the energy of Intel and AMD processors and their DRAM with the RAPL counters."""
+"""Measures the energy of Intel and AMD processors and their DRAM, for a node's energy meter.
+
+It reads the RAPL (Running Average Power Limit) counters. Each counts the microjoules of one domain, such as a processor
+package.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +20,8 @@ class Rapl:
     The counters wrap around at `max_energy_range_uj`. Only root may read them, unless access has been granted.
     """
 
+    # What every energy reader declares. `period_s` is the longest time between two readings, `interval_open` would mean
+    # that a reading is not final yet, and "board" says that GPUs are not included.
     name, source, period_s, interval_open = "rapl", "measured", 30.0, False
     failure_reason: str | None = None
     covers: SensorCoverage = "board"
@@ -36,6 +42,7 @@ class Rapl:
         return cls(domains) if domains else None
 
     def read_joules(self, now: float) -> float | None:
+        """Return the joules since this reader was created, or None if those since the last reading are unknown."""
         readings = [read_int(domain / "energy_uj") for domain in self._domains]
         delta_uj = 0.0
         for reading, last, counter_range in zip(readings, self._last_readings, self._counter_ranges, strict=True):

@@ -1,7 +1,8 @@
 """The interface of energy sensors, and `PowerIntegrator`, which turns readings of watts into joules.
 
 A reader returns the joules since it was created. None means that they are unknown for now, for example because the
-sensor failed or the battery is charging. It never means zero.
+sensor failed or the battery is charging. It never means zero. The node's energy meter polls the readers, and counts the
+difference between two totals as the energy of that interval.
 """
 
 from __future__ import annotations
@@ -32,6 +33,8 @@ class NoReading(FogError):
 
 
 class EnergyReader(Protocol):
+    """Reads the running total of joules from one sensor."""
+
     name: str
     source: str
     """Either `measured`, or `fitted` if the reading is corrected by a fit from the literature."""
@@ -77,6 +80,7 @@ class PowerIntegrator:
         self._read_watts = read_watts
         self._joules = 0.0
         self._last_reading: tuple[float, float] | None = None
+        """The time and the watts of the previous reading, or None if it failed."""
 
     def probe(self) -> Self:
         """Take a test reading, which is not counted, and return this reader. Raise NoReading if the reading fails."""

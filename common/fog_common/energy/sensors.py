@@ -1,4 +1,8 @@
-"""The registry of energy sensors, and the choice among those of this machine."""
+"""Lists the supported energy sensors, detects those of this machine, and chooses which ones the agent reads.
+
+A sensor covers the whole "node", the "board" (the machine without its GPUs), or only the GPUs ("cards"). Without any
+sensor, the agent estimates its energy use from CPU time and traffic.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,11 @@ SENSORS: Final[dict[str, type[Sensor]]] = {
     "battery": Battery,
     "nvml": Nvml,
 }
-"""The sensors by their value of `energy.reader`, in the order in which `auto` tries them. GPU sensors come last."""
+"""The sensors by their value of the key `energy.reader`, in the order in which `auto` tries them.
+
+They are the power chips of a Raspberry Pi 5 and of a Jetson, the counters of x86 processors, the battery, and NVIDIA
+GPUs. GPU sensors must come last.
+"""
 RETRY_INTERVAL_S: Final = 60.0
 """Seconds between searches for a sensor that has failed."""
 
@@ -71,7 +79,7 @@ class SensorDiscovery:
             probe.start(partial(SENSORS[name].detect, self._config, self._root))
 
     def readers(self) -> list[EnergyReader]:
-        """Return the readers to use, or an empty list if there is only the model.
+        """Return the readers to use, or an empty list if no sensor works.
 
         There is at most one for the board, and one for the GPUs unless the first covers the entire node.
         """

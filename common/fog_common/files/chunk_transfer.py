@@ -1,7 +1,12 @@
-"""Transfers one chunk of a file, as a message between two `Endpoint`s that exist only for this chunk.
+"""Transfers one chunk of a file reliably, for downloads that request a file chunk by chunk with a `ChunkQuery`.
 
-The endpoints split the chunk into frames and repeat the lost ones. Both ends return payloads without topics, and do no
-I/O. Their owners know who the peer is, and must pass in only that peer's frames.
+It reuses `Endpoint`, the reliable transport between nodes, which splits a message into frames (MQTT payloads) and
+repeats the lost ones. Each side creates an endpoint just for this chunk. The chunk travels as the message's only blob,
+an attachment named by its digest. The message's body gives the request id, and says whether the chunk is sealed, that
+is encrypted for the receiver.
+
+Both ends return payloads without topics, and do no I/O. Their owners know who the peer is, and must pass in only that
+peer's frames.
 """
 
 from __future__ import annotations
@@ -20,6 +25,7 @@ from fog_common.wire import topics
 from fog_common.wire.control.fragments import min_known_limit
 from fog_common.wire.files.chunks import MAX_CHUNK_BYTES, MAX_QUERY_BYTES, ChunkQuery
 
+# Endpoints require addresses and a route. These are placeholders, because the owners do the routing.
 _PEER: Final = Address("peer", CLOUD_SITE, "cloud", topics.FILES)
 _LOCAL: Final = replace(_PEER, node="me")
 _ROUTE: Final = topics.Route("to", CLOUD_SITE, _LOCAL.node, _PEER.node, topics.FILES)
@@ -32,9 +38,10 @@ _LIMITS: Final = TransferLimits(
 
 
 def next_serial(now: float, last: int) -> int:
-    """Return a request id or an incarnation that is higher than `last`.
+    """Return a number that is higher than `last`, and than those of earlier processes that used this clock.
 
-    It is also higher than those of earlier processes that used this clock.
+    It serves as a request id, or as an incarnation: the number that tells an endpoint apart from earlier ones at the
+    same address.
     """
     return max(last + 1, int(now * 1e6))
 
@@ -90,7 +97,7 @@ class OutgoingChunk:
     def close(self) -> None:
         """Free the bytes now.
 
-        An endpoint has reference cycles, and the garbage collector may run hundreds of MB later.
+        An endpoint has reference cycles, so hundreds of MB could pile up before the garbage collector frees them.
         """
         self._endpoint.forget_peer(_PEER.node)
         self._blobs.clear()

@@ -1,4 +1,7 @@
-"""Verifies a stored file against its digest in small steps, so that no thread is blocked for long."""
+"""Verifies a stored file in small steps, so that no thread is blocked for long.
+
+A file in the store is named by the BLAKE3 digest of its content, so its name says which hash to expect.
+"""
 
 from __future__ import annotations
 

@@ -1,10 +1,11 @@
-"""Downloads a file into a `FileStore`. Agents and fogctl use this, and so does the coordinator to receive an upload.
+"""Downloads a file, such as a model, over MQTT into a `FileStore`, where files are named by their digest.
 
+Agents and the command line `fogctl` use this to download from the coordinator, and the coordinator to receive uploads.
 The receiver asks for one chunk at a time and appends it to a partial file. The length of that file is all that a later
 attempt needs in order to resume.
 
 Chunks may be *sealed*, which means encrypted for the receiver. A receiver that cannot decrypt them itself collects them
-in a *spool* file, which its owner has decrypted elsewhere (see `fog_common.files.sealed_chunks`).
+in a *spool* file, and has another process decrypt that (see `fog_common.files.sealed_chunks`).
 """
 
 from __future__ import annotations
@@ -30,12 +31,13 @@ FIRST_CHUNK_BYTES: Final = 64 << 10
 TARGET_CHUNK_S: Final = 1.0
 """The time that a chunk should take. It is short, because control messages on the same connection wait behind it."""
 CHUNK_ROUND_TRIPS: Final = 16
+"""A chunk should also last this many round trips, because the link is idle for one round trip between chunks."""
 MAX_CHUNK_S: Final = 10.0
-"""The link is idle for a round trip between chunks, so with a long round trip a chunk may take up to this time."""
+"""The upper limit of the time that a chunk should take, however long the round trip is."""
 UNSTABLE_LINK_CHUNK_S: Final = 2.0
 """Replaces MAX_CHUNK_S once the link has broken, because each break loses the chunk in flight."""
 IP_OVERHEAD: Final = 1.05
-"""The IP bytes sent for each byte of a chunk."""
+"""The bytes on the link, including all headers, for each byte of a chunk."""
 RETRY_S: Final = 2.0
 """The time without new bytes after which the query is repeated. It grows with the silence, up to MAX_RETRY_S."""
 MAX_RETRY_S: Final = 10.0
@@ -52,8 +54,8 @@ REFUSAL_MESSAGES: Final[dict[ChunkRefusalReason, str]] = {
 class FileFetch:
     """One attempt to download one file. It does no network I/O itself.
 
-    The owner publishes what `take_frames` returns to the sender, passes the answers to `on_frame`, and calls `on_timer`
-    when `next_timer` is reached. The phases are:
+    The owner, the code that drives this object, publishes the frames (MQTT payloads) from `take_frames` to the sender,
+    passes the answers to `on_frame`, and calls `on_timer` when `next_timer` is reached. The phases are:
 
     1. Checking an existing file, if there is one. If it matches its digest, the fetch is done. Otherwise it is deleted.
     2. Downloading. One chunk is requested at a time, and its size follows the measured rate.
@@ -89,11 +91,13 @@ class FileFetch:
         self.max_payload_bytes = 0
         """The payload limit that is passed on in each `ChunkQuery`. The owner sets it."""
         self.rtt_s = 0.0
+        """The round-trip time of the link. The owner sets it."""
         self.max_bytes_per_s: float | None = None
-        """A limit on the mean rate. The owner sets it, as well as the link's round trip `rtt_s`."""
+        """A limit on the mean rate. The owner sets it."""
         self.stalled = False
         """Whether the last chunk failed to arrive, so that a small one has been requested instead."""
         self.stored_bytes = 0
+        """How much of the file is on disk, in the partial file and the spool."""
         self.received_bytes = 0
         """The bytes received in this attempt."""
         self.progress_at = now
@@ -194,7 +198,7 @@ class FileFetch:
                 self._fail_on_write_error(error)
 
     def on_unsealed(self, now: float, error: str | None) -> None:
-        """Continue after the spool has been decrypted into the partial file. `error` is the result of `open_spool`."""
+        """Continue after the spool was decrypted into the partial file. `error` says why that failed, if it did."""
         self._store.delete(spool_name(self.file.digest))
         self.stored_bytes = self._store.size(self._partial_name) or 0
         self.awaits_unsealing = False

@@ -1,4 +1,8 @@
-"""Stores files in a folder on disk. The coordinator and each agent use `state_dir/files`."""
+"""Stores files, such as models, in a folder on disk, each named by the BLAKE3 digest of its content.
+
+A name may have a suffix after the digest, as that of an unfinished download does. The coordinator and each agent keep
+such a folder at `state_dir/files`.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +41,7 @@ class FolderFileStore:
         return self.folder / name
 
     def names(self) -> list[str]:
+        """Return the names of all files, the least recently written or touched first."""
         modified_ns = {}
         with contextlib.suppress(OSError):
             for name in filter(_NAME.fullmatch, os.listdir(self.folder)):
@@ -56,6 +61,10 @@ class FolderFileStore:
             return file.read(min(length, os.fstat(file.fileno()).st_size))
 
     def put(self, content: bytes | memoryview) -> StoredFile:
+        """Store the content atomically, and return its digest and size.
+
+        If `content` is the memory map of a temporary file, that file is linked into the folder instead of copied.
+        """
         file = stored_file(content)
         temp_name = f"{file.digest}.{os.urandom(4).hex()}"
         try:
