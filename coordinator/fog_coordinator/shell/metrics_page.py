@@ -1,6 +1,7 @@
-"""The coordinator's HTTP pages /metrics, /healthz and /readyz.
+"""The coordinator's HTTP pages /metrics (for Prometheus), /healthz and /readyz.
 
-Only the service's thread may read the core, so an HTTP handler puts a request into its inbox and waits for the answer.
+Only the thread of the coordinator's event loop (the service) may read the core, the object that holds all state. An
+HTTP handler therefore puts a request into that thread's inbox, a queue, and waits for the answer.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ class MetricsPages:
         )
 
     def metrics(self) -> Page:
-        # The samples are many short-lived tuples, which would make the collector walk through the whole state.
+        # The samples are many short-lived tuples, for which the garbage collector would walk the whole state.
         gc.disable()
         try:
             return Page(200, self._exposition.text(), CONTENT_TYPE)

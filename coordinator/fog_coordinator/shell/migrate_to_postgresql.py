@@ -1,6 +1,9 @@
-"""`fog-coordinator migrate`, which copies the state from SQLite and a folder to PostgreSQL and a shared store.
+"""`fog-coordinator migrate`, which prepares a single coordinator's state for use by a leader and a standby.
 
-The source is kept. The journal is copied last and in one transaction, so an interrupted migration can be repeated.
+It copies the journal (the coordinator's database) from SQLite to PostgreSQL, and the stored files, such as models, from
+the local state folder to a shared folder or S3 bucket. Meanwhile it holds the leader's lease, so that no coordinator
+starts to use the destination. The source is kept. The journal is copied last and in one transaction, so an interrupted
+migration can be repeated.
 """
 
 from __future__ import annotations
@@ -31,7 +34,7 @@ def check_source(config: CoordinatorConfig, state: Path) -> None:
 
 
 def migrate(config: CoordinatorConfig, state: Path) -> dict[str, int]:
-    """Copy a state that has passed `check_source`, and return what it holds as counts.
+    """Copy the state folder, which has passed `check_source`. Return how many nodes, jobs, versions and files it has.
 
     Raises:
         Refused: The destination is in use already.

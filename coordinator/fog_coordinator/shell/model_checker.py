@@ -1,7 +1,9 @@
-"""Checks and exports models in a child process, so that the coordinator never parses a model itself.
+"""Checks model files and exports them to ONNX in a child process, so that the coordinator never parses one itself.
 
-The child is `python -m fog_learning.serving.export`, which limits its own memory and time. A check's verdict is "sound"
-if the model is usable, "broken" if the model is at fault, and "unknown" if the check itself has failed.
+The child is `python -m fog_learning.serving.export`, which limits its own memory and time. It either makes the export,
+or verifies one that a node claims to have made. It also returns the model's card, which describes its architecture,
+inputs and outputs. A check's verdict is "sound" if the model is usable, "broken" if the model is at fault, and
+"unknown" if the check itself has failed.
 """
 
 from __future__ import annotations
@@ -41,8 +43,9 @@ MAX_REASON_CHARS: Final = 500
 
 
 class ModelChecker:
-    """Performs CheckModel effects on one thread, one child at a time. The kernel kills the child if the coordinator
-    dies.
+    """Runs the checks that the coordinator requests, on one thread and one child at a time.
+
+    The kernel kills the child if the coordinator dies.
     """
 
     def __init__(
@@ -53,7 +56,10 @@ class ModelChecker:
         timeout_s: float = CHECK_TIMEOUT_S,
         shared_files: SharedFiles | None = None,
     ) -> None:
-        """Set up the checker. `on_done` is called on its thread with each outcome."""
+        """Set up the checker. `on_done` is called on its thread with each outcome.
+
+        `shared_files` syncs the local files with a store that several coordinators share, if there is one.
+        """
         self._files, self._scratch = FolderFileStore.in_state_dir(state_dir), state_dir / "check"
         self._shared_files = shared_files
         self._on_done, self._command, self._timeout_s = on_done, command, timeout_s
@@ -93,7 +99,7 @@ class ModelChecker:
                 "broken",
                 reason=f"the model's description takes {error.size_bytes} B, more than {error.limit_bytes} B",
             )
-        except Exception as error:  # the queue must go on
+        except Exception as error:  # the thread must survive to run the next check
             return CheckOutcome(
                 check,
                 "unknown",
@@ -115,8 +121,9 @@ class ModelChecker:
             self._on_done(outcome)
 
     def _is_intact(self, check: CheckModel) -> bool:
-        """Whether the source file matches its digest. Damaged weights would give an export that loads but answers
-        wrongly.
+        """Whether the model file matches its digest.
+
+        Damaged weights would give an export that loads but answers wrongly.
         """
         hasher, source, chunk_bytes = blake3(), check.source, 1 << 20
         if self._files.size(source.digest) != source.size_bytes:
@@ -138,7 +145,7 @@ class ModelChecker:
                 arguments.append(f"--{option}={self._scratch / option}")
         command = command_tied_to_parent(*self._command, *arguments)
         with open(self._scratch / "output", "wb") as output:
-            # In a session of its own, Ctrl-C ends the coordinator without a failure of the check.
+            # A new session keeps the coordinator's Ctrl-C from the child, where it would look like a failed check.
             child = subprocess.run(
                 command,
                 stdin=subprocess.DEVNULL,
@@ -156,6 +163,7 @@ class ModelChecker:
         if exit_code == 0:
             return CheckOutcome(check, "sound", msgspec.json.decode(output, type=Export), card)
         if exit_code == Refused.exit_code and card is not None:
+            # The model is usable, but cannot be exported.
             return CheckOutcome(check, "sound", None, card)
         reason = (
             printable(output.decode(errors="replace").strip(), MAX_REASON_CHARS)

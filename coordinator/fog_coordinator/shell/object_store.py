@@ -1,4 +1,8 @@
-"""The store that coordinators share, which holds files by their digest in a folder or an S3 bucket."""
+"""The store of files, such as models, that a leading coordinator shares with its standby.
+
+It is a shared folder or an S3 bucket, in which each file is named by its BLAKE3 digest. Each fleet (a coordinator and
+its nodes) has its own subfolder or prefix. S3 is accessed with the library obstore.
+"""
 
 from __future__ import annotations
 
@@ -121,10 +125,9 @@ class FolderStore:
         self._files.path(digest).unlink(missing_ok=True)
 
     def _make_folder(self) -> None:
-        """Create the fleet's folder, but not its parent, so that an unmounted share gives an error and does not look
-        empty.
+        """Create the fleet's folder, with its parent's owner and mode even under `sudo fog-coordinator migrate`.
 
-        The folder gets its parent's owner and mode, even under `sudo fog-coordinator migrate`.
+        The parent is not created, so that an unmounted network drive gives an error and does not look empty.
         """
         if not (folder := self._files.folder).is_dir():
             folder.mkdir(exist_ok=True)
@@ -215,7 +218,7 @@ def _check_s3_config(config: StoreConfig) -> None:
 def _as_os_error() -> Iterator[None]:
     """Turn obstore's errors into a short OSError.
 
-    They are very long and quote the server's answer, which may repeat the request's credentials.
+    The originals are very long and quote the server's answer, which may repeat the request's credentials.
     """
     try:
         yield

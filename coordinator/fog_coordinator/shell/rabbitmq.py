@@ -1,10 +1,11 @@
-"""Manages the fleet's users and their permissions at RabbitMQ, through its management API (ADR 68).
+"""Manages the MQTT users of a fleet (a coordinator and its nodes) through RabbitMQ's management API (ADR 68).
 
 RabbitMQ turns a topic into a routing key, with `.` for `/` and `*` for `+`, and matches that against a regular
 expression. It checks a subscription's filter, not each message. A user without topic permissions may use every topic,
 so these are set first and never deleted.
 
-A user's marker says whether it is a member, a temporary user, or blocked. It is stored as the user's tag.
+A user's marker is a text, stored as its RabbitMQ tag, that says whether it is a regular member of the fleet (and of
+which kind), a temporary user with which a new node enrols, or blocked.
 """
 
 from __future__ import annotations
@@ -45,7 +46,14 @@ RESOURCE_PERMISSIONS: Final = {
 def topic_permissions(fleet: str, kind: str) -> dict[str, str]:
     """Return the topic permissions of a "node", "device", "operator" or "coordinator".
 
-    Each may publish only under its own name, and reads its own inbox.
+    A device is a client that only sends inference requests. Each user may publish only under its own name, and reads
+    the topics addressed to it. RabbitMQ fills in `{username}`. After the fleet's prefix, the topics are:
+
+        d2d/SITE/RECEIVER/SENDER/KIND    a message within a site (device to device)
+        to/SITE/RECEIVER/SENDER/KIND     a message to another site, or to or from the coordinator
+        cast/SCOPE/GROUP/SENDER/KIND     a broadcast
+        ctl/SENDER/KIND                  an operator's request to the coordinator
+        node/NODE/presence               whether a node is connected
     """
     username = "{username}"
     write_patterns, read_patterns = [f"(d2d|to)/+/+/{username}/+"], [rf"(d2d|to|\*)/+/{username}/(#|+/+)"]
@@ -68,6 +76,7 @@ def topic_permissions(fleet: str, kind: str) -> dict[str, str]:
 
 
 def _permissions(write_patterns: Iterable[str], read_patterns: Iterable[str]) -> dict[str, str]:
+    """Join the patterns into RabbitMQ's permissions. Without patterns, nothing matches."""
     write, read = (
         rf"^({'|'.join(patterns) or '(?!)'})\z".replace("/", r"\.") for patterns in (write_patterns, read_patterns)
     )
@@ -82,12 +91,12 @@ class _User(msgspec.Struct):
 
 
 class RabbitMQUsers:
-    """Performs ChangeUsers effects on its own thread, so that slow HTTP calls do not block the coordinator."""
+    """Applies batches of user changes on its own thread, so that slow HTTP calls do not block the coordinator."""
 
     def __init__(
         self, broker: BrokerConfig, config: RabbitMQConfig, fleet: str, is_leader: Callable[[], bool] = lambda: True
     ) -> None:
-        """Set up the client. `is_leader` is asked before every call, because only the leader may change users."""
+        """Set up the client. `is_leader` is asked before every call, as a standby coordinator must change nothing."""
         self._endpoints, self._config, self._fleet, self._is_leader = deque(broker.endpoints), config, fleet, is_leader
         self._users: dict[str, _User] = {}
         self._batches: queue.SimpleQueue[tuple[ChangeUsers, Callable[[UserListing], None]]] = queue.SimpleQueue()
@@ -135,7 +144,8 @@ class RabbitMQUsers:
         while True:
             batch, on_done = self._batches.get()
             listing = self.run(batch)
-            if listing.error not in (None, last_logged_error):  # logged, as operators may have no user yet to ask with
+            # The error goes to the log, because operators may not have a user yet with which to ask for it.
+            if listing.error not in (None, last_logged_error):
                 log.error("%s", listing.error)
             last_logged_error = listing.error
             on_done(listing)

@@ -1,6 +1,7 @@
-"""`fog-coordinator restore`, which unpacks a backup into staging folders, checks it, and only then moves it into place.
+"""`fog-coordinator restore`, which unpacks a backup into staging folders, checks it, and then moves it into place.
 
-It never overwrites anything.
+A backup is a gzipped tar archive. It has a manifest that describes it, then `state/` with the journal (the
+coordinator's SQLite database) and the stored files, and possibly `config/`. Restoring never overwrites anything.
 """
 
 from __future__ import annotations
@@ -56,15 +57,13 @@ def restore(file: Path, state: Path, config: Path | None) -> Manifest:
                 pass
             if not (staging_folders["state"] / JOURNAL_FILE).is_file():
                 raise tarfile.ReadError("it has no journal")
-            if (
-                os.geteuid() == 0
-            ):  # systemd corrects the owners of a state folder's files only if that of the folder is wrong
+            # Give the files to the folder's owner. systemd would do so only if the folder's own owner were wrong.
+            if os.geteuid() == 0:
                 for path in staging_folders["state"].rglob("*"):
                     os.lchown(path, state.stat().st_uid, state.stat().st_gid)
             moves = [move for part, folder in folders.items() for move in _plan_moves(staging_folders[part], folder)]
-            for source, target in sorted(
-                moves, key=lambda move: move[1].name == JOURNAL_FILE
-            ):  # the journal goes last, so that an interrupted restore can be repeated
+            # The journal goes last, so that an interrupted restore can be repeated.
+            for source, target in sorted(moves, key=lambda move: move[1].name == JOURNAL_FILE):
                 source.rename(target)
                 sync_folder(target.parent)
     except (tarfile.TarError, gzip.BadGzipFile, zlib.error, EOFError, msgspec.MsgspecError, ValueError) as error:
@@ -88,6 +87,7 @@ def remaining_steps(manifest: Manifest, state: Path, config: Path | None) -> lis
     if manifest.state_dir and Path(manifest.state_dir).expanduser().resolve() != state.resolve():
         steps.append(f"the state was in {manifest.state_dir}; start the coordinator with {state} as its state_dir")
     if config is not None:
+        # `elsewhere` has the original paths of the files that lay outside the configuration's folder.
         steps += [
             f"copy {config / name} to {path}, where {manifest.config} expects it"
             for name, path in manifest.elsewhere.items()
@@ -135,9 +135,8 @@ def _unpack(archive: tarfile.TarFile, staging_folders: dict[str, Path]) -> None:
         else:
             raise tarfile.ReadError(f"{member.name[:80]!r} is no plain file")
         path.chmod(member.mode & 0o777)
-        with suppress(
-            LookupError, PermissionError
-        ):  # mosquitto's files belong to its user, whose number differs between machines
+        # Owners are set by name: the Mosquitto broker's files belong to its user, whose id differs between machines.
+        with suppress(LookupError, PermissionError):
             shutil.chown(path, member.uname, member.gname)
     for folder in {path.parent for path in files.values()}:
         sync_folder(folder)

@@ -1,7 +1,8 @@
-"""Stores the results of ended jobs in one folder. A result is durable before its job is shown as ended.
+"""Stores the results of ended jobs on the coordinator's disk. A result is durable before its job is shown as ended.
 
-A job has `{job}.safetensors`, `{job}.json`, and `{job}.{round}.safetensors` for each earlier round that it keeps. With
-a shared store, results are kept only in the file store, which holds files by digest.
+A job has `{job}.safetensors`, `{job}.json`, and `{job}.{round}.safetensors` for each earlier round that it keeps.
+Operators download weights from the file store, a second folder that holds files by digest, so the two folders share
+them by hard links. If several coordinators use a shared store, results are kept only in the file store.
 
 The weights carry no format version, because they are identified by their digest. The JSON file gives the format version
 of all the job's files.
@@ -120,8 +121,9 @@ class ResultFolder:
         return None
 
     def _move_unknown_format_aside(self, job: str) -> None:
-        """Move a result with this job's name and an unknown format version into a folder of its own, its JSON file
-        last.
+        """If a result with this job's name has an unknown format version, move it into a folder of its own.
+
+        The JSON file goes last, so that an interrupted move is noticed and repeated.
         """
         if (error := self._format_error(job)) is not None:
             aside_folder = Path(tempfile.mkdtemp(prefix=f"unknown-format_{job}_", dir=self.folder))

@@ -1,7 +1,11 @@
-"""The coordinator's event loop. One thread reads the inbox, owns the core, and performs the core's effects.
+"""The coordinator's event loop. One thread reads the inbox queue, owns the core, and performs the core's effects.
 
 The core holds the state and makes all decisions, but does no I/O. It returns effects instead, which describe what to
-write to the journal (the coordinator's database) and what to send.
+write to the journal (the coordinator's database) and what to send. The exchange sits between the core and the bus, the
+connection to the MQTT broker: it validates what arrives and encodes what is sent.
+
+Several coordinators may share a journal and a store of files. Then only the holder of a lease leads, and its term, a
+number that rises with each new leader, lets the nodes ignore former leaders.
 """
 
 from __future__ import annotations
@@ -68,7 +72,7 @@ log = logging.getLogger(__name__)
 PERSIST_INTERVAL_S: Final = 60.0
 """The longest time between two writes of the counters to the journal."""
 SCRAPED_PERSIST_INTERVAL_S: Final = 1.0
-"""The time between two calls of `Core.persist_some_counters`, which chooses what to write while metrics are served."""
+"""The time between two partial writes of the counters, which replace the full ones while metrics are served."""
 BATCH_S: Final = 0.05
 """The longest time for which queued messages are handled before their rows are committed together."""
 RETRY_S: Final = 2.0
@@ -170,8 +174,7 @@ class Service:
         """The reason why the journal cannot be written, or None while it can."""
         self._unsaved_results: list[ReceivedResult] = []
         self._unshared_results: dict[str, tuple[ReceivedResult, set[str]]] = {}
-        """Each job's result that waits for the shared store, with the digests that must be there before the job ends.
-        """
+        """By job, the result that waits for the shared store, and the digests that must be there before it ends."""
         self._uncommitted_message: Received | None = None
         """The last message whose rows are not committed yet. A request is always the last message of its commit."""
         self._core_faulted = False
@@ -219,7 +222,8 @@ class Service:
             self._handle(item, now)
             self._collect_effects(now)
             now = self._clock()
-            # A fault in a later message could drop the pending effects, and only messages to nodes are sent again.
+            # A fault in a later message could drop the pending effects. Of what is sent, only messages to nodes would
+            # be repeated, so anything else ends the batch.
             must_commit_now = bool(self._pending_effects) and not isinstance(
                 self._pending_effects[-1], SendToNode | JournalRecord
             )
@@ -237,7 +241,7 @@ class Service:
             if not self._journal_problem:
                 self._pending_effects.clear()
                 self._rebuild_core(self._clock(), problem)
-            if self._core.term.needs_commit:
+            if self._core.term.needs_commit:  # a node has reported a higher term
                 raise LeaseLost
 
     def _update_wall_clock(self, now: float) -> None:
@@ -351,7 +355,7 @@ class Service:
         state = f"connected, fleet {self._fleet}" if self._connected else "connecting"
         notify(f"STATUS={self._journal_problem or state}")
 
-    # -- in ----------------------------------------------------------------------------------
+    # -- input -------------------------------------------------------------------------------
 
     def _handle(self, item: InboxItem, now: float) -> None:
         match item:
@@ -393,7 +397,7 @@ class Service:
                 self._stopped = True
                 self._persist_counters(now)
             case ScrapeRequest():
-                self._commit_and_perform(now)  # the rows of this batch
+                self._commit_and_perform(now)  # the metrics must show only what is committed
                 item.answer(self._scrape(now, item.with_samples))
 
     def _log_denied_subscriptions(self, denied_filters: tuple[str, ...]) -> None:
@@ -431,14 +435,14 @@ class Service:
 
     def _reject(self, reason: str, topic: str, error: Exception) -> None:
         count = self._count_rejection(reason)
-        if count & (count - 1) == 0:  # 1, 2, 4, 8 …: a flood must not fill the log
+        if count & (count - 1) == 0:  # only at powers of two, so that a flood cannot fill the log
             log.warning("message rejected topic=%s reason=%s count=%d error=%s", topic[:200], reason, count, error)
 
     def _count_rejection(self, reason: str) -> int:
         self.rejected[reason] = self.rejected.get(reason, 0) + 1
         return self.rejected[reason]
 
-    # -- out ---------------------------------------------------------------------------------
+    # -- output ------------------------------------------------------------------------------
 
     def _commit_and_perform(self, now: float) -> None:
         """Commit all pending journal records in one transaction, then perform the other effects in order.
@@ -452,7 +456,7 @@ class Service:
         )
         if term.needs_commit and not self._journal_problem:
             self._journal.set_term(term.number)
-            records.append(JournalRecord(()))
+            records.append(JournalRecord(()))  # forces a commit even if there are no rows
         if records:
             try:
                 self._journal.write(merge_records(records), now)
@@ -460,7 +464,7 @@ class Service:
             except JournalError as error:
                 self._pending_effects.clear()
                 self._rebuild_core(now, str(error))
-                if self._uncommitted_message is not None:  # a request gets its refusal at once
+                if self._uncommitted_message is not None:  # let the read-only core refuse the request at once
                     self._handle(self._uncommitted_message, now)
                 self._collect_effects(now)
         self._uncommitted_message = None
@@ -506,8 +510,9 @@ class Service:
                         self._pending_effects.append(effect)
 
     def _store_result(self, now: float, received: ReceivedResult, files: tuple[memoryview, ...]) -> None:
-        """Make a result durable and report that to the exchange. If the disk or the shared store is not ready, keep it
-        for later.
+        """Make a job's result durable and report that to the exchange.
+
+        If the disk or the shared store is not ready, keep the result for later.
         """
         result, shared_store = received.result, self._core.files.shared_store
         try:

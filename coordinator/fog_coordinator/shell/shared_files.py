@@ -1,8 +1,9 @@
 """Keeps the coordinator's local folder of files as a full copy of the store that it shares with a standby (ADR 69).
 
-The core works on the folder. A background thread copies in both directions, so a slow or unreachable store does not
-block the core. The journal refers to a file only once `is_shared` is true for it. Only the leader writes to the store
-or deletes from it.
+The files, such as models, are named by their digest. The core, which makes the coordinator's decisions, works on the
+folder. A background thread copies in both directions, so a slow or unreachable store does not block the core. The
+journal (the coordinator's database) refers to a file only once `is_shared` is true for it. Only the leader, the
+coordinator that holds the lease, writes to the store or deletes from it.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ STANDBY_RETENTION_S: Final = 86_400.0
 
 
 class StoreSynced:
-    """An inbox item that tells the service that the store may have more files now."""
+    """An event that tells the coordinator's event loop that the store may have more files now."""
 
 
 class SharedFiles(FolderFileStore):
@@ -48,6 +49,7 @@ class SharedFiles(FolderFileStore):
         self._pending_deletions: set[str] = set()
         self._listing_done = threading.Event()
         self._seen_at: dict[str, float] = {}
+        """When each file was last listed in the store."""
         self._state_lock, self._write_lock, self._wake = threading.Lock(), threading.Lock(), threading.Event()
 
     def start(self, on_synced: Callable[[StoreSynced], None]) -> None:
@@ -72,6 +74,7 @@ class SharedFiles(FolderFileStore):
         return self._store.read(name, offset, min(length, size - offset)) if offset < size else b""
 
     def rename(self, name: str, new_name: str) -> None:
+        """Give a completely written file its digest as its name. It replaces a damaged copy in the store."""
         with self._state_lock:
             super().rename(name, new_name)
             if new_name in self.damaged:
@@ -93,8 +96,9 @@ class SharedFiles(FolderFileStore):
     # -- calls that wait for the store, and raise OSError ---------------------------------------
 
     def catch_up(self) -> None:
-        """Wait briefly for a fresh listing, from which a new leader learns of the former one's last files. It never
-        raises.
+        """Wait briefly for a fresh listing, from which a new leader learns of the former one's last files.
+
+        Unlike the methods below, it never raises.
         """
         self._listing_done.clear()
         self._wake.set()

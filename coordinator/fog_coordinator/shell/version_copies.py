@@ -1,6 +1,7 @@
-"""Keeps a copy of each model version's record outside the journal, as `NAME.N.json`.
+"""Keeps a copy of each model version's record outside the journal (the coordinator's database), as `NAME.N.json`.
 
-The copies lie inside the folder of stored files, so that no backup has the one without the other.
+NAME is the model and N the version's number, which together are the key of the record's row in the journal. The copies
+lie inside the folder of stored model files, so that no backup has the files without their records.
 """
 
 from __future__ import annotations
@@ -21,6 +22,8 @@ _FILENAME_PATTERN: Final = re.compile(r"([a-z0-9][a-z0-9-]{0,31})\.([1-9][0-9]{0
 
 
 class VersionCopies:
+    """The folder of copies, which follows the journal's writes and deletions."""
+
     def __init__(self, state_dir: Path) -> None:
         self.folder = state_dir / "files" / "versions"
         self._pending_writes: dict[str, bytes | None] = {}
@@ -28,7 +31,7 @@ class VersionCopies:
         self._failing = False
 
     def load(self) -> list[tuple[tuple[str | int, ...], bytes]]:
-        """Return the copies as journal rows, with an empty body for an unreadable file.
+        """Return the copies as journal rows, ((model, number), body), with an empty body for an unreadable file.
 
         Raises:
             OSError: The folder cannot be listed.

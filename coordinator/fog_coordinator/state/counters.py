@@ -1,8 +1,10 @@
-"""Totals of counters over many processes, which never decrease even if a process ends or restarts.
+"""The coordinator's totals of the counters that nodes report, which never decrease even if a process restarts.
 
-Each process counts from zero. A total is `base`, the counts of the processes that have ended, plus the last values of
-the live process. The journal stores both together with the name of the process. After a restart of the coordinator, a
-live process therefore adds only what it has counted since. This module does no I/O.
+Each process (a node's agent, or a job's worker there) counts from zero. A total is `base`, the counts of the processes
+that have ended, plus the last values of the live process. The journal, the coordinator's database, stores both together
+with the name of the process. After a restart of the coordinator, a live process therefore adds only what it has counted
+since. A worker process is named by its incarnation, a number that rises each time the worker is started. This module
+does no I/O.
 """
 
 from __future__ import annotations
@@ -85,15 +87,14 @@ class EnergyReading(Struct, frozen=True):
     process: ShortStr
     """The nonce that identifies the process of the node's agent."""
     joules: CounterValues
-    """Joules by source."""
+    """Joules by source, which says how they were obtained: measured, fitted or modelled."""
     joules_by_use: CounterValues = field(name="uses")
-    """Joules by keys of the form `joules/SOURCE/USE`."""
+    """Joules by keys of the form `joules/SOURCE/USE`, where the use is what they were spent on, such as `compute`."""
     incarnation: NonNegativeInt
-    """The worker's incarnation, a number that rises each time the worker is started."""
     work: tuple[NonNegativeFloat, NonNegativeFloat, NonNegativeFloat]
     """The worker's CPU seconds, bytes sent and bytes received."""
     role_seconds: CounterValues = field(name="roles")
-    """Seconds of computing by role."""
+    """Seconds of computing by role, such as `server` or `trainer`."""
     modelled_joules: tuple[NonNegativeFloat, NonNegativeFloat] = field(default=(0.0, 0.0), name="modelled")
     """The joules that the worker's energy model estimates for preparing and for training."""
     taken_at: Finite = field(default=0.0, name="at")
@@ -138,7 +139,7 @@ class WorkerCounters:
         return self._workers[node].sums() if node in self._workers else {}
 
     def received_bytes(self, node: str) -> float:
-        """Return the payload bytes that a node's workers have received, over all kinds of traffic (`PLANES`)."""
+        """Return the payload bytes that a node's workers have received, over all planes (kinds of traffic)."""
         sums = self.node_totals(node)
         return sum(sums.get(f"received_bytes/{plane}", 0.0) for plane in PLANES)
 

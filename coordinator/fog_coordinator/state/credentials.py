@@ -1,4 +1,4 @@
-"""The coordinator's keys and security settings, as the pure core sees them."""
+"""The coordinator's keys and security settings, for the code that makes its decisions and does no I/O."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ class Credentials:
     keys: IdentityKeys | None = None
     """The coordinator's keys, or None if the configuration has no `identity:`."""
     issuer: Issuer | None = None
-    """Signs certificates as the fleet's CA. It is None if the configuration has no `ca_key:`."""
+    """Signs certificates as the CA of the fleet (the coordinator and its nodes), or None without a `ca_key:`."""
     insecure: bool = False
     """Whether the configuration says `insecure: true`."""
     dynamic_security: bool = False
-    """Whether the broker is a Mosquitto whose users the coordinator may change."""
+    """Whether the broker is a Mosquitto whose users the coordinator may change, through its dynamic security plugin."""
     password_port: int = 0
     """The port of the broker's listener at which one-time users log in to enrol a node."""
     fleet: str = "main"

@@ -1,4 +1,4 @@
-"""An in-memory record of the last events that the core has handled, for tests and bug reports."""
+"""An in-memory record of the last events that the coordinator has handled, for tests and bug reports."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ MAX_TEXT_CHARS: Final = 500
 
 
 class TraceEvent(Struct, frozen=True):
-    """One event of the core. `node` and `job` are empty if the event concerns no particular one."""
+    """One event. `node` and `job` are empty if the event concerns no particular one."""
 
     time: float
     kind: str
@@ -31,7 +31,7 @@ class TraceEvent(Struct, frozen=True):
 
 
 class DebugTrace:
-    """The last `MAX_EVENTS` events. The core leaves out heartbeats that bring no news about a worker."""
+    """The last `MAX_EVENTS` events. Callers leave out heartbeats that bring no news about a worker."""
 
     def __init__(self) -> None:
         self._events: deque[TraceEvent] = deque(maxlen=MAX_EVENTS)
@@ -59,7 +59,11 @@ class DebugTrace:
 
 
 def worker_lines(node: Node | None) -> list[str]:
-    """Describe each worker on the node in a line such as 'digits: ready, incarnation 2, view 5'."""
+    """Describe each worker on the node in a line such as 'digits: ready, incarnation 2, view 5'.
+
+    Here `digits` is the job. The incarnation rises each time the worker is started, and the view is the version of the
+    job's placement of tasks that the worker has applied.
+    """
     if node is None:
         return []
     return [

@@ -1,4 +1,4 @@
-"""Whether the coordinator can currently read and write its journal, and which requests it can therefore answer."""
+"""Whether the coordinator can read and write its journal (its database), and so which API requests it can answer."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from fog_common.wire.api.requests import ApiRequest, OpenInference, Ping
 
 @dataclass(frozen=True, slots=True)
 class DiskStatus:
-    """The health of the coordinator's storage. The shell, which does the I/O, reports it to the core."""
+    """The health of the coordinator's storage, as its I/O layer reports it to the core, which makes the decisions."""
 
     problem: str | None = None
     """What cannot be stored, where, and what to do about it. It is None if all is well."""
@@ -23,7 +23,8 @@ class DiskStatus:
     def check_request(self, request_type: type[ApiRequest[Any]]) -> None:
         """Raise `Refused` if a request of this type cannot be answered with the storage in this state.
 
-        `OpenInference` counts as a write, because admitting a user to inference changes a job's placement table.
+        `OpenInference` lets a user send requests to a served model. It counts as a write, because the user is added to
+        the job's stored state.
         """
         if self.writable or request_type is Ping:
             return

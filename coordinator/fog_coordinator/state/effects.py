@@ -1,7 +1,8 @@
-"""The effects that the coordinator's pure core returns instead of doing I/O.
+"""The effects, descriptions of I/O, that the coordinator's core returns instead of doing that I/O itself.
 
-A shell (`fog_coordinator.shell` or the simulator) performs them one at a time, in order. The *journal* is the
-coordinator's durable database, made of tables of keyed rows.
+The core holds the coordinator's state and makes its decisions. Its caller (`fog_coordinator.shell` or the simulator)
+performs the effects one at a time, in order. The *journal* is the coordinator's durable database, made of tables of
+keyed rows, and the *file store* is its folder of files that are named by their digest.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from fog_common.wire.topics import CONTROL
 BLOCKED_MARKER: Final = "foglearn barred"
 TEMPORARY_USER_PREFIX: Final = "foglearn guest "
 MEMBER_PREFIX: Final = "foglearn "
-"""These three strings mark the broker's users that the coordinator manages. See `UserChange.marker`."""
+"""A marker is a text that the coordinator stores with each broker user that it manages. See `UserChange.marker`."""
 
 
 class JournalRow(Struct, frozen=True):
@@ -58,9 +59,10 @@ class SendToNode(Struct, frozen=True):
 
     node: str
     site: str
+    """The node's local network, which is part of its topics."""
     message: ControlMessage
     kind: str = CONTROL
-    """Which of the node's inbox topics receives the message."""
+    """The last level of the MQTT topic, which says what the message carries."""
 
 
 class SendReply(Struct, frozen=True):
@@ -83,7 +85,7 @@ class SendToBroker(Struct, frozen=True):
 
 
 class TemporaryUser(Struct, frozen=True):
-    """A broker user that logs in with a password and may use only these topics."""
+    """A broker user with which a new node enrols. It logs in with a password and may use only these topics."""
 
     password: str
     publish_topics: tuple[str, ...] = field(name="writes")
@@ -103,8 +105,8 @@ class UserChange(Struct, frozen=True):
 
     user: str
     marker: str
-    """`TEMPORARY_USER_PREFIX` followed by a hash, `BLOCKED_MARKER`, or `MEMBER_PREFIX` followed by the kind of member.
-    An empty marker deletes the user.
+    """`TEMPORARY_USER_PREFIX` followed by a hash, `BLOCKED_MARKER`, or `MEMBER_PREFIX` followed by the kind of a
+    regular user, such as "node" or "operator". An empty marker deletes the user.
     """
     temporary_user: TemporaryUser | None = None
 
@@ -113,11 +115,12 @@ class ChangeUsers(Struct, frozen=True):
     """Change users through the broker's management API, then list all users for `Core.on_broker_users`."""
 
     batch: str
+    """An id that the listing repeats."""
     changes: tuple[UserChange, ...]
 
 
 class ShareResult(Struct, frozen=True):
-    """Put the weights of an ended job into the file store, from which fogctl fetches them."""
+    """Put the weights of an ended job into the file store, from which operators download them."""
 
     job: str
     digest: str
@@ -138,7 +141,7 @@ class EraseFiles(Struct, frozen=True):
 
 
 class CheckModel(Struct, frozen=True):
-    """Have a child process export a model file in float32, or verify an export of it.
+    """Have a child process export a model file to ONNX in float32, or verify an export of it.
 
     The outcome goes to `Registrar.on_checked`.
     """
@@ -148,12 +151,14 @@ class CheckModel(Struct, frozen=True):
     """The version number. It is 0 for a file that `user` has pushed, which becomes a version if it passes."""
     source: StoredFile
     card: ModelCard | None = None
+    """The description of the model's architecture, inputs and outputs, if it is known."""
     claimed_export: Export | None = field(default=None, name="claimed")
     """An export that a node has made, and that is to be verified."""
     user: str = ""
 
     @property
     def subject(self) -> tuple[str, int, str]:
+        """The (model name, version number, file digest) that is checked."""
         return self.name, self.number, self.source.digest
 
     @property

@@ -1,8 +1,13 @@
-"""Invariants of the coordinator's state that hold after every event. Tests and fault campaigns check them.
+"""Invariants of the coordinator's jobs that hold after every event. Tests and fault-injection runs check them.
 
-In the texts below, a "seat" is an `Assignment` of a task to a node, and the "cuts" are the state of split inference.
-There an *entry* task takes requests, and passes them along a *chain* of *helpers* that compute later blocks of the
-model.
+A job's *table* lists its assignments of tasks to nodes, which the texts below call "seats", and the *view* is the
+table's version. A task is *live* while it has an incarnation, the non-zero number of the worker process that runs it. A
+*slot* is one node's numbered part of the data, and `roster` has the node of each slot. The job's *clock* counts the
+time for which it has run.
+
+The "cuts" are the state of a model that is served split across nodes. There an *entry* task takes requests, and passes
+them along a *chain* of *helpers*, which compute later blocks of the model. A `JobEntry` is unrelated to that: it is a
+job together with its history.
 """
 
 from __future__ import annotations
@@ -52,6 +57,7 @@ def _job_violations(entry: JobEntry) -> Iterator[str]:
         )
     if job.serving is not None and job.serving.split_state is not None:
         yield from _split_violations(job, job.serving.split_state)
+    # A task that is not settled (it is not live, is moving or has a timer) must be among those that are re-examined.
     watched = {assignment.task for assignment in entry.watched_assignments}
     for assignment in job.assignments:
         if not all(assignment in job.assignment_index.involving(node) for node in assignment.nodes):

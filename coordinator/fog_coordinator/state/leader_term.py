@@ -1,6 +1,7 @@
 """The coordinator's term, a number that rises with every start and every change of leader (ADR 69).
 
-Agents obey only the highest term that they have seen, which fences off a deposed leader. This module does no I/O.
+The nodes' agents obey only the highest term that they have seen, which fences off a deposed leader. The term is stored
+in the journal, the database that a leader shares with its standby. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -22,8 +23,9 @@ class LeaderTerm:
         """Start at the journal's term. A simulation uses 0, and its messages then carry no term."""
         self.number = number
         self.needs_commit = False
-        """Whether the shell must commit `number` before it sends anything. A deposed leader cannot commit."""
+        """Whether `number` must be committed to the journal before anything is sent. A deposed leader cannot commit."""
         self._claims: dict[str, tuple[int, float]] = {}
+        """For each node, the term that it has claimed, and the earliest time of its next claim."""
 
     def term_for(self, node: str) -> int:
         """Return the term to put into messages to this node.

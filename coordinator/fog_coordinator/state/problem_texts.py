@@ -1,4 +1,8 @@
-"""Formatting of problems for users: merge those that several nodes share, and name the nodes behind tasks and slots."""
+"""Formats the problems that nodes report, for a job's status and log.
+
+Problems that several nodes share are merged into one line. A text that names a task (such as `trainer-2`) or a slot
+(one node's numbered part of the training data) can be given the name of the node behind it.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ from fog_common.wire.text import format_list, mask_paths_and_numbers
 MAX_TEXT_CHARS: Final = 10_000
 """The longest text for a user, who could otherwise be shown every node of a large fleet.
 
-A journal row with a longer text could not be read back.
+A row of the coordinator's database with a longer text could not be read back.
 """
 MAX_NAMED_NODES: Final = 3
 """Up to this many nodes with the same problem are all named. Of more nodes, only the first two are."""

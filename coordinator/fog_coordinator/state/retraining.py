@@ -1,7 +1,7 @@
-"""The state of the retraining loops, as the journal stores it.
+"""The state of the retraining loops, as the journal (the coordinator's database) stores it.
 
-A *loop* retrains a served model as labels arrive, and a *cycle* is one training together with its rollout. The
-decisions are made in `fog_coordinator.retraining`.
+A *loop* retrains a served model as labels arrive. A *cycle* is one training together with its rollout, the switch of
+the serving nodes to the new version. The decisions are made in `fog_coordinator.retraining`.
 """
 
 from __future__ import annotations
@@ -27,14 +27,15 @@ class Loop(Struct):
     """The retraining loop of one model, with its most recent cycles."""
 
     file: LoopFile
+    """The loop's settings, from the user's loop file."""
     user: ShortStr
     started_at: Finite
     stopped: bool = False
     cycles: list[Cycle] = []
     used_label_counts: dict[Id, NonNegativeInt] = field(default={}, name="used")
-    """Each node's `labels_total` at the start of the last cycle that did not fail."""
+    """How many labels each node had received at the start of the last cycle that did not fail."""
     pending_label_counts: dict[Id, NonNegativeInt] = field(default={}, name="using")
-    """Each node's `labels_total` at the start of the current cycle."""
+    """How many labels each node had received at the start of the current cycle."""
     cycle_file: LoopFile | None = field(default=None, name="running")
     """The loop's settings as they were when the current cycle began."""
     format: int = LOOP_FORMAT
@@ -62,6 +63,7 @@ class LoopTable:
     """All retraining loops, by the name of their model."""
 
     def __init__(self, tables: JournalTables, effects: EffectQueue) -> None:
+        """Load the loops from the journal's `tables`. Changed rows go to `effects`, which is written to it later."""
         self._effects = effects
         self.by_model = {loop.file.model: loop for loop in (decode_loop(body) for _, body in tables.get("loops", []))}
         self.wait_reasons: dict[str, str] = {}
@@ -74,7 +76,7 @@ class LoopTable:
         self._effects.write(JournalRow("loops", (loop.file.model,), msgspec.json.encode(loop)))
 
     def digests(self) -> list[str]:
-        """Return the digests of the shipped code that later cycles will run, which must stay in the file store."""
+        """Return the digests of the users' uploaded code that later cycles will run, so that those files are kept."""
         projects = (
             code for loop in self.by_model.values() if not loop.stopped for code in job_projects(loop.file.job).values()
         )

@@ -1,4 +1,9 @@
-"""The coordinator's timeouts and limits."""
+"""The coordinator's timeouts and limits.
+
+The coordinator places each job's tasks, such as a server and its trainers, on nodes, and records that in the job's
+placement table. A task with data is bound to its node, while the others can move. The root task is the one that closes
+the rounds and delivers the model.
+"""
 
 from __future__ import annotations
 
@@ -17,11 +22,9 @@ class Rules(Struct, frozen=True):
     coalesce_s: float = 0.15
     """Changes within this time are gathered into one new view, that is, one version of a job's placement table."""
     pace_s: float = 0.0002
-    """The pause per node between two passes over all nodes. It keeps their share of the CPU from growing with the
-    fleet.
-    """
+    """The pause per node between two passes over all nodes, so that a larger fleet does not take more of the CPU."""
     resend_s: float = 1.0
-    """The shortest time before a node is sent the same desired state again."""
+    """The shortest time before a node is again sent the same desired state, the list of what it should run."""
     sweep_s: float = 1.0
     """The time between two checks for silent nodes and overdue moves."""
     move_after_s: float = 5.0
@@ -29,8 +32,9 @@ class Rules(Struct, frozen=True):
     orphan_after_s: float = 60.0
     """How long a node must be absent before a task whose state was never replicated restarts from scratch elsewhere."""
     prepare_s: float = 300.0
-    """How long a node may take to start its worker and inspect its data. A job with a quorum below 1 then begins
-    without it.
+    """How long a node may take to start its worker and inspect its data.
+
+    A job that does not need all of its nodes (a quorum below 1) then begins without it.
     """
     return_s: float = 10.0
     """The least time for which a task with data still counts as live while its node or worker is absent. After that,
@@ -53,7 +57,7 @@ class Rules(Struct, frozen=True):
     certificate_s: float = 365 * 86_400.0
     """The lifetime of a node's certificate."""
     witnesses: int = 2
-    """How many nodes besides the root's receive a job's full table, for a coordinator that has lost its state."""
+    """How many nodes besides the root's get a job's full table, from which a coordinator can recover lost state."""
     inline_rows: int = 16
     """A placement table with more rows than this is sent as a compressed delta."""
 

@@ -1,8 +1,9 @@
-"""Conversion from the core's monotonic time to the wall clock (ADR 56).
+"""Conversion from the coordinator's monotonic time to the wall clock (ADR 56).
 
-The core's time, `now`, orders events and drives timers, so it never goes back. One start with a wrong clock can
-therefore leave it years off for good. Anything that others compare with their clocks (certificates, dates, metrics)
-uses the wall clock instead, which is `now` plus an offset that the shell keeps up to date.
+The monotonic time, `now`, orders events and drives timers, so it never goes back, not even across restarts. One start
+with a wrong clock can therefore leave it years off for good. Anything that others compare with their clocks
+(certificates, dates, metrics) uses the wall clock instead, which is `now` plus an offset that the event loop keeps up
+to date.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ class WallClock:
         Args:
             started_at: The value of `now` when this process started.
             earlier_offsets: Maps `now` at the start of each earlier process to that process's last offset, which holds
-                until the next entry.
+                until the next start.
         """
         self.started_at = started_at
         self.offset_s = 0.0

@@ -1,12 +1,14 @@
 """Attributes the energy that a node used between two heartbeats to the jobs with a worker there. It does no I/O.
 
-Every joule has a source (measured, fitted or modelled), which it keeps, and a use (what it was spent on). Energy for
-computing is divided among the jobs by their workers' CPU seconds, and energy for sending and receiving by their bytes.
-Idle energy and energy of unknown use are divided equally. Within a worker, energy for computing is divided among its
-roles by their computing time, and the rest equally.
+Every joule has a source, which says how it was obtained (measured, fitted from a sensor with a correction, or
+modelled), and a use (what it was spent on). Energy for computing is divided among the jobs by their workers' CPU
+seconds, and energy for sending and receiving by their bytes. Idle energy and energy of unknown use are divided equally.
+Within a worker, energy for computing is divided among its roles (such as `server` and `trainer`) by their computing
+time, and the rest equally.
 
 Work before a worker's first task, and idle energy before the job runs, get the use PREPARE_USE. Idle energy from before
-the job was placed or after it ended belongs to no job.
+the job was placed on nodes or after it ended belongs to no job. A reading is a snapshot of the cumulative counters of a
+node and a worker. Those of the worker restart from zero when its incarnation (the number of its start) changes.
 """
 
 from __future__ import annotations
@@ -174,15 +176,17 @@ def _split_off_preparation(
     parts = {use: part * running_fraction for use, part in joules_by_use.items() if use not in TRAINING_USES}
     if prepared_j := remaining_j + preparing_fraction * fsum(joules_by_use[use] for use in parts):
         parts[PREPARE_USE] = prepared_j
-    for use in (
-        use for use in TRAINING_USES if use in joules_by_use
-    ):  # preparing is mostly computing, which comes first
+    # Take the preparation out of the training uses in their order. It is mostly computing, which comes first.
+    for use in (use for use in TRAINING_USES if use in joules_by_use):
         parts[use], remaining_j = max(0.0, joules_by_use[use] - remaining_j), max(0.0, remaining_j - joules_by_use[use])
     return parts
 
 
 def _phase_fractions(job: Job, start: float, end: float) -> tuple[float, float]:
-    """Return the fractions of the interval in which the job was preparing and in which it was running."""
+    """Return the fractions of the interval in which the job was preparing and in which it was running.
+
+    `job.since` is the time at which the job entered its current state.
+    """
 
     def fraction_after(moment: float) -> float:
         return 1.0 if moment <= start else 0.0 if moment >= end else (end - moment) / (end - start)

@@ -1,8 +1,12 @@
-"""Applies the nodes' heartbeats to the counters, round histories and state of their jobs. It does no I/O.
+"""Applies the nodes' heartbeats to the coordinator's counters, round histories and state of their jobs.
 
 A heartbeat has one report for each worker, the process that runs a job's tasks on a node. A worker's incarnation is a
-number that grows when it restarts. A view numbers a placement of the job's tasks, and the root is the task whose
-checkpoints make a round final. A Desired is the message that tells a node what it should run.
+number that grows when it restarts. A view numbers a placement of the job's tasks, and to reconcile a job is to bring
+that placement up to date. The root is the task whose checkpoints make a round final, and its checkpoints are labelled
+with their rounds. A task with data has a slot, its numbered part of that data. A Desired is the message that tells a
+node what it should run, and a `JobEntry` is a job together with its history and log.
+
+This module does no I/O. Rows for the coordinator's database are queued in `effects`.
 """
 
 from __future__ import annotations
@@ -80,11 +84,10 @@ class HeartbeatHandler:
         paused = [entry for entry in entries if entry.job.state not in (*PLACED_STATES, *ENDED_STATES)]
         if old_flags[1] or old_workers.keys() != node.workers.keys():
             forget_readings(job_table.jobs, heartbeat)
-        last_heartbeat_at = last_heartbeat_at or min(
-            (entry.job.submitted_at for entry in placed), default=now
-        )  # 0 means that there has been no heartbeat since the coordinator started
+        # 0 means that there has been no heartbeat since the coordinator started.
+        last_heartbeat_at = last_heartbeat_at or min((entry.job.submitted_at for entry in placed), default=now)
         ending = fleet_state.ending_jobs.on_heartbeat(node)
-        # the last reports of a job that has failed or was cancelled count as well
+        # The last reports of a job that has failed or was cancelled count as well.
         ended = [
             entry
             for entry in entries
@@ -119,7 +122,7 @@ class HeartbeatHandler:
                     and self._is_participant(job_table[name], node)
                     and self._rate_limit.try_acquire(now, name, node.node)
                 ):
-                    fleet_state.write_job_soon(now, job_table[name].job)  # with the last report of its worker
+                    fleet_state.write_job_soon(now, job_table[name].job)  # to store its worker's last report
         fleet_state.send_desired(now, node)
         return node
 
@@ -159,7 +162,7 @@ class HeartbeatHandler:
         return heartbeat
 
     def _on_ended_job_report(self, now: float, entry: JobEntry, node: Node, worker: WorkerState, awaited: bool) -> None:
-        """Apply a late report for an ended job. If the report is `awaited`, its faults may still fail the job."""
+        """Apply a late report for an ended job. If it is `awaited`, its errors may still fail the job."""
         self._record_counters(now, entry, node.node, worker)
         if awaited:
             record_faults(entry, node.node, worker)
@@ -216,14 +219,14 @@ class HeartbeatHandler:
             ),
             default=0,
         )
-        if 0 < new.incarnation < newest_incarnation and not job.is_stale(
-            node.node, new.incarnation
-        ):  # incarnation 0 means that this agent has not started a worker yet
+        # Incarnation 0 means that this agent has not started a worker yet.
+        if 0 < new.incarnation < newest_incarnation and not job.is_stale(node.node, new.incarnation):
             job.stale_incarnations[node.node] = new.incarnation
             self._log_node_message(
                 now, job, node.node, "the worker on {} restarts", "a newer one has run on another machine with this id"
             )
             fleet_state.desired_state.mark_changed(node.node, force=True)
+        # The notes tell the user of data that was read differently than they might expect.
         for note in new.classes.notes if new.classes is not None else ():
             if note not in job.warned and self._rate_limit.try_acquire(now, job.id, node.node):
                 job.warned.add(note)
@@ -249,9 +252,8 @@ class HeartbeatHandler:
             ):
                 continue
             if assignment.checkpoint_source and not assignment.checkpoint_fetched:
-                assignment.checkpoint_fetched = (
-                    True  # the task runs, so the node that supplied its checkpoint may leave
-                )
+                # The task runs, so the node that supplied its checkpoint may leave.
+                assignment.checkpoint_fetched = True
                 if not state.checkpoint_labels:
                     reason = f"neither {assignment.checkpoint_source} nor its replica holder has a checkpoint of it"
                     fleet_state.log(now, job, f"{assignment.task} restarts from scratch on {node.node}: {reason}")
@@ -331,7 +333,7 @@ class HeartbeatHandler:
         return job.serves or any(_failure_key(other) not in job.warned for other in job.assignments if other.slot >= 0)
 
     def _log_node_message(self, now: float, job: Job, node: str, prefix: str, text: str) -> None:
-        """Add a node's message to the job's log, within the node's rate limit. See `NodeMessageLog.add`."""
+        """Add a node's message to the job's log, within the node's rate limit. `{}` in `prefix` stands for the node."""
         if self._rate_limit.try_acquire(now, job.id, node):
             self._fleet_state.effects.write(
                 self._fleet_state.job_table[job.id].node_messages.add(now, node, prefix, text)

@@ -26,6 +26,8 @@ ABANDONED_AFTER_S: Final = 10.0
 
 
 class OpenQuery(Struct):
+    """One operator's request that waits for its node's answer, or for the operator to collect that."""
+
     query: LogQuery
     opened_at: float
     last_polled_at: float
@@ -34,6 +36,8 @@ class OpenQuery(Struct):
 
 
 class LogRelay:
+    """The open queries. `nonce` identifies this process in their ids, and `effects` queues the messages to nodes."""
+
     def __init__(self, nonce: str, effects: EffectQueue) -> None:
         self._nonce, self._effects = nonce, effects
         self._open_queries: dict[tuple[str, ReadWorkerLog], OpenQuery] = {}
@@ -41,7 +45,10 @@ class LogRelay:
         self._query_count = 0
 
     def fetch(self, now: float, user: str, request: ReadWorkerLog, site: str) -> tuple[LogChunk | None, float]:
-        """Return the node's chunk, or None while it is awaited, and the seconds since the request was first made."""
+        """Return the node's chunk, or None while it is awaited, and the seconds since the request was first made.
+
+        `site` is the name of the node's local network, which is part of its address.
+        """
         open_query = self._open_queries.pop((user, request), None)
         if open_query is None or now > open_query.last_polled_at + ABANDONED_AFTER_S:
             self._query_count += 1

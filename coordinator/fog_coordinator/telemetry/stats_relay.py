@@ -1,7 +1,7 @@
 """Relays operators' queries for data set statistics to the nodes and back. It does no I/O and stores nothing durably.
 
-As with logs, the client polls. Its first request sends a query to the node, and a repetition collects the answer once
-it has arrived. The coordinator looks into neither. A query's `ticket` is its id.
+The coordinator never blocks, so the client polls. Its first request sends a query to the node, and a repetition
+collects the answer once it has arrived. The coordinator looks into neither. A query's `ticket` is its id.
 """
 
 from __future__ import annotations
@@ -26,12 +26,17 @@ ANSWER_TIMEOUT_S: Final = 10.0
 
 
 class OpenStatsQuery(Struct):
+    """One operator's query that waits for its node's answer, or for the operator to collect that."""
+
     last_seen_at: float
+    """When the query was opened, or the node last answered it."""
     resend_at: float
     answer: StatsAnswer | None = None
 
 
 class StatsRelay:
+    """The open queries. Messages to nodes are queued in `effects`, for the caller to send."""
+
     def __init__(self, effects: EffectQueue) -> None:
         self._effects = effects
         self._open_queries: dict[tuple[str, str, str], OpenStatsQuery] = {}

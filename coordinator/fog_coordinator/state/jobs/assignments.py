@@ -1,8 +1,9 @@
-"""The assignment of one task of a job to a node, and an index of a job's assignments.
+"""The coordinator's assignment of one task of a job to a node, and an index of a job's assignments.
 
-A job's *table* lists all of its assignments, and the *view* is the table's version. A *slot* is a numbered share of the
-training data, and a task without one has a negative `slot`. A worker's *incarnation* rises each time it is started. An
-*instance* of a task is its run in one incarnation on one node.
+A task is one instance of a role, such as `server` or `trainer`, and the *root* is the task that closes the rounds. A
+job's *table* lists all of its assignments, and the *view* is the table's version. A *slot* is one node's numbered part
+of the training data, and a task without one has a negative `slot`. A worker's *incarnation* rises each time it is
+started. An *instance* of a task is its run in one incarnation on one node, and the task is *live* while it has one.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ class AssignmentIndex:
         self.reindex(assignment)
 
     def reindex(self, assignment: Assignment) -> None:
-        vars(self).pop("owners", None)
+        vars(self).pop("owners", None)  # clears the cached property
         for node in assignment.nodes:
             self._by_node.setdefault(node, {})[assignment.task] = assignment
 
@@ -84,7 +85,7 @@ class AssignmentIndex:
 def memory_key_of(role: str, group: str) -> str:
     """Return the key in `Job.memory_needs` for a role's tasks with a group's model.
 
-    An empty group is the job's model.
+    Only a job with several models has groups, each of which trains one of them. Otherwise `group` is empty.
     """
     return f"{role}/{group}" if group else role
 
@@ -97,11 +98,16 @@ class Assignment(Struct):
     slot: CheckpointLabel
     node: IdOrNone
     site: IdOrNone
+    """The node's local network."""
     tier: ShortStr
+    """The kind of the node: `thing`, `edge`, `fog` or `cloud`."""
     stateful: bool = False
+    """Whether the task has state that it saves in checkpoints."""
     parent: TaskOrNone = ""
+    """The task above this one in the aggregation tree, or '' if there is none."""
     home: tuple[ShortStr, ShortStr] = ("", "")
-    """The (site, tier) to which a cluster head belongs. It is ('', '') for other tasks."""
+    """For a cluster head, which aggregates for a group of nodes, the (site, tier) to which it belongs. Else ('', '').
+    """
     layer: NonNegativeInt = 0
     """The layer of a cluster head, where 1 is the lowest. It is 0 for other tasks."""
     index: NonNegativeInt = 0
@@ -125,7 +131,7 @@ class Assignment(Struct):
     away_since: Finite | None = None
     """The time since which the task's node has been gone."""
     live_link: NodeLink = NodeLink()
-    """The node's link when this instance went live. It is not updated, since each update would raise the view."""
+    """The quality of the node's link when this instance went live. Updating it would raise the view each time."""
     examples: NonNegativeInt = 0
     """The number of training rows in the slot, as first reported by a node that had it, or 0 if unknown."""
     class_counts: ClassCounts = ()
@@ -144,10 +150,9 @@ class Assignment(Struct):
     model: ShortStr | UnsetType = UNSET
     """The group whose model the task trains, in a job with several models. See `Peer.model`."""
     dataless_slot: bool = field(default=False, name="roams")
-    """Whether the slot has no data, so that the task moves like a free one among the nodes that `nodes.select` admits.
-    """
+    """Whether the slot has no data, so that the task moves like a free one among the nodes that the job selects."""
     has_no_examples: bool = field(default=False, name="empty")
-    """Whether the node has reported that the Learner has no examples, so that no update is expected."""
+    """Whether the node has reported that its training code has no examples, so that no update is expected."""
 
     @property
     def memory_key(self) -> str:

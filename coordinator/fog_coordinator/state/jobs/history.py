@@ -1,8 +1,10 @@
-"""A job's completed rounds and the last lines of its log. Both have their own rows in the journal.
+"""A job's completed rounds and the last lines of its log, each with rows in the journal, the coordinator's database.
 
-A *slot* is one node's numbered share of the training data, and the *root* is the task that closes the rounds. In a
-`RoundRecord`, `numbers` holds the metrics, `slots` the slots whose data the model includes, and `unchosen` the slots
-that client sampling left out.
+A *slot* is one node's numbered part of the training data, and the *root* is the task that closes the rounds, such as
+the FedAvg server. In a `RoundRecord`, `numbers` holds the metrics, `slots` the slots whose data the model includes, and
+`unchosen` the slots that client sampling left out. A metric whose name has a `/`, such as `gain/3`, is a *breakdown*: a
+value for one slot. A slot's *gain* is its part of a round's improvement of the model, and is *pooled* if it was
+measured only for the slot's whole cluster of nodes.
 """
 
 from __future__ import annotations
@@ -88,7 +90,7 @@ class RoundHistory:
         self.last_evaluated_round: dict[int, int] = {}
         """For each slot, the newest round whose model it has evaluated on its local rows."""
         self.gains: dict[int, tuple[float, int, int]] = {}
-        """For each slot: its total contribution, the rounds measured, and those with a value shared by a cluster."""
+        """For each slot: its total gain, the number of rounds with a gain, and the number with a pooled one."""
         self.last_pairwise_round = 0
         """The newest round that reports a value for each pair of slots, or 0 if none does."""
         self.metric_names: set[str] = set()
@@ -142,6 +144,7 @@ class RoundHistory:
             self.last_evaluated_round[slot] = max(self.last_evaluated_round.get(slot, 0), round_number)
 
     def _count_gains(self, metrics: dict[str, float], sign: int) -> None:
+        """Add a round's gains to the totals if `sign` is 1, or take them out again if it is -1."""
         for slot, gain in metrics_by_slot(metrics, GAIN_PREFIX).items():
             if is_plausible(gain):
                 total, rounds, pooled = self.gains.get(slot, (0.0, 0, 0))

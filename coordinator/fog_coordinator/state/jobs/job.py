@@ -1,8 +1,12 @@
-"""A job as the coordinator knows it, which is also its row in the journal.
+"""A job as the coordinator knows it, which is also its row in the journal, the coordinator's database.
 
-A job's *table* says which task runs on which node, and the *view* is the table's version. A *slot* is a numbered share
-of the training data. The *root* is the task whose checkpoints make a round final, such as the FedAvg server. A worker's
-*incarnation* rises each time it is started. Where a field has `name=`, that is its name in the journal.
+A job trains or serves a model. It consists of tasks, each an instance of a role such as `server` or `trainer`. Its
+*table* says which task runs on which node, and the *view* is the table's version. A *slot* is one node's numbered part
+of the training data. The *root* is the task whose checkpoints make a round final, such as the FedAvg server. A worker
+is the process that runs the job's tasks on one node, and its *incarnation* rises each time it is started. A task is
+*live* while a worker runs it, and its *successor* is the node to which it is about to move.
+
+Where a field has `name=`, that is its name in the journal.
 """
 
 from __future__ import annotations
@@ -75,7 +79,7 @@ class WorkerRefusal(Struct, frozen=True):
     nonce: ShortStr
     """The nonce that identified the agent's connection at the time."""
     profile_digest: LongText = field(name="profile")
-    """A digest of those parts of the node's profile that only a repair changes."""
+    """A digest of those parts of the node's self-description that only a repair changes."""
     text: LongText
     """The worker's reason."""
 
@@ -97,7 +101,8 @@ class Job(Struct, dict=True):
     **Phases** (`state`).
 
     - WAITING or QUEUED: the job lacks suitable nodes, or they are busy. Admission fills `roster` and `assignments`.
-    - PREPARING: the job is placed, and its workers run their preflight checks. They decide whether it runs or fails.
+    - PREPARING: the job is placed, and its workers run the preflight, a check of data, code and resources that
+      decides whether it runs or fails.
     - RUNNING: `started_at` is set and the job's clock runs, until the root delivers a result or the job is ended.
     - PAUSED: it keeps its assignments, but has no workers. It resumes by way of QUEUED and PREPARING.
     - FINISHED, FAILED or CANCELLED: the job has ended, and no longer occupies its nodes.
@@ -105,7 +110,7 @@ class Job(Struct, dict=True):
     **Invariants** (checked by `state.invariants`).
 
     - Each task has one assignment, and the task of a slot is on the node that `roster` has for that slot.
-    - A placed job has assignments, unless it serves.
+    - A placed job has assignments, unless it is a serving job.
     - Once the job has begun, its clock stands still exactly while it is not RUNNING, and then no task is live.
     - No task has gone live in a view later than `view`.
 
@@ -119,7 +124,9 @@ class Job(Struct, dict=True):
     token: Text
     """The idempotency token of the submission."""
     spec: Builtins
+    """The user's job file as plain values."""
     method: ShortStr
+    """The name of the algorithm, such as `fedavg`."""
     root_role: ShortStr
     lockstep: bool
     """Whether all tasks must advance together. See `Method.lockstep`."""
@@ -147,7 +154,7 @@ class Job(Struct, dict=True):
     standby_nodes: Annotated[list[Id], Meta(max_length=MAX_FLEET_ITEMS)] = field(default=[], name="watching")
     """Nodes that joined late and found no free slot."""
     blocks: Annotated[tuple[BlockReport, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
-    """The blocks of a user's custom module, as a worker has reported them."""
+    """The shapes and costs of the blocks (groups of layers) of a user's custom model, as a worker has reported them."""
     classes: ClassSet | None = None
     """What the labels mean on the nodes with which the job began."""
     inputs: Inputs | None = None
@@ -155,7 +162,7 @@ class Job(Struct, dict=True):
     otherwise.
     """
     node_moments: Annotated[dict[Id, Moments], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="own_moments")
-    """With `data.scale: per_node`, the statistical moments of each node's rows, as far as the node may share them."""
+    """With `data.scale: per_node`, the statistical moments of each node's examples, as far as it may share them."""
     versions: Annotated[dict[ShortStr, ShortStr], Meta(max_length=MAX_ITEMS)] = {}
     """The versions of the software that computes on the root's node, by name."""
     initial_weights_digest: ShortStr = field(default="", name="weights")
@@ -175,9 +182,9 @@ class Job(Struct, dict=True):
     evaluator_role: ShortStr = field(default="", name="rating")
     """The role that may evaluate the model in place of the root. See `Role.rates`."""
     shared_dataset: IdOrNone = field(default="", name="moving")
-    """The data set whose rows may move between the job's nodes, or '' if none does. See `Data.may_move_rows`."""
+    """The data set whose examples may move between the job's nodes, or '' if none does. See `Data.may_move_rows`."""
     row_terms: Annotated[dict[Id, RowTerms], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="terms")
-    """The terms on which each node shares those rows, as the table of the current view has them."""
+    """Each node's policy on sending and seeing those examples, as the table of the current view has it."""
     memory_needs: Annotated[dict[ShortStr, NonNegativeInt], Meta(max_length=MAX_ITEMS)] = field(
         default={}, name="needs"
     )
@@ -187,9 +194,9 @@ class Job(Struct, dict=True):
     replica_holders: Annotated[dict[Task, Id], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="buddies")
     """For each stateful task, the node that holds the replica of its checkpoints."""
     ingress: Annotated[dict[ShortStr, ShortStrs], Meta(max_length=MAX_ITEMS)] = {}
-    """For each peer outside the job, the roles whose tasks it may send requests to from the next view on."""
+    """For each client outside the job, the roles whose tasks it may send requests to from the next view on."""
     ingress_view: NonNegativeInt = 0
-    """The view in which the last of those peers was admitted."""
+    """The view in which the last of those clients was admitted."""
     published_ingress: Annotated[dict[ShortStr, ShortStrs], Meta(max_length=MAX_ITEMS)] = field(
         default={}, name="ingress_told"
     )
@@ -201,9 +208,9 @@ class Job(Struct, dict=True):
     meters: Annotated[dict[ShortStr, SentMeter], Meta(max_length=MAX_METERS_PER_NODE * MAX_FLEET_ITEMS)] = {}
     """The bytes that each worker has sent, by `node/incarnation`."""
     energy_j: FleetCounters = {}
-    """Joules by source."""
+    """Joules by source, which says how they were obtained: measured, fitted or modelled."""
     energy_breakdown: FleetCounters = field(default={}, name="energy_by")
-    """Joules by `role/source/use`."""
+    """Joules by `role/source/use`, where the use is what they were spent on, such as `compute` or `idle`."""
     legacy_energy_total: bool = field(default=False, name="whole_energy")
     """Whether the job ended under format version 1, which counted idle power and preparation in a job's energy."""
     node_joules: FleetCounters = {}
@@ -243,7 +250,7 @@ class Job(Struct, dict=True):
     ] = field(default={}, name="own")
     """For each slot, the stored file with its personalised model, or why the result lacks it."""
     faults: Annotated[dict[Text, OpFailure], Meta(max_length=MAX_METERS_PER_NODE * MAX_FLEET_ITEMS)] = {}
-    """The failure that keeps a task with data from taking part, by `task/incarnation`."""
+    """The failed computation that keeps a task with data from taking part, by `task/incarnation`."""
     worker_crashes: Annotated[dict[Id, WorkerCrashes], Meta(max_length=MAX_FLEET_ITEMS)] = field(
         default={}, name="ends"
     )
@@ -268,6 +275,7 @@ class Job(Struct, dict=True):
     )
     """The seconds that each node's last worker took to start."""
     hysteresis: Hysteresis = field(default_factory=Hysteresis, name="steady")
+    """Since when a better plan has been known. The job switches only after it has stayed better for a while."""
     pinned_model: tuple[Id, NonNegativeInt] | None = field(default=None, name="pinned")
     """The (name, version) of the registry's model with which the job was submitted."""
     files: Annotated[tuple[StoredFile, ...], Meta(max_length=MAX_ITEMS)] = ()
@@ -275,7 +283,7 @@ class Job(Struct, dict=True):
     serves: bool = False
     """Whether the job serves a model instead of training one. See `Method.serves`."""
     serving: ServingJobState | None = None
-    """The state of serving. It is None for other jobs, and while the job waits for its model's export."""
+    """The state of serving. It is None for other jobs, and while the job waits for its model's export to ONNX."""
     sealed: bool = False
     """Whether the job's messages are encrypted end to end. This is fixed at submission."""
     adopted_round: NonNegativeInt = 0
@@ -285,16 +293,16 @@ class Job(Struct, dict=True):
     epsilon_spent: NonNegativeFloat | UnsetType = UNSET
     """The highest differential privacy epsilon that any node has reported as spent."""
     rdp: RdpCurve | UnsetType = UNSET
-    """With differential privacy, a bound on the job's Rényi curve on any node.
+    """With differential privacy, a bound on the job's Rényi DP (RDP) curve on any node.
 
     It is all zeros before the first report, and UNSET if some node's noise is unknown.
     """
     inherited_privacy: LineageAccount | UnsetType = field(default=UNSET, name="inherited")
-    """The privacy account of the models from which it starts."""
+    """The combined privacy cost of the earlier jobs from whose models it starts."""
     simulated: bool | UnsetType = UNSET
-    """Whether this is a private job that has run on simulated nodes."""
+    """Whether this is a job with privacy protection that has run on simulated nodes, where that protects nothing."""
     tree_view: NonNegativeInt | UnsetType = field(default=UNSET, name="tree")
-    """With `topology: auto`, the view in which the current tree was formed. See `Placement.tree`."""
+    """With `topology: auto`, the view in which the current aggregation tree was formed. See `Placement.tree`."""
     warnings: Annotated[
         dict[LongText, Annotated[list[Id], Meta(max_length=MAX_FLEET_ITEMS)]], Meta(max_length=MAX_ITEMS)
     ] = {}
@@ -310,9 +318,10 @@ class Job(Struct, dict=True):
         self.pinned_model = (model.name, model.version) if (model := registered_model(file)) is not None else None
 
     def serving_bytes(self, node: str = "", memory: NodeMemory | None = None) -> int:
-        """Return the memory that a serving worker needs, including room for the second version of a rollout.
+        """Return the memory that a serving worker needs, with room for two versions of the model during a switch.
 
-        If the model is split, only the blocks on `node` count. `memory` overrides what is recorded for the node.
+        If the model is cut (split across nodes), only the blocks on `node` count, and a task with a slot is an entry,
+        which takes the requests. `memory` overrides what is recorded for the node.
         """
         if (declared_mb := self.spec["resources"]["memory_mb"]) is not None:
             return int(declared_mb) * 1_000_000
@@ -394,7 +403,7 @@ class Job(Struct, dict=True):
 
     @cached_property
     def checkpointed_tasks(self) -> dict[str, set[str]]:
-        """For each node, the tasks for which `checkpoints` has or once had an entry there."""
+        """For each node, the tasks for which `checkpoints` lists or once listed that node."""
         tasks: dict[str, set[str]] = {}
         for task, labels_by_node in self.checkpoints.items():
             for node in labels_by_node:
@@ -421,7 +430,11 @@ class Job(Struct, dict=True):
                     self.max_incarnations[node] = max(self.max_incarnations.get(node, 0), incarnation)
 
     def placement(self, locations: dict[str, tuple[str, str]]) -> Placement:
-        """Return the current table. `locations` gives the (site, tier) of nodes that it names but that have no task."""
+        """Return the current table, as nodes receive it.
+
+        `locations` gives the site (local network) and tier (such as `edge`) of nodes that it names but that have no
+        task.
+        """
         task_nodes = {assignment.node for assignment in self.assignments}
         checkpoint_sources = {
             assignment.task: assignment.checkpoint_source
@@ -473,6 +486,7 @@ class Job(Struct, dict=True):
         )
 
     def sent_bytes(self) -> BytesByPlane:
+        """Return the bytes that the job's workers have sent, by plane (kind of traffic, such as broadcasts)."""
         planes = zip(*(msgspec.structs.astuple(meter.sent) for meter in self.meters.values()), strict=True)
         return BytesByPlane(*(min(MAX_SAFE_INTEGER, sum(plane)) for plane in planes))
 
@@ -481,7 +495,10 @@ class Job(Struct, dict=True):
         return sum(meter.ideal_bytes for meter in self.meters.values())
 
     def energy(self) -> Energy:
-        """Return the job's joules by use, labelled with the least certain of their sources."""
+        """Return the job's joules by use, labelled with the least certain of their sources.
+
+        `tail` is what a radio spends by staying powered after a transfer.
+        """
         sources = [source for source in ENERGY_SOURCES if source in self.energy_j]
         if not sources:
             return Energy()

@@ -1,7 +1,9 @@
 """The jobs that the coordinator remembers: one entry per job, with its history, log and counters.
 
-A job's *table* is its placement of tasks on nodes, and the *view* is the table's version. To *reconcile* a job is to
-bring that table up to date. The *journal* is the coordinator's durable database.
+The `JobTable` of all jobs is loaded from the *journal*, the coordinator's durable database. Each job also has a
+*placement table*, which assigns its tasks to nodes, and the *view* is that table's version. To *reconcile* a job is to
+bring its placement table up to date. A coordinator that has lost its journal *adopts* jobs from the tables that their
+nodes still have.
 """
 
 from __future__ import annotations
@@ -37,6 +39,8 @@ MAX_OPEN_LINES: Final = 32
 
 @dataclass(slots=True)
 class _MergedLine:
+    """A line of a job's log that stands for several reports of the same problem."""
+
     line_number: int
     """The line's number in the job's log."""
     logged_at: float
@@ -89,10 +93,13 @@ class JobCounters(Struct, frozen=True):
     """The totals of a job that a Prometheus scrape shows."""
 
     sent: BytesByPlane
+    """The bytes sent, by plane (kind of traffic)."""
     ideal_bytes: int
+    """The bytes of the tensors sent, without headers and retransmissions."""
     sums: dict[str, float]
     """The totals of the workers' counters, as in `WorkerCounters.sums`."""
     energy_by: dict[str, float]
+    """Joules, as in `Job.energy_breakdown`."""
     requests: dict[str, float]
     """For a serving job, the number of inference requests on each node."""
 
@@ -110,7 +117,7 @@ class JobEntry:
         self.worker_counters = WorkerCounters(counters_row)
         """The totals of the counters of the job's workers."""
         self.noise_settings: set[tuple[float, float]] = set()
-        """The (sigma, sampling rate) pairs of differential privacy that `Job.rdp` is known to cover."""
+        """The (noise multiplier, sampling rate) pairs that `Job.rdp`, the job's Rényi DP curve, is known to cover."""
         self.persisted_counters = self._snapshot_counters()
         """The totals as the journal has them."""
         self.has_unsaved_reports = False
@@ -122,19 +129,22 @@ class JobEntry:
         self.next_persist_at = 0.0
         """The earliest time at which `FleetState.persist_some_counters` writes the totals again."""
         self.unsettled_assignments: Sequence[Assignment] | None = None
-        """The assignments that were not settled at the last reconciliation. None means that all must be examined."""
+        """The assignments that were still starting, moving or waiting for a timer at the last reconciliation.
+
+        None means that all must be examined.
+        """
         self.indexed_state: object = None
-        """The state, view and moves with which the job's desired states were last indexed, or None if unknown."""
+        """The job's state, view and moves when it was last indexed which nodes should run it, or None if unknown."""
         self.newcomers: set[str] = set()
-        """Nodes without a share of the job's data that have announced themselves since the last reconciliation."""
+        """Nodes without a part of the job's data that have announced themselves since the last reconciliation."""
         self.up_to_date_nodes: set[str] = set()
         """Nodes that have reported a view that the coordinator knows. They cannot have a newer one, whatever they claim
         later.
         """
         self.distrusted_nodes: set[str] = set()
-        """Nodes that claim to know a newer table, but have not sent it."""
+        """Nodes that claim to know a newer placement table, but have not sent it."""
         self.received_tables: dict[str, DesiredJob] = {}
-        """The tables that the nodes of a serving job have sent back, by node, until they are adopted."""
+        """The placement tables that the nodes of a serving job have sent back, by node, until they are adopted."""
         self._check_job = check_job
         self._parsed: tuple[JobFile, Method] | None = None
 
@@ -145,7 +155,7 @@ class JobEntry:
 
     @property
     def method(self) -> Method:
-        """The job's method. Raises `ConfigError` as `file` does."""
+        """The job's method, such as FedAvg. Raises `ConfigError` as `file` does."""
         return self._parse()[1]
 
     @property
@@ -294,7 +304,7 @@ class JobTable:
             job = decode_job(body)
             entry = self._entries[job.id] = JobEntry(job, self._check_job, counters_row.get(job.id))
             if job.state not in ENDED_STATES:
-                # Rows written by version 0.1 lack the incarnations, and the fields that follow from the job file.
+                # Rows written by version 0.1 lack `max_incarnations`, and the fields that follow from the job file.
                 job.record_incarnations()
                 try:
                     job.apply_job_file(entry.file, entry.method)

@@ -1,4 +1,7 @@
-"""Keeps the warnings of a job's nodes about problems that do not stop the job (ADR 77)."""
+"""Keeps the warnings of a job's nodes about problems that do not stop the job (ADR 77).
+
+The coordinator stores them in `Job.warnings`, which maps each text to the nodes that have reported it.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +18,7 @@ MAX_PER_NODE: Final = 8
 MAX_SIMILAR: Final = 4
 """The most texts kept that differ only in numbers and paths. Further nodes are listed under the first of them."""
 MAX_TEXTS: Final = 64
+"""The most texts kept per job, apart from those that resemble one that is kept already."""
 
 
 def record_warnings(job: Job, node: str, texts: Iterable[str]) -> list[str]:

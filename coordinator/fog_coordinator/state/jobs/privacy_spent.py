@@ -1,7 +1,9 @@
-"""Computes how much differential privacy budget a job has spent, for display.
+"""Computes how much differential privacy budget a job has spent, for the coordinator to display.
 
 The nodes keep the ledgers and enforce the limits. A model's *lineage* is its job together with the jobs of the models
-from which it started, and an *account* is their combined privacy cost, mostly as a Rényi DP (RDP) curve.
+from which it started, and an *account* is their combined privacy cost, mostly as a Rényi DP (RDP) curve. The *unit* of
+a guarantee is what it protects, and is None without differential privacy. Sigma is the noise multiplier. A `JobEntry`
+is a job together with its history of rounds.
 """
 
 from __future__ import annotations
@@ -48,7 +50,7 @@ def job_privacy(entry: JobEntry, closed_rounds: int = 0) -> JobPrivacy | UnsetTy
 def record_noise(entry: JobEntry, worker: WorkerState) -> None:
     """Raise the job's Rényi curve to cover a worker's noise.
 
-    A task begins only on a worker that has been reported ready, so no worker is missed.
+    Training begins only on a worker that has been reported ready, so no worker is missed.
     """
     job = entry.job
     if job.rdp is UNSET or worker.phase != READY or not (dp := entry.file.privacy.dp):

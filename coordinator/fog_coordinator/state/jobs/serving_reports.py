@@ -1,6 +1,8 @@
-"""Reads what the nodes of a serving job report about it.
+"""Reads what the nodes of a serving job report to the coordinator about the model versions that they load.
 
-An *entry* task takes inference requests. If the model is split across nodes, *helpers* compute its later blocks.
+An *entry* task takes inference requests. If the model is split across nodes, *helpers* compute its later blocks. A task
+is *live* in one incarnation (one start) of the node's worker, from one view (version) of the job's placement on.
+Reports that name another incarnation or view are outdated.
 """
 
 from __future__ import annotations
@@ -49,7 +51,7 @@ def failed_versions(job: Job, node: Node) -> dict[int, str]:
 def failed_on_helpers(job: Job, node: Node, state: ServingState) -> dict[int, str]:
     """Return the versions that an entry cannot serve because its helpers have failed, each with the reason.
 
-    `state` is that entry's last report.
+    `state` is that entry's last report. Only failures in the current attempt to roll out a version count.
     """
     if (serving := job.serving) is None or serving.split_state is None:
         return {}

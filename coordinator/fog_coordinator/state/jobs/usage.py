@@ -1,7 +1,8 @@
-"""Accounts for the bytes and joules that a job uses, in total and by round.
+"""The coordinator's account of the bytes and joules that a job uses, in total and by round.
 
 Workers report cumulative usage snapshots (`fog_common.wire.control.usage`), and the growth from one snapshot to the
-next is added to its round. A worker's *incarnation* rises each time it is started.
+next is added to its round. A worker's *incarnation* rises each time it is started, and it then counts from zero again.
+The totals are stored as rows of the journal, the coordinator's database.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ class SentMeter(Struct):
     """The bytes that one worker has sent. `ideal_bytes` is the payload of its tensors, each counted once."""
 
     sent: BytesByPlane = BytesByPlane()
+    """The bytes by plane (kind of traffic). Its `payload` leaves out control messages, and `with_control` has them."""
     ideal_bytes: NonNegativeInt = field(default=0, name="ideal")
 
 
@@ -95,6 +97,7 @@ class UsageCursor(Struct, array_like=True):
     snapshot_number: NonNegativeInt
     snapshot: UsageSnapshot
     training_j: NonNegativeFloat = 0.0
+    """The worker's joules of training that have been added to the job's total."""
 
 
 class UsageRow(Struct, omit_defaults=True):

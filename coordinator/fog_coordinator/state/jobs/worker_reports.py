@@ -1,7 +1,9 @@
-"""Reads and checks what a job's workers report: their tasks, checkpoints, counters and metrics, and their end.
+"""Reads and checks what a job's workers report to the coordinator: tasks, checkpoints, counters and metrics.
 
-A worker's *incarnation* rises each time it is started. A checkpoint's *label* is the number by which a task's
-checkpoints are ordered. A round's metrics are in `RoundRecord.numbers`.
+A worker is the process that runs a job's tasks on one node, and its *incarnation* rises each time it is started. A
+task's *live instance* is its current run, identified by that incarnation and by the view (the version of the job's
+placement) in which it began. A checkpoint's *label* is the number by which a task's checkpoints are ordered. A
+`JobEntry` is a job together with its history and counters, and a round's metrics are in `RoundRecord.numbers`.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ MAX_COUNTER_GROWTH_PER_S: Final = 1e11
 
 
 MAX_PROBLEMS: Final = 20
-"""The most problems that a job lists for non-finite metrics, since its root task could invent ever new names."""
+"""The most problems that a job lists for non-finite metrics, since a node could invent ever new names."""
 
 
 def worker_of(job: Job, node: Node | None) -> WorkerState | None:
@@ -109,6 +111,7 @@ def are_counters_plausible(
 
 
 def _checkpoint_labels(worker: WorkerState) -> dict[str, tuple[int, ...]]:
+    """Return the labels of each task's checkpoints on the worker's node, including replicas for other nodes."""
     labels = {state.task: state.checkpoint_labels for state in worker.tasks}
     for replica in worker.replicas:
         labels[replica.task] = tuple(sorted({*labels.get(replica.task, ()), *replica.checkpoint_labels}))[-MAX_ITEMS:]
@@ -123,7 +126,7 @@ def drop_non_finite_metrics(job: Job, records: Iterable[RoundRecord]) -> tuple[t
     finite_records, lines = [], []
     for record in records:
         metrics = {name: value for name, value in record.numbers.items() if isfinite(value)}
-        # The breakdowns by data source follow from the other metrics, so they get no line.
+        # Breakdowns (a metric's values for single nodes' data) follow from the other metrics, so they get no line.
         for name in sorted(without_breakdowns(record.numbers).keys() - metrics.keys()):
             problem = (
                 f"{name} is not a number: the model gives NaN or infinity, or its values are too large; "
@@ -147,6 +150,7 @@ class EndingJobs:
         """Start empty. `max_wait_s` returns the longest wait for a given number of workers."""
         self._max_wait_s = max_wait_s
         self._jobs: dict[str, tuple[float, set[str]]] = {}
+        """For each job, the deadline of the wait and the nodes whose workers have not ended."""
 
     def __contains__(self, job: object) -> bool:
         return job in self._jobs

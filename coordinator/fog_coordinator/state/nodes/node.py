@@ -2,7 +2,11 @@
 
 A node is *online* while its connection, which a nonce identifies, is known and a message has arrived recently. After a
 restart of the coordinator it is *unknown* until its first message or a long silence, and its tasks count as running
-meanwhile. Otherwise it is *offline*. `Desired` is the message that tells a node what to run.
+meanwhile. Otherwise it is *offline*.
+
+The node's agent announces a *profile* of its hardware and software, which includes its *tier* (such as `edge` or
+`cloud`) and its *site* (its local network). An operator's *record* of the node overrides those two. `Desired` is the
+message that tells a node what to run. Where a field has `name=`, that is an older name under which it is encoded.
 """
 
 from __future__ import annotations
@@ -42,12 +46,12 @@ REVOKED_ABSENCE_S: Final = 2 * 86_400.0
 DUPLICATE_ID_WARNING_S: Final = 1500.0
 """How long the warning about a duplicate id lasts.
 
-Two agents with one id take turns, and each waits for at most 600 s (`fog_common.bus.backoff`).
+Two agents with one id disconnect each other in turn, and each reconnects within 600 s (`fog_common.bus.backoff`).
 """
 
 
 class NodeRow(Struct, frozen=True):
-    """The part of a node that the journal stores."""
+    """The part of a node that the journal, the coordinator's database, stores. See `Node` for the fields."""
 
     node: Id
     profile: Profile
@@ -80,7 +84,7 @@ class Node(Struct):
     exclusion_reason: str | None = field(default=None, name="shut")
     """Why the node gets nothing to run, with the remedy, as text for an operator. It is None if it may run tasks."""
     drain: bool = False
-    """Whether an operator has drained the node. This lasts until the drain is undone."""
+    """Whether an operator has drained the node, so that its tasks leave it. This lasts until the drain is undone."""
     said_goodbye: bool = field(default=False, name="goodbye")
     """Whether the agent wants to leave. This lasts until it announces itself on another connection."""
     leaving_since: float = 0.0
@@ -111,7 +115,7 @@ class Node(Struct):
     clock_offset_s: float | None = None
     """The node's wall clock minus the coordinator's time at the last heartbeat, or None if it was not reported."""
     restart_score: float = field(default=0.0, name="returns")
-    """How often tasks have gone live here again. It decays by one every `RESTART_DECAY_S`."""
+    """How often tasks have restarted here. It decays by one every `RESTART_DECAY_S`."""
     last_restart_at: float = field(default=0.0, name="returned_at")
     awaits_heartbeat: bool = field(default=True, name="held")
     """Whether this connection has yet to send a heartbeat, so that `workers` are those of an earlier one."""
@@ -134,15 +138,17 @@ class Node(Struct):
     gauges: dict[str, float] = {}
     counters: dict[str, float] = {}
     energy_j: dict[str, float] = {}
+    """Joules by how they were obtained: measured, fitted or modelled."""
     energy_reading: EnergyReading | None = field(default=None, name="reading")
     """The reading of the last heartbeat. See `fog_coordinator.telemetry.energy`."""
     totals: CounterTotals = field(default_factory=CounterTotals)
     """The totals of the counters of all of the node's successive agents."""
     privacy_ledgers: PrivacyLedgerStates = field(default=(), name="ledgers")
+    """The differential privacy budget that the node has spent on its data sets."""
     metered: bool = False
     """Whether an operator has declared the node's link metered."""
     link: LinkReport | None = None
-    """The link report of the last heartbeat, or None if the agent sends none."""
+    """The last heartbeat's report on the connection to the broker, or None if the agent sends none."""
     outages: OutageTracker = field(default_factory=OutageTracker)
     slow_heartbeats: bool = field(default=False, name="slow")
     """Whether the last heartbeat has announced a long pause before the next one."""
@@ -193,7 +199,7 @@ class Node(Struct):
 
     @property
     def facts(self) -> NodeFacts:
-        """The facts that the agent has announced, updated with newer measurements from its workers and heartbeats."""
+        """The profile's facts that matter for placement, with newer measurements from workers and heartbeats."""
         speed = {name: value for worker in self.workers.values() for name, value in speed_facts(worker.gauges).items()}
         return clamp_to_plausible(replace(self.profile, memory_free_bytes=self.free_bytes or 0, **speed))
 
@@ -242,7 +248,7 @@ class Node(Struct):
         return [right for right in rights if self.record is not None and right not in self.record.effective_rights]
 
     def record_restart(self, now: float) -> None:
-        """Record that a task of a running job has gone live here again."""
+        """Record that a task of a running job has restarted here."""
         self.restart_score, self.last_restart_at = self._decayed_restart_score(now) + 1.0, now
 
     def is_flapping(self, now: float) -> bool:

@@ -1,7 +1,11 @@
-"""All nodes of the fleet, and the events that change their state.
+"""All nodes that the coordinator knows, and the events that change their state.
 
-An agent's *announcement* carries the node's profile, and a nonce that identifies its connection. *Presence* messages
-say that a connection has begun or ended, and *heartbeats* report on the node's workers. This module does no I/O.
+An agent's *announcement* carries the node's profile (its hardware, software, tier such as `edge`, and site, or local
+network), and a nonce that identifies its connection. An operator's *record* of a node overrides its tier and site.
+*Presence* messages say that a connection has begun or ended, and *heartbeats* report on the node's workers.
+
+This module does no I/O. Changes are returned as rows for the journal, the coordinator's database. Clearing a node's
+`last_desired_content` makes the coordinator tell it again what it should run.
 """
 
 from __future__ import annotations
@@ -43,6 +47,7 @@ class NodeTable:
         keys: Mapping[str, bytes] = {},
         slow_offline_after_s: float = 0.0,
     ) -> None:
+        """Load the nodes from the journal's encoded `rows`. `keys` are their enrolled public keys."""
         self.offline_after_s, self._slow_offline_after_s = offline_after_s, max(offline_after_s, slow_offline_after_s)
         self._credentials = credentials
         self.seals_jobs = credentials.seals_jobs
@@ -71,8 +76,7 @@ class NodeTable:
             node.metered = row.metered
             self._apply_profile(node, row.profile)
         self._by_last_seen: dict[bool, OrderedDict[str, Node]] = {False: OrderedDict(self._nodes), True: OrderedDict()}
-        """The nodes that are not offline, in one queue per value of `Node.slow_heartbeats`, the longest silent first.
-        """
+        """The nodes that are not offline, in one queue per value of `slow_heartbeats`, the longest silent first."""
         self._by_name: list[Node] | None = None
         self._dirty_nodes: OrderedDict[str, Node] = OrderedDict()
         for node in self._nodes.values():
@@ -228,8 +232,9 @@ class NodeTable:
         return node
 
     def mark_alive(self, now: float, name: str) -> bool:
-        """Record a heartbeat that has no news. Return False if the node's state is unknown, so that it must announce
-        itself.
+        """Record a heartbeat that has no news.
+
+        Return False if the node's state is unknown, so that it must announce itself.
         """
         node = self._nodes.get(name)
         if node is None or node.awaits_heartbeat:

@@ -1,8 +1,9 @@
-"""The records in which operators give nodes and devices their tier, site and rights.
+"""The records in which operators give nodes and devices their tier (such as `edge`), site (local network) and rights.
 
-The configuration's `nodes:` gives the initial records. Later ones from `fogctl node set` are kept in the journal, and
-take precedence. A fleet whose configuration has no `nodes:` is *open*: a node without a record is believed to be what
-its agent announces, and has all rights. A *device* runs no agent, and only sends inference requests.
+The coordinator's configuration gives the initial records under `nodes:`. Later ones from the command `fogctl node set`
+are kept in the journal, the coordinator's database, and take precedence. A fleet whose configuration has no `nodes:` is
+*open*: a node without a record is believed to be what its agent announces, and has all rights. A *device* runs no
+agent, and only sends inference requests.
 """
 
 from __future__ import annotations
@@ -77,9 +78,7 @@ class OperatorRecords:
         return not (self.is_open_fleet or node in self._records or node in self.revoked)
 
     def exclusion_reason(self, node: str) -> str | None:
-        """Return why a node, even one not seen yet, may run nothing. Return None if it has a node's record or needs
-        none.
-        """
+        """Return why a node, even one not seen yet, may run nothing, or None if it is admitted or need not be."""
         if node in self.revoked:
             return REVOKED
         if node in self._records and self._records[node].device:

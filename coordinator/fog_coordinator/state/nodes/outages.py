@@ -1,4 +1,4 @@
-"""Tracks the outages of a node's link, to tell whether waiting for the node is worthwhile."""
+"""Tracks the outages of a node's link to the broker, so that the coordinator can tell whether to wait for the node."""
 
 from __future__ import annotations
 
@@ -22,6 +22,7 @@ class OutageTracker(Struct):
     stalled_connections: int = field(default=0, name="fruitless")
     _reconnections: int = 0
     _progress: object = None
+    """The rounds of the node's tasks and the bytes of its transfers when it last went offline."""
 
     def on_report(self, now: float, link: LinkReport, listening_since: float) -> None:
         """Handle a heartbeat's link report. `listening_since` is when the coordinator last connected to the broker."""

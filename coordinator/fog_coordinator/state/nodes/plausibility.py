@@ -1,8 +1,8 @@
 """Limits the measurements that a node announces about itself to what a real machine can have.
 
-Placement ranks nodes by these values, so a wrong one must not decide. An impossible value (negative, infinite or NaN)
-becomes unknown. A speed is capped at `MAX_SPEED_FACTOR` times the default of the node's tier, and a bandwidth at
-`MAX_BANDWIDTH_BYTES_S`.
+The coordinator ranks nodes by these values when it places tasks, so a wrong one must not decide. An impossible value
+(negative, infinite or NaN) becomes unknown. A speed is capped at `MAX_SPEED_FACTOR` times the default of the node's
+tier (its kind, such as `edge` or `cloud`), and a bandwidth at `MAX_BANDWIDTH_BYTES_S`.
 """
 
 from __future__ import annotations
@@ -20,6 +20,11 @@ MAX_SPEED_FACTOR: Final = 1000.0
 MAX_BANDWIDTH_BYTES_S: Final = 12.5e9
 """100 Gbit/s, in bytes per second."""
 MEASURED_FIELDS: Final = ("rtt_s", "op_s", "step_s", "message_s", "save_s", "idle_w", "core_w", "byte_j", "battery")
+"""The measurements that have no cap.
+
+In order: the round trip to the broker; the fixed seconds of a tensor operation, a training step, a message and a
+checkpoint; the watts at rest and per busy core; the joules per byte; and the battery's charge.
+"""
 F = TypeVar("F", bound=NodeFacts)
 
 

@@ -1,4 +1,8 @@
-"""Decides when and where to ask an unknown node to announce itself. A node's inbox topic depends on its site."""
+"""Decides when and where the coordinator asks a node whose connection it does not know to announce itself.
+
+The MQTT topic on which a node listens contains its site (the name of its local network). If the site is not known, the
+request is sent to every likely one.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The part of a serving job's state that holds its versions, its rollout and how its model is split across nodes.
+"""A serving job's model versions, its rollout (the switch between two of them), and how its model is split.
 
 Read `served.py` first.
 """

@@ -1,7 +1,10 @@
-"""The rollout of a model version: a pure state machine over the reports of a serving job's nodes.
+"""The rollout that switches a serving job to another model version: a pure state machine over its nodes' reports.
 
 A *canary* is a node that tries the new version first. It *shadows* requests: the old version answers them, and the new
-one computes them too, for comparison. *Gates* are the checks on that comparison (see `rollout_gates`).
+one computes them too, for comparison. *Gates* are the checks on that comparison (see `rollout_gates`). With a
+*label gate*, the versions' accuracy on labelled examples decides instead. The *export* is the new version's ONNX files.
+An operator may *promote* the version, which skips the gates. The *stable* version is the old one until the rollout is
+done, and then the new one.
 
     phase          nodes that take part          event                               next phase
     exporting      none                          the export is ready                 canary; without canaries, loading
@@ -23,9 +26,10 @@ These rules always hold:
 - A node that misses the switch is *lagging*. It keeps its version as a fallback until it answers with the stable one.
   If it fails to, it is *stuck*: it keeps its version while the others keep theirs, and enters the next rollout with
   that as its old version.
-- Only reports of the current `attempt` count, and only the shadowed requests of canaries.
+- Only reports of the current `attempt` count, a number that rises with each retry, and only the shadowed requests of
+  canaries.
 
-The rollout is part of the job's row in the journal, so it continues after a crash of the coordinator.
+The rollout is stored with its job in the coordinator's database, so it continues after a crash of the coordinator.
 """
 
 from __future__ import annotations
@@ -81,6 +85,7 @@ class NodeReport(NamedTuple):
     lost_at: float | None = None
     """The time of its last message, if it vanished without a goodbye while the coordinator was connected."""
     site: str = ""
+    """The name of its local network."""
 
 
 class VersionAssignment(NamedTuple):
@@ -89,7 +94,9 @@ class VersionAssignment(NamedTuple):
     active: int
     standby: int | None = None
     shadow: bool = False
+    """Whether `standby` shadows the requests."""
     falls_back: bool = False
+    """Whether `standby` answers if `active` cannot be loaded."""
 
 
 class NodeTransition(Struct, omit_defaults=True):
@@ -100,6 +107,7 @@ class NodeTransition(Struct, omit_defaults=True):
     waited_s: NonNegativeFloat = 0.0
     """For how long it has not done what it was told."""
     away_s: NonNegativeFloat = 0.0
+    """For how long it has been unavailable."""
     idle_s: NonNegativeFloat = 0.0
     """For a canary, how long it has been ready without getting a first request."""
     shadowed_requests: NonNegativeInt = field(default=0, name="shadowed")
@@ -132,7 +140,7 @@ class Rollout(Struct):
     """The nodes that have missed a switch, including the stuck ones. The next rollout inherits them."""
     shadow_counts: ShadowCounts = field(default=ShadowCounts(), name="counts")
     quiet_s: NonNegativeFloat = 0.0
-    """For how long the phase has waited in silence for requests or for any node."""
+    """For how long the phase has made no progress, for lack of requests or of any available node."""
     reason: Text = field(default="", name="why")
     """Why the rollout is rolled back."""
     lost_canaries: Annotated[list[Id], Meta(max_length=MAX_FLEET_ITEMS)] = field(default=[], name="lost")
@@ -140,7 +148,7 @@ class Rollout(Struct):
     previous_version: NonNegativeInt = field(default=0, name="previous")
     """The version that `old_version` has replaced, or 0 if none. It is kept until this rollout is done."""
     adopted: bool = False
-    """Whether the rollout is only a stand-in for stuck nodes that a coordinator without its journal has found."""
+    """Whether a coordinator that had lost its database made up this rollout, only to track the stuck nodes it found."""
     label_counts: LabelCounts = field(default=LabelCounts(), name="labels")
     label_gate_passed: bool = field(default=False, name="passed")
     """Whether the new version has passed the comparison on labelled rows."""
@@ -158,6 +166,7 @@ class Rollout(Struct):
 
     @property
     def stalled(self) -> bool:
+        """Whether the rollout cannot go on by itself, so that an operator should look at it."""
         return self.quiet_s >= 2 * CANARY_IDLE_AFTER_S or self.awaits_promotion
 
     @property
@@ -317,7 +326,7 @@ class Rollout(Struct):
             self.transitions |= {node: self._new_transition(node) for node in self._candidates(reports)}
         return hung
 
-    # -- inside ----------------------------------------------------------------------------
+    # -- internals -------------------------------------------------------------------------
 
     def _enter_phase(self, phase: RolloutPhase) -> None:
         self.phase, self.quiet_s = phase, 0.0

@@ -1,7 +1,9 @@
-"""The gates: the checks that a new model version must pass on its canaries, the nodes that try it first.
+"""The gates: the checks that a new version of a served model must pass on its canaries, the nodes that try it first.
 
 A canary *shadows* requests by computing them with both the old (active) and the new (standby) version. The gates
-compare agreement, latency and errors on those requests, or accuracy on labelled rows.
+compare agreement, latency and errors on those requests, or else accuracy on labelled examples. `LabelCounts` has the
+number of those examples (`rows`), of the ones that `both` versions, `only_old` or `only_new` got right, and of further
+ones that are still `pending`.
 """
 
 from __future__ import annotations

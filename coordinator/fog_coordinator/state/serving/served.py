@@ -1,7 +1,8 @@
-"""The versions of a model that a serving job serves, as the journal stores them.
+"""The versions of a model that a serving job serves, as the coordinator stores them in its database.
 
-An *export* is a version's ONNX files in one precision. An *entry* task takes inference requests. If the model is *cut*,
-or split across nodes, other tasks compute its later blocks.
+An *export* is a version's ONNX files in one precision, and a *rollout* is the switch of the job to another version. An
+*entry* task takes inference requests. If the model is *cut*, or split across nodes, other tasks (the *segments*)
+compute its later blocks.
 """
 
 from __future__ import annotations
@@ -25,10 +26,11 @@ class ServedVersion(Struct, frozen=True):
     version: NonNegativeInt
     export: Export
     scales: Annotated[dict[Id, Scale], Meta(max_length=MAX_FLEET_ITEMS)] = {}
-    """Each node's input scaling, for a model whose nodes each scaled their own data (`Signature.own_scale`)."""
+    """Each node's input normalisation, if every node has its own (`Signature.own_scale`)."""
     adopted_view: NonNegativeInt = 0
-    """The view (version) of the node's table from which this was recovered, or 0 if it comes from the registry."""
+    """0 if this comes from the registry. If it was recovered from a node, the version of the job's placement there."""
     exits: Annotated[tuple[EarlyExit, ...], Meta(max_length=MAX_ITEMS)] = ()
+    """The rules by which a confident prediction skips the model's later blocks."""
 
     def has_scale_for(self, node: str) -> bool:
         """Whether the scaling of the node's inputs is known, or not needed."""
@@ -71,6 +73,7 @@ class ServingJobState(Struct):
 
     @property
     def attempt(self) -> int:
+        """A number that rises with each rollout and each retry of one, or 0 before the first."""
         return 0 if self.rollout is None else self.rollout.attempt
 
     def split_bytes(self, task: str, is_entry: bool) -> int:

@@ -1,8 +1,9 @@
-"""How a served model is split across nodes, as the journal stores it, and each task's part in that.
+"""How a served model is split across nodes, as the coordinator stores it, and which blocks each task loads.
 
-A model is a sequence of *blocks*, and a *cut* is a point between two of them (`Export.borders` has one item per block).
-An *entry* task takes requests and computes the first blocks. It passes the activations along a *chain* of *helpers*,
-also called *segments*, which compute the rest.
+A model is a sequence of *blocks*, and a *cut* is a point between two of them. An *export* is the ONNX files of one
+version of the model, and its `borders` has one item per block. An *entry* task takes requests and computes the first
+blocks. It passes the activations along a *chain* of *helpers*, also called *segments*, which compute the rest. A
+*rollout* is the switch to another version, and its *attempt* is a number that rises with each retry.
 """
 
 from __future__ import annotations
@@ -42,6 +43,7 @@ class CutChoice(Struct):
     measured: bool = False
     """If False, the choice stands only until the nodes have measured their blocks and links."""
     hysteresis: Hysteresis = field(default_factory=Hysteresis, name="steady")
+    """Since when a better chain has been known. It is chosen only after it has stayed better for a while."""
     predicted: tuple[NonNegativeFloat, NonNegativeFloat, NonNegativeFloat] | None = None
     """The predicted seconds, joules and bytes for one input row."""
 
@@ -59,7 +61,7 @@ class HelperFailure(Struct, frozen=True):
     reason: str
     retry_at: float
     attempt_key: tuple[int, int]
-    """The rollout's attempt and the worker's incarnation. If either changes, the helper tries again at once."""
+    """The rollout's attempt and the number of the worker's start. If either changes, the helper tries again at once."""
 
 
 class EntryCuts(Struct):
@@ -81,6 +83,7 @@ class HelperIndex:
         self.chains: dict[str, dict[int, list[SegmentChain]]] = {}
         """For each helper and each version of its entries, the chains that pass through it."""
         self.splits: dict[tuple[str, int], NodeSplit] = {}
+        """The cached results of `SplitState.segment_split`, by (helper, version)."""
         for entry, cuts in entries.items():
             for sender, receiver in combinations((entry, *cuts.helpers), 2):
                 self.partners.setdefault(sender, set()).add(receiver)
@@ -95,11 +98,13 @@ class HelperIndex:
 
 
 class SplitState(Struct, dict=True):
-    """The state of a job whose model is run in blocks. Call `invalidate_index` after changing `entries` or
-    `capacities`.
+    """The state of a job whose model is run in blocks.
+
+    Call `invalidate_index` after changing `entries` or `capacities`.
     """
 
     plan: CutKeys
+    """The user's settings for splitting, from the job file."""
     entries: Annotated[dict[Task, EntryCuts], Meta(max_length=MAX_FLEET_ITEMS)] = {}
     capacities: Annotated[dict[Task, NonNegativeInt], Meta(max_length=MAX_FLEET_ITEMS)] = field(
         default={}, name="rooms"
@@ -112,7 +117,7 @@ class SplitState(Struct, dict=True):
 
     @cached_property
     def failures(self) -> dict[tuple[str, int], HelperFailure]:
-        """The helpers' failures by (helper, version). They are not stored in the journal."""
+        """The helpers' failures by (helper, version). They are kept only in memory."""
         return {}
 
     def invalidate_index(self) -> None:
@@ -135,6 +140,7 @@ class SplitState(Struct, dict=True):
         return not self.plan.is_cut or blocks_fit(export, range(len(export.borders)), self.capacities.get(task, 0))
 
     def entry_split(self, task: str, version: int, export: Export) -> NodeSplit:
+        """Return an entry's chains and blocks. With `fallback`, the last chain runs all blocks on the entry itself."""
         choice = self.entries[task].versions.get(version) if task in self.entries else None
         chains = list(choice.chains) if choice is not None else []
         if (self.plan.fallback or not self.plan.is_cut) and self.fits_all_blocks(task, export):
@@ -143,6 +149,7 @@ class SplitState(Struct, dict=True):
         return NodeSplit(tuple(dict.fromkeys(chains)), blocks, reason=choice.reason if choice is not None else "")
 
     def segment_split(self, task: str, version: int, export: Export) -> NodeSplit:
+        """Return the chains that pass through a helper, and the blocks that it loads."""
         index = self.index
         if (task, version) not in index.splits:
             chains = index.chains.get(task, {}).get(version)
