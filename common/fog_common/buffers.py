@@ -7,6 +7,7 @@ they stay out of the process's resident memory.
 from __future__ import annotations
 
 import mmap
+import os
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import IO, Final
@@ -69,7 +70,7 @@ def map_file(file: IO[bytes], is_temporary: bool = False) -> memoryview:
     Raises:
         OSError: The file cannot be mapped.
     """
-    if not file.seek(0, 2):
+    if not file.seek(0, os.SEEK_END):  # an empty file cannot be mapped
         return memoryview(b"")
     mapped = MappedFile(file.fileno(), 0, access=mmap.ACCESS_READ)
     mapped.temporary_file = file if is_temporary else None

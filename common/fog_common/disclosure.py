@@ -26,7 +26,9 @@ PUBLIC_PREFIX: Final = "privacy.dp:"
 
 _QUOTED: Final = re.compile(r"""(?<!\w)b?['"].*['"]""")
 _NUMBER: Final = re.compile(
-    r"(?<=\s)(?<!line )(?<!row )(?<!column )(?<!has )(?<!than )(?!(?<=since )1970)[+-]?\.?\d[\d.e+-]*(?![\d.e+-])(?! (?:fields|files|columns))(?![\w/])"
+    r"(?<=\s)(?<!line )(?<!row )(?<!column )(?<!has )(?<!than )(?!(?<=since )1970)"
+    r"[+-]?\.?\d[\d.e+-]*(?![\d.e+-])"
+    r"(?! (?:fields|files|columns))(?![\w/])"
 )
 """Matches a number that is neither a position in a file nor a size."""
 _DECIMAL_MARK_REMEDY: Final = " to '.' or ','"
@@ -46,7 +48,8 @@ class Problem(str):
 
     def __new__(cls, text: str, public: str = WITHHELD_TEXT, unsealed: str | None = None) -> Problem:
         problem = super().__new__(cls, text)
-        problem.public, problem.unsealed = public, public if unsealed is None else unsealed
+        problem.public = public
+        problem.unsealed = public if unsealed is None else unsealed
         return problem
 
 
@@ -76,7 +79,8 @@ def problem_of(error: BaseException, *, reads_rows: bool = True) -> Problem:
     """
     if len(error.args) == 1 and isinstance(error.args[0], Problem):
         return error.args[0]
-    text, type_name = str(error), type(error).__name__
+    text = str(error)
+    type_name = type(error).__name__
     if not reads_rows or isinstance(error, Refused | ImportError):
         return public(text)
     if isinstance(error, FogError):
@@ -105,7 +109,9 @@ def join_problems(texts: Iterable[str]) -> Problem:
     """Join several error texts with semicolons, and their redacted forms likewise."""
     problems = [as_problem(text) for text in texts]
     return Problem(
-        "; ".join(problems), "; ".join(each.public for each in problems), "; ".join(each.unsealed for each in problems)
+        "; ".join(problems),
+        "; ".join(problem.public for problem in problems),
+        "; ".join(problem.unsealed for problem in problems),
     )
 
 

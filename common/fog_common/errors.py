@@ -95,4 +95,5 @@ class TooLarge(WireError):
         super().__init__(
             f"{subject} is {size_bytes}{unit}, limit {limit_bytes}{unit}; raise the limit or send less at a time"
         )
-        self.size_bytes, self.limit_bytes = size_bytes, limit_bytes
+        self.size_bytes = size_bytes
+        self.limit_bytes = limit_bytes

@@ -22,7 +22,8 @@ def without_password(url: str) -> str:
 
     For example, 'postgresql://fog:s3cret@db/fog?sslpassword=x' becomes 'postgresql://fog:***@db/fog?sslpassword=***'.
     """
-    redacted, offset = "", 0
+    redacted = ""
+    offset = 0
     for start, end in secret_spans(url):
         if start >= offset:
             redacted += url[offset:start] + REDACTED

@@ -18,9 +18,10 @@ def payload_limit(config: BrokerConfig, packet_bytes: int | None = None) -> int:
 
     `packet_bytes` is the packet limit that the broker has announced, if any.
     """
-    broker_limit = (
-        MQTT_MAX_PAYLOAD if packet_bytes is None else max(1, min(packet_bytes - HEADER_RESERVE_BYTES, MQTT_MAX_PAYLOAD))
-    )
+    if packet_bytes is None:
+        broker_limit = MQTT_MAX_PAYLOAD
+    else:
+        broker_limit = max(1, min(packet_bytes - HEADER_RESERVE_BYTES, MQTT_MAX_PAYLOAD))
     return min(broker_limit, config.max_payload_bytes) if config.max_payload_bytes > 0 else broker_limit
 
 

@@ -192,14 +192,13 @@ class BrokerConfig(Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def endpoints(self) -> list[BrokerConfig]:
         """A configuration for each node of the broker cluster, or just this one for a single broker."""
-        return [
-            replace(self, host=host, port=port, hosts=())
-            for host, port in (parse_endpoint(each, self.port) for each in self.hosts)
-        ] or [self]
+        addresses = (parse_endpoint(address, self.port) for address in self.hosts)
+        cluster_nodes = [replace(self, host=host, port=port, hosts=()) for host, port in addresses]
+        return cluster_nodes or [self]
 
     @property
     def address_text(self) -> str:
-        return ", ".join(f"{each.host}:{each.port}" for each in self.endpoints)
+        return ", ".join(f"{endpoint.host}:{endpoint.port}" for endpoint in self.endpoints)
 
     @property
     def has_tls(self) -> bool:
@@ -219,7 +218,7 @@ class BrokerConfig(Struct, frozen=True, forbid_unknown_fields=True):
     def __post_init__(self) -> None:
         if reason := host_problem(self.host):
             raise ValueError(f"host: {reason}")
-        for each in self.hosts:
-            parse_endpoint(each, self.port)
+        for address in self.hosts:
+            parse_endpoint(address, self.port)
         if self.tls_cert and not self.has_tls:
             raise ValueError("tls_cert: it needs TLS; name the broker's CA (tls_ca), or set `tls: true`")

@@ -61,6 +61,8 @@ The rest stays in our queue, where control messages (QoS 1) can overtake bulk da
 """
 MIN_SEND_AHEAD_BYTES: Final = 32 * 1024
 MAX_SEND_AHEAD_BYTES: Final = 512 * 1024
+MESSAGE_OVERHEAD_BYTES: Final = 64
+"""What a message counts towards the size of a batch, in addition to its payload."""
 READ_BATCH: Final = 8
 """The maximum number of reads before the send queue gets its turn."""
 POLL_TIMEOUT_MS: Final = 1000
@@ -164,8 +166,12 @@ class MqttConnection:
         connection had been silent before it failed.
         """
         self._idle_before_s = idle_before_s
-        self._config, self._tcp_timeout_s = endpoint, tcp_timeout_s
-        self._options, self._state, self._close_request, self.version = options, state, close_request, version
+        self._config = endpoint
+        self._tcp_timeout_s = tcp_timeout_s
+        self._options = options
+        self._state = state
+        self._close_request = close_request
+        self.version = version
         self.connack_received = False
         self.connected_at = 0.0
         """The time at which `Connected` was emitted, or 0 until then."""
@@ -199,12 +205,13 @@ class MqttConnection:
             client = self._client
             if not self.connected_at or client.socket() is None or client.want_write():
                 return False
-            return not (
+            needs_bus_thread = (
                 self._send_queued()
                 or client.want_write()
                 or client.socket() is None
                 or self._state.up_throttle.bytes_per_s
             )
+            return not needs_bus_thread
         finally:
             self._io_lock.release()
 
@@ -217,7 +224,8 @@ class MqttConnection:
         return self._client.closed_by_broker
 
     def _create_client(self) -> PlainClient:
-        options, config = self._options, self._config
+        options = self._options
+        config = self._config
         client = client_class()(
             CallbackAPIVersion.VERSION2,
             client_id=options.client_id,
@@ -244,7 +252,8 @@ class MqttConnection:
 
     def run(self) -> ConnectionEnd | None:
         """Connect, and run until the connection ends. Return why it ended, or None if it was closed on request."""
-        config, client = self._config, self._client
+        config = self._config
+        client = self._client
         properties = None
         if self.version == V5:
             properties = Properties(PacketTypes.CONNECT)  # type: ignore[no-untyped-call]
@@ -290,7 +299,8 @@ class MqttConnection:
 
         Other threads interrupt the poll through the `waker` when they have queued something to send.
         """
-        waker, client = self._state.waker, self._client
+        waker = self._state.waker
+        client = self._client
         poll = select.poll()
         polled_fd = -1
         next_check_at = 0.0
@@ -310,7 +320,9 @@ class MqttConnection:
                 next_check_at = now + CHECK_INTERVAL_S
             if client.want_write():
                 client.loop_write()
-            has_sendable = self.connected_at > 0 and not client.want_write() and self._send_queued()
+            has_sendable = False
+            if self.connected_at > 0 and not client.want_write():
+                has_sendable = self._send_queued()
             sock = client.socket()
             if sock is None or self._end is not None:
                 return self._end or self._explain_loss()
@@ -320,12 +332,15 @@ class MqttConnection:
             if polled_fd != sock.fileno():
                 polled_fd = sock.fileno()
                 poll.register(polled_fd, select.POLLIN)
-            read_pause_s, write_pause_s = self._state.down_throttle.wait_s(now), self._state.up_throttle.wait_s(now)
-            poll.modify(polled_fd, (0 if read_pause_s else select.POLLIN) | (select.POLLOUT if write_pending else 0))
-            buffered = not read_pause_s and isinstance(sock, ssl.SSLSocket) and sock.pending() > 0
+            read_pause_s = self._state.down_throttle.wait_s(now)
+            write_pause_s = self._state.up_throttle.wait_s(now)
+            read_events = 0 if read_pause_s else select.POLLIN
+            write_events = select.POLLOUT if write_pending else 0
+            poll.modify(polled_fd, read_events | write_events)
+            has_buffered_tls_bytes = not read_pause_s and isinstance(sock, ssl.SSLSocket) and sock.pending() > 0
             awaits_full_packet = not read_pause_s and client.set_read_low_water()
             timeout_ms: float
-            if buffered or has_sendable:
+            if has_buffered_tls_bytes or has_sendable:
                 timeout_ms = 0
             elif self.connected_at:
                 timeout_ms = POLL_TIMEOUT_MS
@@ -343,18 +358,18 @@ class MqttConnection:
             if waker.fileno() in ready:
                 waker.clear()
             # Read even if the packet is incomplete, because on a slow link a part of it shows that the link is alive.
-            if buffered or awaits_full_packet or ready.get(polled_fd, 0) & ~select.POLLOUT:
+            is_readable_or_closed = ready.get(polled_fd, 0) & ~select.POLLOUT
+            if has_buffered_tls_bytes or awaits_full_packet or is_readable_or_closed:
                 self._read()
-                if (
-                    self._options.batch_delay_s
-                    and self.connected_at
-                    and not (client.want_write() or client.has_partial_packet or self._state.queued_bytes)
-                ):
-                    waker.wait(self._options.batch_delay_s)
+                if self._options.batch_delay_s and self.connected_at:
+                    has_work = client.want_write() or client.has_partial_packet or self._state.queued_bytes
+                    if not has_work:
+                        waker.wait(self._options.batch_delay_s)
 
     def _check_link(self, now: float) -> None:
         """Measure the link, fit the buffers to its rate, and ping or give up if that is due."""
-        client, options = self._client, self._options
+        client = self._client
+        options = self._options
         if (sock := client.socket()) is None:
             return
         info = self._sample_link(now, sock)
@@ -368,11 +383,8 @@ class MqttConnection:
             return
         if not self.connack_received:
             return
-        if (
-            options.keepalive_s > self._requested_keepalive_s
-            and self._broker_keepalive_s is None
-            and self._is_drained()
-        ):
+        wants_longer_keepalive = options.keepalive_s > self._requested_keepalive_s and self._broker_keepalive_s is None
+        if wants_longer_keepalive and self._is_drained():
             # The broker learns the interval only at CONNECT, and would drop a connection that is silent for longer.
             self._record_end(
                 ConnectionEnd("lost", f"connecting anew with a keepalive of {options.keepalive_s} s", planned=True)
@@ -384,11 +396,9 @@ class MqttConnection:
         if verdict == "ping":
             client.ping()
         elif verdict == "dead":
-            self._record_end(
-                ConnectionEnd(
-                    "lost", f"connection to {self._address} lost: no answer for {now - self.keepalive.alive_at:.0f} s"
-                )
-            )
+            silence_s = now - self.keepalive.alive_at
+            reason = f"connection to {self._address} lost: no answer for {silence_s:.0f} s"
+            self._record_end(ConnectionEnd("lost", reason))
 
     @property
     def _keepalive_s(self) -> int:
@@ -397,7 +407,8 @@ class MqttConnection:
         return min(self._requested_keepalive_s, self._options.keepalive_s)
 
     def _sample_link(self, now: float, sock: Any) -> TcpInfo | None:
-        state, client = self._state, self._client
+        state = self._state
+        client = self._client
         if (info := tcp_info(sock)) is not None:
             receiving = (
                 isinstance(client, PahoClient) and client.has_partial_packet and state.down_throttle.bytes_per_s is None
@@ -406,8 +417,10 @@ class MqttConnection:
         return info
 
     def _read(self) -> None:
-        client, throttle = self._client, self._state.down_throttle
-        bytes_per_s, read_bytes_before = throttle.bytes_per_s, client.read_bytes
+        client = self._client
+        throttle = self._state.down_throttle
+        bytes_per_s = throttle.bytes_per_s
+        read_bytes_before = client.read_bytes
         try:
             if bytes_per_s:
                 client.read(self._on_received, min(MAX_READ_BYTES, max(1024, int(bytes_per_s * CHECK_INTERVAL_S))))
@@ -421,8 +434,11 @@ class MqttConnection:
             now = time.monotonic()
             self.keepalive.record_received(now)
             throttle.consume(now, client.read_bytes - read_bytes_before)
-        while self._unacknowledged and self._unacknowledged[0][0].rc == 0 and self._unacknowledged[0][0].is_published():
-            _, queued = self._unacknowledged.popleft()
+        while self._unacknowledged:
+            publish_info, queued = self._unacknowledged[0]
+            if publish_info.rc != MQTTErrorCode.MQTT_ERR_SUCCESS or not publish_info.is_published():
+                break
+            self._unacknowledged.popleft()
             self._state.on_acknowledged(queued)
 
     def _explain_loss(self) -> ConnectionEnd:
@@ -448,7 +464,7 @@ class MqttConnection:
         if not self._config.has_tls and speaks_tls(self._config, CONNECT_TIMEOUT_S / 4):
             hint = "speaks TLS: name its CA file (broker.tls_ca), or the port of its listener without TLS"
             return ConnectionEnd("refused", f"{self._address} {hint}")
-        return ConnectionEnd("refused", f"{self._address} {symptom}", True)
+        return ConnectionEnd("refused", f"{self._address} {symptom}", version_refused=True)
 
     def _record_end(self, end: ConnectionEnd) -> None:
         """Record why the connection ends, unless a reason is already recorded."""
@@ -456,10 +472,13 @@ class MqttConnection:
 
     def _sync_subscriptions(self) -> None:
         """Send the changes of subscriptions, and emit `Connected` once the broker has answered all of them."""
-        state, client, subscriptions = self._state, self._client, self._subscriptions
+        state = self._state
+        client = self._client
+        subscriptions = self._subscriptions
         state.retry_subscriptions(subscriptions.take_due_retries(time.monotonic()))
         while batch := state.take_subscription_changes(FILTERS_PER_PACKET):
-            if batch[0][1] is None:
+            _, first_qos = batch[0]
+            if first_qos is None:  # a batch holds only subscriptions or only unsubscriptions
                 client.unsubscribe([name for name, _ in batch])
             else:
                 _, packet_id = client.subscribe([(name, qos) for name, qos in batch if qos is not None])
@@ -471,14 +490,13 @@ class MqttConnection:
             self._sample_link(self.connected_at, client.socket())
             state.meter.on_connected(self.connected_at)
             if (claim := self._options.claim) is not None:
-                state.publish(claim.topic, claim.token, 1, False)
+                state.publish(claim.topic, claim.token, qos=1, retain=False)
             refused = tuple(name for name in subscriptions.refused if claim is None or name != claim.topic)
             self._all_refused = subscriptions.all_refused
             # This suggests a revocation only with a certificate. A revoked password would have failed at the login.
             all_refused = self._all_refused and bool(self._config.tls_cert)
-            state.emit(
-                Connected(0 if state.max_payload == MQTT_MAX_PAYLOAD else state.max_payload, refused, all_refused)
-            )
+            max_payload = 0 if state.max_payload == MQTT_MAX_PAYLOAD else state.max_payload
+            state.emit(Connected(max_payload, refused, all_refused))
 
     def _send_queued(self) -> bool:
         """Write as many queued messages as SEND_AHEAD_S and the rate limit allow.
@@ -488,15 +506,16 @@ class MqttConnection:
         state = self._state
         client = self._client
         batch_bytes = 0
-        throttle, now = state.up_throttle, time.monotonic()
+        throttle = state.up_throttle
+        now = time.monotonic()
         while batch_bytes < self._send_ahead_bytes:
-            queued = state.take_message(self._window - len(self._unacknowledged), not throttle.wait_s(now))
+            queued = state.take_message(self._window - len(self._unacknowledged), allow_bulk=not throttle.wait_s(now))
             if queued is None:
                 break
             if len(queued.payload) > state.max_payload:  # queued before the broker announced its limit
                 state.drop_message(queued, f"over the broker's limit of {state.max_payload} B")
                 continue
-            batch_bytes += len(queued.payload) + 64
+            batch_bytes += len(queued.payload) + MESSAGE_OVERHEAD_BYTES
             if not queued.qos:
                 throttle.consume(now, len(queued.topic) + len(queued.payload))
                 client.publish_qos0(queued.topic, queued.payload, queued.retain)
@@ -508,16 +527,17 @@ class MqttConnection:
         if batch_bytes:
             self.keepalive.record_sent(now)
             client.loop_write()
-        return not client.want_write() and state.has_sendable(
-            self._window - len(self._unacknowledged), not throttle.wait_s(now)
-        )
+        if client.want_write():
+            return False
+        return state.has_sendable(self._window - len(self._unacknowledged), allow_bulk=not throttle.wait_s(now))
 
     def _try_close(self, now: float) -> bool:
         """Publish the final message, and disconnect once the queue has drained.
 
         Return whether that is done or has timed out.
         """
-        state, final_message = self._state, self._close_request.final_message
+        state = self._state
+        final_message = self._close_request.final_message
         if not self._close_deadline:
             self._close_deadline = now + CLOSE_TIMEOUT_S
             if final_message is not None and self.connected_at:
@@ -528,7 +548,7 @@ class MqttConnection:
         return now >= self._close_deadline  # closing without DISCONNECT makes the broker publish the will
 
     def _is_drained(self) -> bool:
-        return not self._state.has_sendable(1) and not self._unacknowledged and not self._client.want_write()
+        return not self._state.has_sendable(window=1) and not self._unacknowledged and not self._client.want_write()
 
     def _disconnect(self) -> None:
         """Send DISCONNECT, so that the broker does not publish the will."""
@@ -544,13 +564,13 @@ class MqttConnection:
     def _on_connect(
         self, client: paho.Client, userdata: Any, flags: Any, reason: ReasonCode, properties: Properties | None
     ) -> None:
-        options, state = self._options, self._state
+        options = self._options
+        state = self._state
         if reason.is_failure:
             if str(reason) == "Unsupported protocol version":
+                version_name = "MQTT 5" if self.version == V5 else "MQTT 3.1.1"
                 self._record_end(
-                    ConnectionEnd(
-                        "refused", f"{self._address} refuses {'MQTT 5' if self.version == V5 else 'MQTT 3.1.1'}", True
-                    )
+                    ConnectionEnd("refused", f"{self._address} refuses {version_name}", version_refused=True)
                 )
             else:
                 denied = str(reason) in ("Not authorized", "Bad user name or password")
@@ -570,7 +590,9 @@ class MqttConnection:
         options.nat_timeout.record_quick_reconnect(time.monotonic(), self._idle_before_s)
         self._broker_keepalive_s = getattr(properties, "ServerKeepAlive", None)
         self._client.adopt_keepalive(self._keepalive_s)
-        self.keepalive = Keepalive(time.monotonic(), self._keepalive_s or MAX_IDLE_S, self._keepalive_s or MAX_IDLE_S)
+        self.keepalive = Keepalive(
+            time.monotonic(), interval_s=self._keepalive_s or MAX_IDLE_S, timeout_s=self._keepalive_s or MAX_IDLE_S
+        )
         self._window = max(1, min(MAX_IN_FLIGHT, getattr(properties, "ReceiveMaximum", MAX_IN_FLIGHT)))
         state.max_payload = payload_limit(self._config, getattr(properties, "MaximumPacketSize", None))
         state.resubscribe_all()

@@ -41,7 +41,8 @@ class Keepalive:
     """
 
     def __init__(self, now: float, interval_s: float, timeout_s: float) -> None:
-        self.interval_s, self._timeout_s = interval_s, timeout_s
+        self.interval_s = interval_s
+        self._timeout_s = timeout_s
         self.alive_at = now
         """The time of the last sign of life."""
         self.idle_before_s = 0.0
@@ -53,10 +54,12 @@ class Keepalive:
 
     def record_received(self, now: float) -> None:
         self._received_at = self.alive_at = now
-        self._pinged_at, self.idle_before_s = None, 0.0
+        self._pinged_at = None
+        self.idle_before_s = 0.0
 
     def record_sent(self, now: float) -> None:
-        self.idle_before_s = self.idle_before_s or now - max(self._sent_at, self._received_at)
+        if not self.idle_before_s:
+            self.idle_before_s = now - max(self._sent_at, self._received_at)
         self._sent_at = now
 
     def check(self, now: float, info: TcpInfo | None, receiving: bool) -> KeepaliveAction:
@@ -72,7 +75,8 @@ class Keepalive:
         if self._unacked_since is not None and now - max(self._unacked_since, self._received_at) >= ack_timeout_s:
             return "dead"
         if self._pinged_at is not None:
-            timeout_s = max(self._timeout_s, ack_timeout_s if ack_timeout_s > MIN_ACK_TIMEOUT_S else 0.0)
+            is_slow_link = ack_timeout_s > MIN_ACK_TIMEOUT_S
+            timeout_s = max(self._timeout_s, ack_timeout_s if is_slow_link else 0.0)
             return "dead" if now - self._pinged_at >= timeout_s else "alive"
         silence_s = min(self.interval_s, STALLED_READ_S) if receiving else self.interval_s
         if now - self._received_at >= silence_s or now - self._sent_at >= self.interval_s:
@@ -83,7 +87,9 @@ class Keepalive:
 
     def _track_acks(self, now: float, info: TcpInfo) -> None:
         if info.acked_bytes > self._last_sample.acked_bytes:
-            self.alive_at, self._unacked_since, self.idle_before_s = now, None, 0.0
+            self.alive_at = now
+            self._unacked_since = None
+            self.idle_before_s = 0.0
             # Restart the ping's timeout only if it is queued behind other data. Acknowledgements alone prove too
             # little, because the kernel of a frozen broker still acknowledges small messages.
             if self._pinged_at is not None and (info.unsent_bytes or self._last_sample.unsent_bytes):
@@ -99,7 +105,8 @@ class NatTimeout:
     """Learns that a NAT on the path forgets silent connections sooner than MAX_IDLE_S, and remembers that for a day."""
 
     def __init__(self) -> None:
-        self._idle_s, self._expires_at = MAX_IDLE_S, 0.0
+        self._idle_s = MAX_IDLE_S
+        self._expires_at = 0.0
 
     def max_idle_s(self, now: float) -> float:
         return self._idle_s if now < self._expires_at else MAX_IDLE_S
@@ -110,4 +117,5 @@ class NatTimeout:
         The link counts as up if the very next attempt to connect succeeded.
         """
         if idle_before_s >= SUSPECT_IDLE_S:
-            self._idle_s, self._expires_at = min(self.max_idle_s(now), idle_before_s / 2), now + NAT_MEMORY_S
+            self._idle_s = min(self.max_idle_s(now), idle_before_s / 2)
+            self._expires_at = now + NAT_MEMORY_S

@@ -26,7 +26,8 @@ class RateEstimate:
 
     def __init__(self) -> None:
         self.bytes_per_s: float | None = None
-        self._bytes, self._seconds = 0, 0.0
+        self._bytes = 0
+        self._seconds = 0.0
 
     def record_busy(self, size_bytes: int, seconds: float) -> None:
         """Record an interval in which the link was the bottleneck."""
@@ -40,16 +41,16 @@ class RateEstimate:
         if self._bytes >= BURST_BYTES and self._seconds >= MIN_WINDOW_S:
             self._finish_window()
         self.reset_window()
-        if (
-            self.bytes_per_s is not None
-            and size_bytes >= MIN_SAMPLE_BYTES
-            and size_bytes > self.bytes_per_s * seconds > 0
-        ):
+        if self.bytes_per_s is None or size_bytes < MIN_SAMPLE_BYTES:
+            return
+        expected_bytes = self.bytes_per_s * seconds
+        if 0 < expected_bytes < size_bytes:
             self._update_average(size_bytes / seconds)
 
     def reset_window(self) -> None:
         """Forget an unfinished measurement."""
-        self._bytes, self._seconds = 0, 0.0
+        self._bytes = 0
+        self._seconds = 0.0
 
     def _finish_window(self) -> None:
         self._update_average(self._bytes / self._seconds)
@@ -67,10 +68,13 @@ class LinkMeter:
 
     def __init__(self) -> None:
         self.stats = LinkStats()
-        self._up_rate, self._down_rate = RateEstimate(), RateEstimate()
+        self._up_rate = RateEstimate()
+        self._down_rate = RateEstimate()
         self._earlier_sent_bytes = self._earlier_received_bytes = 0
         """The bytes, including IP and TCP headers, of the connections that have ended."""
-        self._last_sample, self._last_sample_at, self._was_receiving = TcpInfo(), 0.0, False
+        self._last_sample = TcpInfo()
+        self._last_sample_at = 0.0
+        self._was_receiving = False
         self._rtt_s: float | None = None
         self._reconnections = 0
         self._current_outage: tuple[float, str] | None = None
@@ -83,8 +87,10 @@ class LinkMeter:
 
         `receiving` means that a message has partly arrived, and is being read as fast as it comes.
         """
-        previous, seconds = self._last_sample, now - self._last_sample_at
-        acked, received = info.acked_bytes - previous.acked_bytes, info.received_bytes - previous.received_bytes
+        previous = self._last_sample
+        seconds = now - self._last_sample_at
+        acked = info.acked_bytes - previous.acked_bytes
+        received = info.received_bytes - previous.received_bytes
         if previous.unsent_bytes or info.unsent_bytes or acked >= BURST_BYTES:
             self._up_rate.record_busy(acked, info.busy_s - previous.busy_s)
         else:
@@ -93,14 +99,17 @@ class LinkMeter:
             self._down_rate.record_busy(received, seconds)
         else:
             self._down_rate.record_idle(received, seconds)
-        self._last_sample, self._last_sample_at, self._was_receiving = info, now, receiving
+        self._last_sample = info
+        self._last_sample_at = now
+        self._was_receiving = receiving
         self._rtt_s = info.min_rtt_s or self._rtt_s
         self._update_stats()
 
     def on_connected(self, now: float) -> None:
         if self._current_outage is not None:
             since, reason = self._current_outage
-            self._current_outage, self._last_outage = None, (now - since, reason)
+            self._current_outage = None
+            self._last_outage = (now - since, reason)
             self._reconnections += 1
             self._update_stats()
 
@@ -108,7 +117,8 @@ class LinkMeter:
         """Add the bytes of a connection that has ended, for whatever reason, to the totals."""
         self._earlier_sent_bytes += self._last_sample.ip_sent_bytes
         self._earlier_received_bytes += self._last_sample.ip_received_bytes
-        self._last_sample, self._was_receiving = TcpInfo(), False
+        self._last_sample = TcpInfo()
+        self._was_receiving = False
         self._up_rate.reset_window()
         self._down_rate.reset_window()
 
@@ -117,6 +127,7 @@ class LinkMeter:
         self._current_outage = (since, reason)
 
     def _update_stats(self) -> None:
+        outage_s, outage_reason = self._last_outage
         self.stats = LinkStats(
             sent_bytes=self._earlier_sent_bytes + self._last_sample.ip_sent_bytes,
             received_bytes=self._earlier_received_bytes + self._last_sample.ip_received_bytes,
@@ -124,6 +135,6 @@ class LinkMeter:
             down_bytes_per_s=self._down_rate.bytes_per_s,
             rtt_s=self._rtt_s,
             reconnections=self._reconnections,
-            outage_s=self._last_outage[0],
-            outage_reason=self._last_outage[1],
+            outage_s=outage_s,
+            outage_reason=outage_reason,
         )

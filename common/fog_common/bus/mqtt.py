@@ -85,13 +85,8 @@ class MqttBus:
         max_control_messages: int = MAX_CONTROL_MESSAGES,
         max_bytes: int = MAX_QUEUED_BYTES,
     ) -> None:
-        self._options = ConnectionOptions(
-            config,
-            name,
-            will,
-            ConnectionClaim(claim_topic, secrets.token_hex(16)) if claim_topic else None,
-            batch_delay_s,
-        )
+        claim = ConnectionClaim(claim_topic, secrets.token_hex(16)) if claim_topic else None
+        self._options = ConnectionOptions(config, name, will, claim, batch_delay_s)
         self.state = BusState(on_event, SendQueue(max_control_messages, max_bytes), payload_limit(config))
         self.close_request = CloseRequest()
         self._backoff = backoff or Backoff()
@@ -125,7 +120,10 @@ class MqttBus:
         self.state.waker.wake()
 
     def set_rate_limit(self, bytes_per_s: float | None) -> None:
-        """Limit the bytes per second in each direction. None lifts the limit. QoS 1 messages are sent regardless."""
+        """Limit the bytes per second in each direction, including IP and TCP headers.
+
+        None lifts the limit. QoS 1 messages are sent regardless.
+        """
         self.state.up_throttle.bytes_per_s = self.state.down_throttle.bytes_per_s = bytes_per_s
         self.state.waker.wake()
 
@@ -152,7 +150,7 @@ class MqttBus:
 
     def enqueue(self, topic: str, payload: bytes | bytearray, copy: bool = True) -> None:
         """Queue a QoS 0 message without waking the bus's thread. Call `flush` after the last one of a batch."""
-        self.state.publish(topic, payload, 0, False, copy)
+        self.state.publish(topic, payload, qos=0, retain=False, copy=copy)
 
     def flush(self, inline: bool = False) -> None:
         """Have the queued messages sent.
@@ -162,8 +160,9 @@ class MqttBus:
         """
         if threading.get_ident() == self._thread.ident:  # that thread looks at the queue after each handler
             return
-        if not (inline and self._connection is not None and self._connection.try_send_inline()):
-            self.state.waker.wake()
+        if inline and self._connection is not None and self._connection.try_send_inline():
+            return
+        self.state.waker.wake()
 
     def close(self, final_message: Will | None = None) -> None:
         with self._closing_lock:
@@ -177,21 +176,25 @@ class MqttBus:
             self._thread.join(CLOSE_TIMEOUT_S + CONNECT_TIMEOUT_S)
 
     def _run(self) -> None:
-        version, was_connected = V5, False
+        version = V5
+        was_connected = False
         endpoints = deque(self._options.config.endpoints)
         endpoints.rotate(secrets.randbelow(len(endpoints)))
         failures: list[ConnectionEnd] = []  # one for each endpoint tried since the last wait
         fast_failover = len(endpoints) > 1
-        no_link_count, next_log_at = 0, 0.0  # consecutive rounds of attempts that found no link
+        no_link_count = 0  # consecutive passes over all endpoints in which nothing answered
+        next_log_at = 0.0
         uptime_s = 0.0
         idle_before_s = 0.0  # the silence after which the last connection failed
         # Each iteration runs one connection. The next follows at once after a planned reconnection, to fall back to
         # MQTT 3.1.1, or to try another node of the cluster. Otherwise the failure is reported, and the thread waits.
         while not self.close_request.requested.is_set():
+            link_may_be_down = bool(no_link_count or uptime_s)
+            gets_full_timeout = no_link_count % 4 == 3
             tcp_timeout_s: float | None
             if fast_failover:
                 tcp_timeout_s = FAILOVER_TIMEOUT_S
-            elif no_link_count % 4 != 3 and (no_link_count or uptime_s):
+            elif link_may_be_down and not gets_full_timeout:
                 tcp_timeout_s = RETRY_TIMEOUT_S
             else:
                 tcp_timeout_s = None
@@ -209,7 +212,8 @@ class MqttBus:
                 break
             if end.planned:
                 self.state.emit(Disconnected(end.reason))
-                was_connected, idle_before_s = False, 0.0
+                was_connected = False
+                idle_before_s = 0.0
                 continue
             idle_before_s = connection.keepalive.idle_before_s if was_connected else 0.0
             if was_connected:
@@ -228,8 +232,7 @@ class MqttBus:
                 if len(failures) < len(endpoints) and not end.login_refused:
                     log.info("%s; trying the next node of the broker", end.reason)
                     continue
-                # Report the failure that tells the user the most.
-                end = max(failures, key=lambda each: (each.revoked, each.credentials_refused, each.kind == "refused"))
+                end = max(failures, key=_informativeness)
             failures = []
             fast_failover = was_connected and len(endpoints) > 1
             uptime_s = time.monotonic() - connection.connected_at if was_connected else 0.0
@@ -245,3 +248,8 @@ class MqttBus:
         if was_connected:
             self.state.emit(Disconnected("closed"))
         self.state.waker.close()
+
+
+def _informativeness(end: ConnectionEnd) -> tuple[bool, bool, bool]:
+    """Rank a failed attempt by how much it tells the user. Of a cluster's failures, the highest is reported."""
+    return end.revoked, end.credentials_refused, end.kind == "refused"

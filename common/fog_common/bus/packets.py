@@ -17,18 +17,20 @@ from fog_common.bus.base import Received
 from fog_common.errors import WireError
 
 PUBLISH: Final = 0x30
-"""The first byte of a PUBLISH with QoS 0. Its lowest bit is the retain flag."""
+"""The first byte of a PUBLISH with QoS 0, without the retain flag."""
+RETAIN_FLAG: Final = 0x01
 
 
 def publish_header(topic: str, size_bytes: int, retain: bool, v5: bool) -> bytes:
     """Return the bytes that precede a payload of this size. `v5` selects MQTT 5 instead of 3.1.1."""
     topic_bytes = topic.encode()
-    header = [PUBLISH | retain]
-    remaining_length = 2 + len(topic_bytes) + v5 + size_bytes
+    properties = b"\x00" if v5 else b""
+    header = [PUBLISH | RETAIN_FLAG if retain else PUBLISH]
+    remaining_length = 2 + len(topic_bytes) + len(properties) + size_bytes
     while remaining_length > 127:
         header.append(remaining_length & 127 | 128)
         remaining_length >>= 7
-    return bytes((*header, remaining_length, *divmod(len(topic_bytes), 256))) + topic_bytes + bytes(v5)
+    return bytes((*header, remaining_length, *divmod(len(topic_bytes), 256))) + topic_bytes + properties
 
 
 class PacketReader:
@@ -89,12 +91,18 @@ class PacketReader:
         end = offset + 1 + length
         start = 0
         self._topic_and_retain = None
-        if view[0] & ~1 == PUBLISH and length > 2:
-            topic_end = offset + 3 + (view[offset + 1] << 8 | view[offset + 2])
-            if offset + 3 < topic_end <= end - self._v5:
-                properties_length = view[topic_end + self._v5 - 1]  # only meaningful under MQTT 5
-                topic = bytes(view[offset + 3 : topic_end])
-                if topic.isascii() and not (self._v5 and properties_length):
-                    start, self._topic_and_retain = topic_end + self._v5, (topic.decode(), bool(view[0] & 1))
+        if view[0] & ~RETAIN_FLAG == PUBLISH and length > 2:
+            topic_start = offset + 3
+            topic_end = topic_start + (view[offset + 1] << 8 | view[offset + 2])
+            payload_start = topic_end + 1 if self._v5 else topic_end
+            if topic_start < topic_end and payload_start <= end:
+                # Under MQTT 5 this byte is the length of the properties. It is read under 3.1.1 too, because that
+                # raises IndexError if the topic has not fully arrived.
+                last_header_byte = view[payload_start - 1]
+                has_properties = self._v5 and last_header_byte != 0
+                topic = bytes(view[topic_start:topic_end])
+                if topic.isascii() and not has_properties:
+                    start = payload_start
+                    self._topic_and_retain = (topic.decode(), bool(view[0] & RETAIN_FLAG))
         self.missing_bytes = end - start
         return start

@@ -83,7 +83,8 @@ class PlainClient(paho.Client):
 
         The broker may be busy with the handshakes of an entire fleet.
         """
-        self.tcp_connected, self._connect_timeout = True, CONNECT_TIMEOUT_S
+        self.tcp_connected = True
+        self._connect_timeout = CONNECT_TIMEOUT_S
         return super()._ssl_wrap_socket(tcp_sock)
 
     def set_read_low_water(self) -> bool:
@@ -160,10 +161,12 @@ class PahoClient(PlainClient):
             self.publish(topic, payload, 0, retain)
         elif isinstance(self.socket(), ssl.SSLSocket):
             # TLS writes one buffer at a time, so the header and the start of the payload are joined into one record.
-            header, view = publish_header(topic, len(payload), retain, self._v5), memoryview(payload)
-            self._unsent += filter(
-                None, (header + view[: TLS_RECORD_BYTES - len(header)], view[TLS_RECORD_BYTES - len(header) :])
-            )
+            header = publish_header(topic, len(payload), retain, self._v5)
+            view = memoryview(payload)
+            first_record_payload_bytes = TLS_RECORD_BYTES - len(header)
+            self._unsent.append(header + view[:first_record_payload_bytes])
+            if remainder := view[first_record_payload_bytes:]:
+                self._unsent.append(remainder)
         else:
             self._unsent += publish_header(topic, len(payload), retain, self._v5), payload
 
@@ -188,7 +191,7 @@ class PahoClient(PlainClient):
         if (
             _TCP_CORK is None
             or not isinstance(sock, ssl.SSLSocket)
-            or not any(len(each) > TLS_RECORD_BYTES for each in self._unsent)
+            or not any(len(buffer) > TLS_RECORD_BYTES for buffer in self._unsent)
         ):
             return self._write_unsent()
         _set_cork(sock, _TCP_CORK, True)
@@ -198,10 +201,14 @@ class PahoClient(PlainClient):
             _set_cork(sock, _TCP_CORK, False)
 
     def _write_unsent(self) -> MQTTErrorCode:
-        unsent, sock = self._unsent, self.socket()
+        unsent = self._unsent
+        sock = self.socket()
         while unsent and sock is not None:
             try:
-                sent = sock.sendmsg(unsent[:MAX_WRITE_BUFFERS]) if type(sock) is socket.socket else sock.send(unsent[0])  # type: ignore[arg-type]
+                if type(sock) is socket.socket:  # noqa: SIM108 - too long for one line
+                    sent = sock.sendmsg(unsent[:MAX_WRITE_BUFFERS])
+                else:  # a TLS socket has no sendmsg
+                    sent = sock.send(unsent[0])  # type: ignore[arg-type]
             except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
                 return MQTTErrorCode.MQTT_ERR_SUCCESS
             except OSError as error:
@@ -231,7 +238,8 @@ class PahoClient(PlainClient):
             try:
                 super()._sock_recv(1)
             except OSError as error:
-                self.last_error = error if isinstance(error, ssl.SSLError) else self.last_error
+                if isinstance(error, ssl.SSLError):
+                    self.last_error = error
             raise
 
     def _fail_connection(self, error: OSError | WireError | None) -> MQTTErrorCode:

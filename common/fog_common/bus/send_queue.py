@@ -35,7 +35,8 @@ class SendQueue:
     """Holds a queue for each QoS. It is not thread-safe, so its owner must lock it."""
 
     def __init__(self, max_control_messages: int = MAX_CONTROL_MESSAGES, max_bytes: int = MAX_QUEUED_BYTES) -> None:
-        self._max_control_messages, self._max_bytes = max_control_messages, max_bytes
+        self._max_control_messages = max_control_messages
+        self._max_bytes = max_bytes
         self._control: deque[QueuedMessage] = deque()
         self._bulk: deque[QueuedMessage] = deque()
         self.queued_bytes = 0
@@ -54,7 +55,8 @@ class SendQueue:
         if message.qos == 0 and not connected:
             self.dropped += 1
             return
-        (self._control if message.qos else self._bulk).append(message)
+        queue = self._control if message.qos else self._bulk
+        queue.append(message)
         self.queued_bytes += len(message.payload)
         self._enforce_limits()
 
@@ -86,7 +88,10 @@ class SendQueue:
         requeued: list[QueuedMessage] = []
         for message in unacknowledged:
             message.attempts += 1
-            (abandoned if message.attempts >= MAX_ATTEMPTS else requeued).append(message)
+            if message.attempts >= MAX_ATTEMPTS:
+                abandoned.append(message)
+            else:
+                requeued.append(message)
         self._control.extendleft(reversed(requeued))
         self.queued_bytes += sum(len(message.payload) for message in requeued)
         self.dropped += len(abandoned)

@@ -32,7 +32,8 @@ class ConnectionClaim:
     """
 
     def __init__(self, topic: str, token: str) -> None:
-        self.topic, self.token = topic, token.encode()
+        self.topic = topic
+        self.token = token.encode()
         self._confirmed = False
 
     def on_connected(self) -> None:
@@ -97,7 +98,8 @@ class BusState:
     """The subscriptions and the send queue of a bus, guarded by a lock. They outlive each connection."""
 
     def __init__(self, on_event: OnEvent, queue: SendQueue, max_payload: int) -> None:
-        self._on_event, self._queue = on_event, queue
+        self._on_event = on_event
+        self._queue = queue
         self._lock = threading.Lock()
         self._filters: dict[str, int] = {}
         """The QoS of each topic filter that should be subscribed to."""
@@ -109,7 +111,8 @@ class BusState:
         self.waker = Waker()
         self.max_payload = max_payload
         self.meter = LinkMeter()
-        self.up_throttle, self.down_throttle = Throttle(), Throttle()
+        self.up_throttle = Throttle()
+        self.down_throttle = Throttle()
 
     # -- called from any thread ------------------------------------------------------------
 
@@ -122,9 +125,9 @@ class BusState:
 
     def unsubscribe(self, filters: Iterable[str]) -> None:
         with self._lock:
-            self._subscription_changes.extend(
-                (topic_filter, None) for topic_filter in filters if self._filters.pop(topic_filter, None) is not None
-            )
+            for topic_filter in filters:
+                if self._filters.pop(topic_filter, None) is not None:
+                    self._subscription_changes.append((topic_filter, None))
         self.waker.wake()
 
     def publish(
@@ -140,9 +143,9 @@ class BusState:
         size = payload.nbytes if isinstance(payload, memoryview) else len(payload)
         if size > self.max_payload:
             raise TooLarge(size, self.max_payload, f"message on {topic}")
-        message = QueuedMessage(
-            topic, bytes(payload) if copy or isinstance(payload, memoryview) else payload, qos, retain
-        )
+        if copy or isinstance(payload, memoryview):
+            payload = bytes(payload)
+        message = QueuedMessage(topic, payload, qos, retain)
         with self._lock:
             self._queue.put(message, self._connected)
 
@@ -166,18 +169,19 @@ class BusState:
     def retry_subscriptions(self, changes: Iterable[SubscriptionChange]) -> None:
         """Queue these subscriptions again, if they are still wanted."""
         with self._lock:
-            self._subscription_changes.extend(change for change in changes if change[0] in self._filters)
+            for topic_filter, qos in changes:
+                if topic_filter in self._filters:
+                    self._subscription_changes.append((topic_filter, qos))
 
     def take_subscription_changes(self, limit: int) -> list[SubscriptionChange]:
         """Remove and return up to `limit` changes, which are either all subscriptions or all unsubscriptions."""
         batch: list[SubscriptionChange] = []
         with self._lock:
-            while (
-                self._subscription_changes
-                and len(batch) < limit
-                and (not batch or (self._subscription_changes[0][1] is None) == (batch[0][1] is None))
-            ):
-                batch.append(self._subscription_changes.popleft())
+            changes = self._subscription_changes
+            while changes and len(batch) < limit:
+                if batch and _is_unsubscription(changes[0]) != _is_unsubscription(batch[0]):
+                    break
+                batch.append(changes.popleft())
         return batch
 
     def take_message(self, window: int, allow_bulk: bool = True) -> QueuedMessage | None:
@@ -243,3 +247,8 @@ class BusState:
             self._on_event(event)
         except Exception:
             log.exception("handler failed on %s", type(event).__name__)
+
+
+def _is_unsubscription(change: SubscriptionChange) -> bool:
+    _, qos = change
+    return qos is None

@@ -55,9 +55,11 @@ class Subscriptions:
             self._final_refusal_flags.add(bool(is_final))
             if is_final is None:
                 continue
-            attempts = self._attempts[change[0]] = self._attempts.get(change[0], 0) + 1
+            topic_filter, _ = change
+            attempts = self._attempts.get(topic_filter, 0) + 1
+            self._attempts[topic_filter] = attempts
             if is_final or attempts > len(RETRY_DELAYS_S):
-                newly_refused.append(change[0])
+                newly_refused.append(topic_filter)
             else:
                 self._pending_retries.append(change)
                 self.next_retry_at = min(self.next_retry_at, now + RETRY_DELAYS_S[attempts - 1])
@@ -68,5 +70,6 @@ class Subscriptions:
         """Remove and return the subscriptions to retry now."""
         if now < self.next_retry_at:
             return []
-        retries, self._pending_retries, self.next_retry_at = self._pending_retries, [], math.inf
+        retries, self._pending_retries = self._pending_retries, []
+        self.next_retry_at = math.inf
         return retries

@@ -53,8 +53,8 @@ def tcp_info(sock: Any) -> TcpInfo | None:
     options, unacked, rtt_us, acked, received, packets_out, packets_in, unsent, min_rtt_us, busy_us, sent = (
         _FIELDS.unpack(raw)
     )
-    ip_header = 40 if sock.family == socket.AF_INET6 else 20
-    header = ip_header + _TCP_HEADER_BYTES + (_TIMESTAMP_BYTES if options & _HAS_TIMESTAMPS else 0)
+    ip_header_bytes = 40 if sock.family == socket.AF_INET6 else 20
+    header_bytes = ip_header_bytes + _TCP_HEADER_BYTES + (_TIMESTAMP_BYTES if options & _HAS_TIMESTAMPS else 0)
     return TcpInfo(
         acked_bytes=acked,
         received_bytes=received,
@@ -63,6 +63,6 @@ def tcp_info(sock: Any) -> TcpInfo | None:
         busy_s=busy_us / 1e6,
         rtt_s=rtt_us / 1e6,
         min_rtt_s=min(min_rtt_us, rtt_us) / 1e6,
-        ip_sent_bytes=sent + packets_out * header,
-        ip_received_bytes=received + packets_in * header,
+        ip_sent_bytes=sent + packets_out * header_bytes,
+        ip_received_bytes=received + packets_in * header_bytes,
     )

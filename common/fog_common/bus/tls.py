@@ -20,7 +20,10 @@ A clock that shows an earlier time has not been set, so the dates of certificate
 _NO_CHECK_TIME: Final = 0x200000
 """OpenSSL's X509_V_FLAG_NO_CHECK_TIME, for which `ssl` has no name."""
 # OpenSSL's X509_V_ERR_… codes, which say why a certificate failed verification.
-_NOT_YET_VALID, _EXPIRED, _HOSTNAME_MISMATCH, _IP_ADDRESS_MISMATCH = 9, 10, 62, 64
+_NOT_YET_VALID: Final = 9
+_EXPIRED: Final = 10
+_HOSTNAME_MISMATCH: Final = 62
+_IP_ADDRESS_MISMATCH: Final = 64
 _UNKNOWN_ISSUER: Final = (2, 7, 18, 19, 20, 21)
 _ALERT_TEXTS: Final = {
     "ALERT_CERTIFICATE_EXPIRED": (
@@ -42,7 +45,9 @@ _ALERT_TEXTS: Final = {
 
 def check_plain_text(config: BrokerConfig) -> None:
     """Raise ConfigError if the connection would leave this machine without TLS, and `insecure` is not set."""
-    if not (config.has_tls or config.insecure or all(is_loopback(each.host) for each in config.endpoints)):
+    if config.has_tls or config.insecure:
+        return
+    if not all(is_loopback(endpoint.host) for endpoint in config.endpoints):
         raise ConfigError(
             f"broker: {config.address_text} would be reached in plain text, which the network can read and change; "
             "use TLS (see `fogctl docs tls`), or allow it with `insecure: "
@@ -117,7 +122,8 @@ def is_revocation_alert(error: BaseException | None) -> bool:
 
 
 def _describe_verify_error(error: ssl.SSLCertVerificationError, config: BrokerConfig) -> str:
-    code, today = error.verify_code, time.strftime("%Y-%m-%d")
+    code = error.verify_code
+    today = time.strftime("%Y-%m-%d")
     if code in _UNKNOWN_ISSUER and config.tls_ca:
         return f"is not from the CA in {config.tls_ca}; it is the broker of another fleet, or its CA was replaced"
     if code in _UNKNOWN_ISSUER:
@@ -137,7 +143,8 @@ def _describe_verify_error(error: ssl.SSLCertVerificationError, config: BrokerCo
 def speaks_tls(config: BrokerConfig, timeout_s: float) -> bool:
     """Whether the broker's port answers a TLS handshake. `timeout_s` applies to each step of it."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # nothing is sent over this connection
+    context.check_hostname = False  # nothing is sent over this connection
+    context.verify_mode = ssl.CERT_NONE
     try:
         with (
             socket.create_connection((config.host, config.port), timeout_s) as tcp_socket,

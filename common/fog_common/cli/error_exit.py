@@ -45,4 +45,5 @@ def usage_error(error: Exception, program: str) -> ConfigError | None:
     context = getattr(error, "ctx", None)
     path = context.command_path if context is not None else program
     message = (format_message() or "no command given").rstrip(".")
-    return ConfigError(f"{message}{' ' if message.endswith('?') else '; '}see `{path} --help`")
+    separator = " " if message.endswith("?") else "; "
+    return ConfigError(f"{message}{separator}see `{path} --help`")

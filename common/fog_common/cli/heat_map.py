@@ -21,11 +21,16 @@ def order_by_clustering(pairs: PairMatrixInfo) -> PairMatrixInfo:
     The new order is that of the leaves of an agglomerative clustering with average linkage.
     """
     # A group is keyed by its lowest node index. `linkage_sums[a, b]`, with a < b, sums the values between two groups.
-    groups = {slot: [slot] for slot in range(len(pairs.nodes))}
+    groups = {index: [index] for index in range(len(pairs.nodes))}
     linkage_sums = {(a, b): pairs.values[a][b] for b in groups for a in range(b)}
+
+    def mean_linkage(pair: tuple[int, int]) -> float:
+        first, second = pair
+        return linkage_sums[pair] / (len(groups[first]) * len(groups[second]))
+
     # Merge the two groups with the highest mean value between their members, until one group is left.
     while linkage_sums:
-        a, b = max(linkage_sums, key=lambda pair: linkage_sums[pair] / (len(groups[pair[0]]) * len(groups[pair[1]])))
+        a, b = max(linkage_sums, key=mean_linkage)
         groups[a] += groups.pop(b)
         del linkage_sums[a, b]
         for other in groups.keys() - {a}:
@@ -40,7 +45,7 @@ def order_by_clustering(pairs: PairMatrixInfo) -> PairMatrixInfo:
 
 def value_range(pairs: PairMatrixInfo) -> tuple[float, float]:
     """Return the lowest and the highest value off the diagonal."""
-    values = [value for slot, row in enumerate(pairs.values) for value in row[:slot]]
+    values = [value for index, row in enumerate(pairs.values) for value in row[:index]]
     return min(values), max(values)
 
 

@@ -26,7 +26,10 @@ class ProgramGroup(TyperGroup):
 
 
 def _all_commands(command: Any) -> list[Any]:
-    return [command, *(each for child in getattr(command, "commands", {}).values() for each in _all_commands(child))]
+    commands = [command]
+    for child in getattr(command, "commands", {}).values():
+        commands += _all_commands(child)
+    return commands
 
 
 def _hide_flag_types(command: Any, context: Any) -> None:

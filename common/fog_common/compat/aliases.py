@@ -41,7 +41,12 @@ def _moved(old: str, new: str, names: str) -> dict[str, str]:
     `names` is separated by spaces, and each is NAME or OLD_NAME:NEW_NAME. For example, `_moved("a", "b", "x y:z")`
     returns `{"a.x": "b.x", "a.y": "b.z"}`.
     """
-    return {f"{old}.{name.partition(':')[0]}": f"{new}.{name.rpartition(':')[2]}" for name in names.split()}
+    rows = {}
+    for name in names.split():
+        old_name = name.partition(":")[0]
+        new_name = name.rpartition(":")[2]
+        rows[f"{old}.{old_name}"] = f"{new}.{new_name}"
+    return rows
 
 
 def _renamed(module: str, names: str) -> dict[str, str]:
@@ -1039,54 +1044,59 @@ If the old module still exists, it must call `deprecation.keep_old_names`.
 # simulator's `--links` file. `send_j` and `receive_j` are joules per byte, and `core_w` is the watts of one busy core.
 
 
-def _amount(value: Any) -> float:
+def _non_negative_number(value: Any) -> float:
     if isinstance(value, bool) or not isinstance(value, int | float) or not value >= 0:
         raise ValueError("expected a number ≥ 0")
     return float(value)
 
 
-def _flat_radio(joules_per_byte: Any) -> dict[str, float]:
-    return dict.fromkeys(("send_j", "receive_j"), _amount(joules_per_byte))
+def _radio_with_fixed_cost(joules_per_byte: Any) -> dict[str, float]:
+    return dict.fromkeys(("send_j", "receive_j"), _non_negative_number(joules_per_byte))
 
 
 JOULES_PER_BYTE: Final = {"lan": 1e-8, "wifi": 1.7e-6, "lte": 2.0e-6}
 """The defaults of the deprecated key `energy.joules_per_byte`, by the kind of network interface."""
 
 
-def _agent_link(by_link: Any, energy: dict[str, Any]) -> dict[str, Any]:
+def _rewrite_agent_joules_per_byte(by_link: Any, energy: dict[str, Any]) -> dict[str, Any]:
     if not isinstance(by_link, dict) or by_link.keys() - JOULES_PER_BYTE.keys():
         raise ValueError("expected a mapping with the keys lan, lte, wifi")
     link = energy.get("link", "lan")
     if not isinstance(link, str) or link not in JOULES_PER_BYTE:
         raise ValueError("this deprecated key needs link: lan, lte or wifi; remove it")
-    return {"link": {name: _flat_radio(joules) for name, joules in (JOULES_PER_BYTE | by_link).items()}[link]}
+    # All values are converted, so that a wrong one is reported even if its link is not the one in use.
+    radios = {name: _radio_with_fixed_cost(joules) for name, joules in (JOULES_PER_BYTE | by_link).items()}
+    return {"link": radios[link]}
 
 
-def _agent_core(joules_per_flop: Any, energy: dict[str, Any]) -> dict[str, Any]:
+def _refuse_agent_joules_per_flop(joules_per_flop: Any, energy: dict[str, Any]) -> dict[str, Any]:
     raise ValueError(
         "only a --links file has this key; for an agent write core_w, the joules per FLOP times the FLOP/s of one core"
     )
 
 
-def _simulated_link(joules_per_byte: Any, link: dict[str, Any]) -> dict[str, Any]:
+def _rewrite_simulated_joules_per_byte(joules_per_byte: Any, link: dict[str, Any]) -> dict[str, Any]:
     if "radio" in link:
         raise ValueError("radio replaces this deprecated key; remove one of the two")
-    return {"radio": _flat_radio(joules_per_byte)}
+    return {"radio": _radio_with_fixed_cost(joules_per_byte)}
 
 
-def _simulated_core(joules_per_flop: Any, node: dict[str, Any]) -> dict[str, Any]:
+def _rewrite_simulated_joules_per_flop(joules_per_flop: Any, node: dict[str, Any]) -> dict[str, Any]:
     if "core_w" in node:
         raise ValueError("core_w replaces this deprecated key; remove one of the two")
     flops = node.get("flops", 4e9)
     if not isinstance(flops, int | float) or not flops > 0:
         raise ValueError("this key needs flops, a number > 0")
-    return {"core_w": _amount(joules_per_flop) * flops}
+    return {"core_w": _non_negative_number(joules_per_flop) * flops}
 
 
 KEYS: Final[dict[str, dict[str, str | Rewrite]]] = {
-    "fog_common.energy.model.EnergyConfig": {"joules_per_byte": _agent_link, "joules_per_flop": _agent_core},
-    "fog_sim.links.LinkModel": {"joules_per_byte": _simulated_link},
-    "fog_sim.links.NodeModel": {"joules_per_flop": _simulated_core},
+    "fog_common.energy.model.EnergyConfig": {
+        "joules_per_byte": _rewrite_agent_joules_per_byte,
+        "joules_per_flop": _refuse_agent_joules_per_flop,
+    },
+    "fog_sim.links.LinkModel": {"joules_per_byte": _rewrite_simulated_joules_per_byte},
+    "fog_sim.links.NodeModel": {"joules_per_flop": _rewrite_simulated_joules_per_flop},
 }
 """The deprecated keys of each configuration section, which is identified by the current name of its struct.
 

@@ -153,7 +153,7 @@ class _OldModule(ModuleType):
 
     def __getattr__(self, name: str) -> Any:
         if name == "__all__":
-            return [each for each in dir(self) if not each.startswith("_")]
+            return [member for member in dir(self) if not member.startswith("_")]
         return _resolve_old_name(self.__name__, name, self.__successor__)
 
     def __setattr__(self, name: str, value: Any) -> None:
@@ -168,8 +168,9 @@ class _OldModule(ModuleType):
     def __dir__(self) -> list[str]:
         from fog_common.compat.aliases import NAMES, Gone
 
-        rows = [old.rpartition(".") for old, row in NAMES.items() if not isinstance(row, Gone)]
-        return sorted({*dir(self.__successor__), *(name for module, _, name in rows if module == self.__name__)})
+        split_names = [old.rpartition(".") for old, alias in NAMES.items() if not isinstance(alias, Gone)]
+        old_names = [name for module, _, name in split_names if module == self.__name__]
+        return sorted({*dir(self.__successor__), *old_names})
 
 
 class _Loader:
@@ -206,14 +207,16 @@ class _Finder:
 
         from fog_common.compat.aliases import MODULES
 
-        old = max((old for old in MODULES if f"{name}.".startswith(f"{old}.")), key=len, default=None)
+        # The table may list the module itself or a package above it. The most specific row applies.
+        matching_rows = (old for old in MODULES if f"{name}.".startswith(f"{old}."))
+        old = max(matching_rows, key=len, default=None)
         if old is None:
             return None
         new = MODULES[old] + name.removeprefix(old)
         if (new_spec := find_spec(new)) is None:
             return None
         loader: Any = _Loader(new)
-        is_package = new_spec.submodule_search_locations is not None or any(
-            each.startswith(f"{name}.") for each in MODULES
-        )
+        is_package = new_spec.submodule_search_locations is not None
+        if not is_package:  # the old name may have been a package although the new one is not
+            is_package = any(old_module.startswith(f"{name}.") for old_module in MODULES)
         return ModuleSpec(name, loader, origin=new_spec.origin, is_package=is_package)

@@ -21,10 +21,11 @@ def parse_mapping(text: str, source: str = "text") -> dict[str, Any]:
 
 def to_flow_yaml(sections: Mapping[str, Any]) -> str:
     """Return one line of YAML for each key."""
-    return "".join(
-        yaml.safe_dump([{key: value}], default_flow_style=True, sort_keys=False, width=10_000)[2:-3] + "\n"
-        for key, value in sections.items()
-    )
+    lines = []
+    for key, value in sections.items():
+        one_item_list = yaml.safe_dump([{key: value}], default_flow_style=True, sort_keys=False, width=10_000)
+        lines.append(one_item_list[2:-3] + "\n")  # without the "[{" before it and the "}]\n" after it
+    return "".join(lines)
 
 
 def replace_keys(text: str, sections: Mapping[str, Any]) -> str:
@@ -38,13 +39,15 @@ def replace_keys(text: str, sections: Mapping[str, Any]) -> str:
         ConfigError: The text is not a configuration.
     """
     expected_content = {**parse_mapping(text), **sections}
-    insert_offset = len(text := text.rstrip("\n") + "\n" if text else "")
+    text = text.rstrip("\n") + "\n" if text else ""
+    insert_offset = len(text)
     for key, value in sections.items():
         # The key's line, and the following lines that are indented or begin with a closing brace.
         old_match = re.search(rf"^{key}:.*\n(?:\n*[ \t}}].*\n)*", text, re.MULTILINE)
         start, end = old_match.span() if old_match else (insert_offset, insert_offset)
         line = to_flow_yaml({key: value})
-        text, insert_offset = text[:start] + line + text[end:], start + len(line)
+        text = text[:start] + line + text[end:]
+        insert_offset = start + len(line)
     with contextlib.suppress(ConfigError):
         if parse_mapping(text) == expected_content:
             return text

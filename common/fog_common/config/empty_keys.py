@@ -24,11 +24,11 @@ def empty_key_warnings(document: Document, meanings: Mapping[str, tuple[str, str
     Returns:
         The warnings by dotted key.
     """
-    return {
-        format_key_path(path): str(
-            document.error(path, f"this key has no value, which {effect}; what is meant? {choices}")
-        )
-        for path in document.blank_keys
-        for pattern, (effect, choices) in meanings.items()
-        if fnmatchcase(format_key_path(path), pattern)
-    }
+    warnings = {}
+    for path in document.blank_keys:
+        key = format_key_path(path)
+        for pattern, (effect, choices) in meanings.items():
+            if fnmatchcase(key, pattern):
+                error = document.error(path, f"this key has no value, which {effect}; what is meant? {choices}")
+                warnings[key] = str(error)
+    return warnings

@@ -25,7 +25,7 @@ import contextlib
 import copy
 import math
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from itertools import islice
 from pathlib import Path as FilePath
@@ -88,11 +88,10 @@ class Document:
         root = copy.deepcopy(self.root)
         section: Any = root
         for depth, part in enumerate(path):
-            can_descend = (
-                isinstance(section, list) and part < len(section)
-                if isinstance(part, int)
-                else isinstance(section, dict)
-            )
+            if isinstance(part, int):
+                can_descend = isinstance(section, list) and part < len(section)
+            else:
+                can_descend = isinstance(section, dict)
             if not can_descend:
                 raise ConfigError(
                     _escape_unprintable(
@@ -105,9 +104,8 @@ class Document:
             elif isinstance(section, dict) and section.get(part) is None:
                 section[part] = {}
             section = section[part]
-        first_added_path = next(
-            (path[:length] for length in range(1, len(path)) if path[:length] not in self.lines), path
-        )
+        enclosing_paths = (path[:length] for length in range(1, len(path)))
+        first_added_path = next((enclosing for enclosing in enclosing_paths if enclosing not in self.lines), path)
         number_literals = {
             key_path: text for key_path, text in self.number_literals.items() if key_path[: len(path)] != path
         }
@@ -145,15 +143,15 @@ class Document:
         The line is added too if the error is about a key of this document, as in `model.hidden must …`.
         """
         text = str(error)
-        if self.source and text.startswith(
-            tuple(f"{location}:" for location in (self.source, *self.override_options.values()))
-        ):
+        location_prefixes = tuple(f"{location}:" for location in (self.source, *self.override_options.values()))
+        if self.source and text.startswith(location_prefixes):
             return error
         key = re.match(r"[A-Za-z_][\w-]*(\[\d+\]|\.[\w-]+)*", text)
         path = error.key or (_parse_key_path(key[0]) if key else ())
         location = self._location_prefix(path) if path and path[0] in self.root else f"{self.source}: "
         located_error = ConfigError(f"{location}{text}") if self.source else error
-        located_error.key, located_error.others = path, tuple(map(self.add_location, error.others))
+        located_error.key = path
+        located_error.others = tuple(map(self.add_location, error.others))
         return located_error
 
     def _location_prefix(self, path: KeyPath) -> str:
@@ -162,7 +160,9 @@ class Document:
             if path[: len(key)] == key:
                 return f"{option}: "
         line = self.line(path)
-        return "" if not self.source else f"{self.source}: " if line is None else f"{self.source}:{line}: "
+        if not self.source:
+            return ""
+        return f"{self.source}: " if line is None else f"{self.source}:{line}: "
 
     def line(self, path: KeyPath) -> int | None:
         """Return the line of a key, or of the nearest enclosing key that is in the file."""
@@ -215,11 +215,12 @@ def read(path: str | FilePath) -> Document:
 
 def decode_text(raw: bytes | bytearray, source: str) -> str:
     """Decode a file in UTF-8, UTF-16 or Windows-1252. Raise ConfigError for anything else."""
-    utf16_encoding = (
-        "utf-16"
-        if raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-        else {0: "utf-16-be", 1: "utf-16-le"}.get(raw[:2].find(0))
-    )
+    if raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        utf16_encoding: str | None = "utf-16"
+    else:
+        # Without a byte order mark, UTF-16 shows by the zero byte in an ASCII first character.
+        zero_byte_index = raw[:2].find(0)
+        utf16_encoding = {0: "utf-16-be", 1: "utf-16-le"}.get(zero_byte_index)
     try:
         return raw.decode(utf16_encoding or "utf-8-sig")
     except UnicodeDecodeError as error:
@@ -227,7 +228,8 @@ def decode_text(raw: bytes | bytearray, source: str) -> str:
         if not utf16_encoding and raw.decode(errors="ignore").isascii():
             with contextlib.suppress(UnicodeDecodeError):
                 return raw.decode("cp1252")
-        line, byte = error.object[: error.start].count(10) + 1, error.object[error.start]
+        line = error.object[: error.start].count(b"\n") + 1
+        byte = error.object[error.start]
         raise ConfigError(
             f"{source}:{line}: not UTF-{16 if utf16_encoding else 8} text (byte {byte:#04x}); save the file as UTF-8"
         ) from None
@@ -248,7 +250,9 @@ def parse_assignment(text: str, option: str) -> tuple[str, Any]:
     try:
         return key, compose(f"{key}: {value}", option).root[key]
     except ConfigError as error:
-        raise ConfigError(f"{option}: {key}: {str(error).partition(': ')[2].removeprefix(f'{key}: ')}") from None
+        _, _, without_location = str(error).partition(": ")
+        reason = without_location.removeprefix(f"{key}: ")
+        raise ConfigError(f"{option}: {key}: {reason}") from None
 
 
 def format_key_path(path: KeyPath) -> str:
@@ -282,9 +286,8 @@ class _Composer:
         except yaml.MarkedYAMLError as error:
             mark = error.problem_mark or error.context_mark
             hint = "; indent with spaces, not tabs" if "character '\\t'" in str(error.problem) else ""
-            raise self._error(
-                mark, f"not YAML: {' '.join(str(error.problem or error.context).split())}{hint}"
-            ) from None
+            reason = " ".join(str(error.problem or error.context).split())
+            raise self._error(mark, f"not YAML: {reason}{hint}") from None
         except yaml.reader.ReaderError as error:
             line = text.count("\n", 0, error.position) + 1
             raise ConfigError(f"{self.source}:{line}: not text: character {error.character!r} is not allowed") from None
@@ -395,11 +398,9 @@ class _Composer:
         import yaml
 
         if isinstance(event, yaml.ScalarEvent):
-            return (
-                "nothing"
-                if event.implicit[0] and event.value in ("", "~", "null")
-                else f"the text {format_value(event.value)}"
-            )
+            if event.implicit[0] and event.value in ("", "~", "null"):
+                return "nothing"
+            return f"the text {format_value(event.value)}"
         return "a list" if isinstance(event, yaml.SequenceStartEvent) else "a mapping"
 
     def _error(self, mark: Any, text: str) -> ConfigError:
@@ -418,15 +419,10 @@ def _convert_value(document: Document, value: Any, type: type[T], path: KeyPath)
     if (too_deep_path := _find_too_deep_path(value)) is not None:
         raise document.error((*path, *too_deep_path), f"nested deeper than {MAX_VALUE_DEPTH} levels")
     if any(find_problems(value, type, path)):
-        value = coerce_scalars(
-            _rewrite_deprecated_keys(document, value, type, path), type, document.number_literals, path
-        )
-        raise_first(
-            [
-                document.error(problem_path, text)
-                for problem_path, text in islice(find_problems(value, type, path), MAX_EXTRA_ERRORS + 1)
-            ]
-        )
+        value = _rewrite_deprecated_keys(document, value, type, path)
+        value = coerce_scalars(value, type, document.number_literals, path)
+        problems = islice(find_problems(value, type, path), MAX_EXTRA_ERRORS + 1)
+        raise_first([document.error(problem_path, text) for problem_path, text in problems])
     try:
         return msgspec.convert(value, type)
     except msgspec.ValidationError as error:
@@ -457,20 +453,17 @@ def _rewrite_deprecated_keys(document: Document, value: Any, type: Any, path: Ke
             if isinstance(rewrite, str) and rewrite in section:
                 _fail(document, (*section_path, key), f"{rewrite} replaces this deprecated key; remove one of the two")
             try:
-                new_keys = (
-                    {rewrite: section.pop(key)} if isinstance(rewrite, str) else rewrite(section.pop(key), section)
-                )
+                old_value = section.pop(key)
+                new_keys = {rewrite: old_value} if isinstance(rewrite, str) else rewrite(old_value, section)
             except ValueError as error:
                 _fail(document, (*section_path, key), str(error))
             section.update(new_keys)
-            replacement = (
-                rewrite
-                if isinstance(rewrite, str)
-                else ", ".join(f"{name}: {_to_flow_yaml(item)}" for name, item in new_keys.items())
-            )
-            warn_operator(
-                str(document.error((*section_path, key), f"this key is deprecated; write `{replacement}` instead"))
-            )
+            if isinstance(rewrite, str):
+                replacement = rewrite
+            else:
+                replacement = ", ".join(f"{name}: {_to_flow_yaml(item)}" for name, item in new_keys.items())
+            warning = document.error((*section_path, key), f"this key is deprecated; write `{replacement}` instead")
+            warn_operator(str(warning))
     return value
 
 
@@ -498,18 +491,24 @@ def _find_too_deep_path(value: Any) -> KeyPath | None:
     level: list[tuple[KeyPath, Any]] = [((), value)]
     for _ in range(MAX_VALUE_DEPTH + 1):
         next_level: list[tuple[KeyPath, Any]] = []
-        for path, part in level:
-            children = (
-                part.items() if isinstance(part, dict) else enumerate(part) if isinstance(part, list | tuple) else ()
-            )
-            next_level += [
-                ((*path, key if isinstance(key, int) else str(key)) if len(path) < 2 else path, item)
-                for key, item in children
-            ]
+        for path, container in level:
+            children: Iterable[tuple[Any, Any]]
+            if isinstance(container, dict):
+                children = container.items()
+            elif isinstance(container, list | tuple):
+                children = enumerate(container)
+            else:
+                continue
+            for key, item in children:
+                child_path = path
+                if len(path) < 2:
+                    child_path = (*path, key if isinstance(key, int) else str(key))
+                next_level.append((child_path, item))
         if not next_level:
             return None
         level = next_level
-    return level[0][0]
+    too_deep_path, _ = level[0]
+    return too_deep_path
 
 
 def _fail(document: Document, path: KeyPath, text: str) -> NoReturn:

@@ -54,8 +54,8 @@ def coerce_scalars(value: Any, type: Any, number_literals: Mapping[KeyPath, str]
 def unknown_name_message(name: str, allowed: list[str], noun: str = "key") -> str:
     """Return a line such as "unknown key, did you mean 'rounds'? allowed: …" for a name that is not allowed."""
     close_matches = difflib.get_close_matches(name, allowed, n=1, cutoff=0.6)
-    hint = f", did you mean {close_matches[0]!r}?" if close_matches else "; "
-    return f"unknown {noun}{hint}{' ' if close_matches else ''}allowed: {', '.join(sorted(allowed)) or 'none'}"
+    hint = f", did you mean {close_matches[0]!r}? " if close_matches else "; "
+    return f"unknown {noun}{hint}allowed: {', '.join(sorted(allowed)) or 'none'}"
 
 
 def describe_type(type: Any) -> str:
@@ -73,7 +73,7 @@ def _find_problems(value: Any, type_info: kinds.Type, path: KeyPath) -> Iterator
     match type_info:
         case kinds.StructType(array_like=False, tag_field=None):
             if not isinstance(value, Mapping):
-                yield path, f"expected {_describe_type_info(type_info)}, got {_format_redacted_value(path, value)}"
+                yield path, _mismatch_message(value, type_info, path)
                 return
             fields = {field.encode_name: field for field in type_info.fields}
             for key, item in value.items():
@@ -86,16 +86,16 @@ def _find_problems(value: Any, type_info: kinds.Type, path: KeyPath) -> Iterator
                     yield path, f"key {name!r} is missing; expected {_describe_type_info(field.type)}"
         case kinds.DictType():
             if not isinstance(value, Mapping):
-                yield path, f"expected {_describe_type_info(type_info)}, got {_format_redacted_value(path, value)}"
+                yield path, _mismatch_message(value, type_info, path)
                 return
             for key, item in value.items():
                 if not _matches_type(key, type_info.key_type):
                     yield (*path, str(key)), f"as a key, expected {_describe_type_info(type_info.key_type)}"
                 yield from _find_problems(item, type_info.value_type, (*path, str(key)))
         case kinds.ListType() | kinds.VarTupleType() | kinds.SetType() | kinds.FrozenSetType():
-            size = len(value) if isinstance(value, list | tuple) else -1
+            size = len(value) if isinstance(value, list | tuple) else -1  # anything but a list fails the next check
             if size < (type_info.min_length or 0) or (type_info.max_length is not None and size > type_info.max_length):
-                yield path, f"expected {_describe_type_info(type_info)}, got {_format_redacted_value(path, value)}"
+                yield path, _mismatch_message(value, type_info, path)
                 return
             for index, item in enumerate(value):
                 yield from _find_problems(item, type_info.item_type, (*path, index))
@@ -104,27 +104,31 @@ def _find_problems(value: Any, type_info: kinds.Type, path: KeyPath) -> Iterator
         case kinds.UnionType():
             problems_by_option = [list(_find_problems(value, option, path)) for option in type_info.types]
             if all(problems_by_option):
-                # No member of the union fits. If just one has the right outer shape, so that its first problem is
-                # deeper down or a missing key, report that member's problems.
+                # No member of the union fits. If just one comes close, its problems say more than the union's would.
                 nested_problems = [
-                    option_problems
-                    for option_problems in problems_by_option
-                    if option_problems[0][0] != path or option_problems[0][1].startswith("key ")
+                    problems for problems in problems_by_option if _has_right_outer_shape(problems, path)
                 ]
-                yield from (
-                    nested_problems[0]
-                    if len(nested_problems) == 1
-                    else [
-                        (path, f"expected {_describe_type_info(type_info)}, got {_format_redacted_value(path, value)}")
-                    ]
-                )
+                if len(nested_problems) == 1:
+                    yield from nested_problems[0]
+                else:
+                    yield path, _mismatch_message(value, type_info, path)
         case kinds.AnyType():
             yield from _non_finite_problems(value, path)
         case kinds.Metadata() if not isinstance(type_info.type, kinds.StrType | kinds.IntType | kinds.FloatType):
             yield from _find_problems(value, type_info.type, path)
         case _:
             if not _matches_type(value, type_info):
-                yield path, f"expected {_describe_type_info(type_info)}, got {_format_redacted_value(path, value)}"
+                yield path, _mismatch_message(value, type_info, path)
+
+
+def _mismatch_message(value: Any, type_info: kinds.Type, path: KeyPath) -> str:
+    return f"expected {_describe_type_info(type_info)}, got {_format_redacted_value(path, value)}"
+
+
+def _has_right_outer_shape(problems: list[tuple[KeyPath, str]], path: KeyPath) -> bool:
+    """Whether the first problem of the value at `path` lies deeper down, or is only a missing key."""
+    problem_path, message = problems[0]
+    return problem_path != path or message.startswith("key ")
 
 
 def _coerce_scalars(value: Any, type_info: kinds.Type, number_literals: Mapping[KeyPath, str], path: KeyPath) -> Any:
@@ -158,14 +162,11 @@ def _coerce_scalars(value: Any, type_info: kinds.Type, number_literals: Mapping[
                 isinstance(option, kinds.IntType | kinds.FloatType) for option in type_info.types
             ):
                 return value  # a number that is out of range must not be accepted as text instead
-            return next(
-                (
-                    coerced
-                    for option in type_info.types
-                    if (coerced := _coerce_scalars(value, option, number_literals, path)) != value
-                ),
-                value,
-            )
+            for option in type_info.types:
+                coerced = _coerce_scalars(value, option, number_literals, path)
+                if coerced != value:
+                    return coerced
+            return value
         case kinds.Metadata(), _:
             return _coerce_scalars(value, type_info.type, number_literals, path)
         case _:
@@ -265,15 +266,11 @@ def _matches_type(value: Any, type_info: kinds.Type) -> bool:
 
 
 def _is_within_bounds(value: float, type_info: kinds.IntType | kinds.FloatType) -> bool:
-    meets_lower_bound = (type_info.gt is None or value > type_info.gt) and (
-        type_info.ge is None or value >= type_info.ge
-    )
-    meets_upper_bound = (type_info.lt is None or value < type_info.lt) and (
-        type_info.le is None or value <= type_info.le
-    )
     return (
-        meets_lower_bound
-        and meets_upper_bound
+        (type_info.gt is None or value > type_info.gt)
+        and (type_info.ge is None or value >= type_info.ge)
+        and (type_info.lt is None or value < type_info.lt)
+        and (type_info.le is None or value <= type_info.le)
         and (type_info.multiple_of is None or value % type_info.multiple_of == 0)
     )
 
@@ -284,9 +281,8 @@ def _describe_type_info(type_info: kinds.Type) -> str:
         case kinds.IntType() | kinds.FloatType():
             name = "an integer" if isinstance(type_info, kinds.IntType) else "a number"
             bounds = [(">", type_info.gt), ("≥", type_info.ge), ("<", type_info.lt), ("≤", type_info.le)]
-            return " ".join(
-                [name, " and ".join(f"{sign} {bound}" for sign, bound in bounds if bound is not None)]
-            ).strip()
+            bounds_text = " and ".join(f"{sign} {bound}" for sign, bound in bounds if bound is not None)
+            return f"{name} {bounds_text}".strip()
         case kinds.BoolType():
             return "true or false"
         case kinds.NoneType():
@@ -297,11 +293,9 @@ def _describe_type_info(type_info: kinds.Type) -> str:
             return f"one of {', '.join(str(option) for option in type_info.values)}"
         case kinds.StrType():
             if type_info.pattern is not None:
-                return (
-                    "1 to 32 of a-z, 0-9 and '-', beginning with a letter or digit"
-                    if "a-z0-9-]{0,31}" in type_info.pattern
-                    else f"text like {type_info.pattern}"
-                )
+                if "a-z0-9-]{0,31}" in type_info.pattern:  # the pattern of ids, such as the names of nodes
+                    return "1 to 32 of a-z, 0-9 and '-', beginning with a letter or digit"
+                return f"text like {type_info.pattern}"
             return "text that is not empty" if type_info.min_length else "text"
         case kinds.ListType() | kinds.VarTupleType() | kinds.SetType() | kinds.FrozenSetType():
             items = _describe_type_info(type_info.item_type)
@@ -323,11 +317,9 @@ def _format_redacted_value(path: KeyPath, value: Any) -> str:
     name = next((part for part in reversed(path) if isinstance(part, str)), "")
     if isinstance(value, str) and (name == "broker" or "://" in value):
         value = without_password(value)
-    return (
-        "a value that is not shown; put it in quotes"
-        if _SECRET_KEY_PATTERN.search(name) and value is not None
-        else format_value(value)
-    )
+    if _SECRET_KEY_PATTERN.search(name) and value is not None:
+        return "a value that is not shown; put it in quotes"
+    return format_value(value)
 
 
 def format_value(value: Any) -> str:

@@ -12,6 +12,7 @@ from fog_common.system.sysfs import read_int, read_string
 
 GAUGE_STUCK_TIMEOUT_S: Final = 600.0
 """If a discharging battery shows the same level for longer than this, its gauge is not trusted."""
+JOULES_PER_MICROAMP_HOUR_MICROVOLT: Final = 3600e-12
 
 
 class Battery:
@@ -27,7 +28,9 @@ class Battery:
 
     # What every energy reader declares: its name, how its values are labelled, the longest time between two readings,
     # and which part of the machine it measures.
-    name, source, period_s = "battery", "measured", 30.0
+    name = "battery"
+    source = "measured"
+    period_s = 30.0
     covers: SensorCoverage = "node"
 
     def __init__(self, folder: Path) -> None:
@@ -53,11 +56,10 @@ class Battery:
 
     def read_joules(self, now: float) -> float | None:
         """Return the joules supplied since this reader was created, or None while they cannot be measured."""
-        gauge, status = self._read_gauge(), read_string(self._folder / "status")
-        self.interval_open, self.failure_reason = (
-            False,
-            ON_MAINS if status in {"Charging", "Full", "Not charging", "Unknown"} else None,
-        )
+        gauge = self._read_gauge()
+        status = read_string(self._folder / "status")
+        self.interval_open = False
+        self.failure_reason = ON_MAINS if status in {"Charging", "Full", "Not charging", "Unknown"} else None
         if gauge is None or self._lowest_level is None or status != "Discharging":
             self._reset_baseline(gauge)
             return None
@@ -67,33 +69,38 @@ class Battery:
             self._joules += (self._lowest_level - level) * sum(self._joules_per_unit) / len(self._joules_per_unit)
             self._reset_baseline(gauge)
             return self._joules
-        self._unchanged_since = now if self._unchanged_since is None else self._unchanged_since
+        if self._unchanged_since is None:
+            self._unchanged_since = now
         if now - self._unchanged_since < GAUGE_STUCK_TIMEOUT_S:
             self.interval_open = True
             return self._joules
-        self._lowest_level, self._joules_per_unit, self.failure_reason = (
-            level,
-            [joules_per_unit],
-            "its gauge does not fall",
-        )
+        self._lowest_level = level
+        self._joules_per_unit = [joules_per_unit]
+        self.failure_reason = "its gauge does not fall"
         return None
 
     def _reset_baseline(self, gauge: tuple[int, float] | None) -> None:
         """Count from this reading on."""
-        self._lowest_level, self._joules_per_unit = (None, []) if gauge is None else (gauge[0], [gauge[1]])
+        if gauge is None:
+            self._lowest_level = None
+            self._joules_per_unit = []
+        else:
+            self._lowest_level, joules_per_unit = gauge
+            self._joules_per_unit = [joules_per_unit]
         self._unchanged_since = None
 
     def _read_gauge(self) -> tuple[int, float] | None:
         """Return the level and the joules that one unit of it is worth now, or None without a valid reading.
 
-        The level is `energy_now` in µWh, or `charge_now` in µAh, which is valued at `voltage_now` in µV.
+        The level is `energy_now` in µWh, or `charge_now` in µAh, which is valued at `voltage_now` in µV. One µWh is
+        worth as much as one µAh at one volt.
         """
         level = read_int(self._folder / ("charge_now" if self._reports_charge else "energy_now"))
         microvolts = read_int(self._folder / "voltage_now") if self._reports_charge else 1_000_000
         # The kernel reports these as C ints.
         if level is None or microvolts is None or not (0 <= level < 1 << 31 and 0 < microvolts < 1 << 31):
             return None
-        return level, microvolts * 3600e-12
+        return level, microvolts * JOULES_PER_MICROAMP_HOUR_MICROVOLT
 
 
 def battery_folder(root: Path) -> Path | None:

@@ -30,9 +30,8 @@ def modelled(
     if config.idle_w is None:
         return None
     model = config.power_model("edge")
-    return model.work_energy(max(cpu_seconds, 0.0), max(sent_bytes, 0.0), max(received_bytes, 0.0)) + EnergyBreakdown(
-        idle=model.board.idle_w * max(seconds, 0.0)
-    )
+    work = model.work_energy(max(cpu_seconds, 0.0), max(sent_bytes, 0.0), max(received_bytes, 0.0))
+    return work + EnergyBreakdown(idle=model.board.idle_w * max(seconds, 0.0))
 
 
 class Radio(Struct, frozen=True):
@@ -61,10 +60,10 @@ def radio(
     return Radio(send_j, receive_j, send_mbit_s * hardware.BYTES_PER_MBIT, receive_mbit_s * hardware.BYTES_PER_MBIT)
 
 
-def _without_states(new: hardware.Radio) -> Radio:
+def _to_deprecated_radio(new: hardware.Radio) -> Radio:
     return Radio(new.send_joules(1), new.receive_joules(1), new.send_bytes_s, new.receive_bytes_s)
 
 
-LTE: Final = _without_states(hardware.LTE)
-WIFI: Final = _without_states(hardware.WIFI)
-OLD_WIFI: Final = _without_states(hardware.OLD_WIFI)
+LTE: Final = _to_deprecated_radio(hardware.LTE)
+WIFI: Final = _to_deprecated_radio(hardware.WIFI)
+OLD_WIFI: Final = _to_deprecated_radio(hardware.OLD_WIFI)

@@ -20,7 +20,10 @@ class GuardedReader:
     """
 
     def __init__(self, reader: EnergyReader, wait_s: float) -> None:
-        self.name, self.source, self.covers, self.period_s = reader.name, reader.source, reader.covers, reader.period_s
+        self.name = reader.name
+        self.source = reader.source
+        self.covers = reader.covers
+        self.period_s = reader.period_s
         self.interval_open = False
         self.failure_reason: str | None = None
         self.answered_late = False
@@ -41,11 +44,9 @@ class GuardedReader:
             # held it open in turn would never let it end.
             self.interval_open = self.covers != "cards"
         else:
-            self._total_j, self.failure_reason, self.interval_open = (
-                result.value,
-                result.failure,
-                result.value is not None and self._reader.interval_open,
-            )
+            self._total_j = result.value
+            self.failure_reason = result.failure
+            self.interval_open = result.value is not None and self._reader.interval_open
         self.answered_late = not self.started_reading and result is not None and result.value is not None
         return self._total_j
 
@@ -54,10 +55,14 @@ class GuardedReader:
         total = self._reader.read_joules(now)
         if total is None:
             raise NoReading(self._reader.failure_reason or NO_READING)
-        if not math.isfinite(total) or (
-            last_reading is not None
-            and not 0 <= total - last_reading[1] <= MAX_PLAUSIBLE_W * (now - last_reading[0] + 1.0)
-        ):
+        if not math.isfinite(total):
             raise NoReading(IMPLAUSIBLE)
-        self._last_reading = last_reading if self._reader.interval_open and last_reading is not None else (now, total)
+        if last_reading is not None:
+            last_read_at, last_total = last_reading
+            if not 0 <= total - last_total <= MAX_PLAUSIBLE_W * (now - last_read_at + 1.0):
+                raise NoReading(IMPLAUSIBLE)
+        if self._reader.interval_open and last_reading is not None:
+            self._last_reading = last_reading
+        else:
+            self._last_reading = (now, total)
         return total

@@ -55,15 +55,15 @@ class Radio(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
         `seconds` is how long the transfer takes. By default it follows from the typical rate.
         """
-        return size_bytes * self.send_j + self.connected_w * (
-            size_bytes / self.send_bytes_s if seconds is None else seconds
-        )
+        if seconds is None:
+            seconds = size_bytes / self.send_bytes_s
+        return size_bytes * self.send_j + self.connected_w * seconds
 
     def receive_joules(self, size_bytes: float, seconds: float | None = None) -> float:
         """Return the joules of receiving, without the tail. `seconds` has the same meaning as in `send_joules`."""
-        return size_bytes * self.receive_j + self.connected_w * (
-            size_bytes / self.receive_bytes_s if seconds is None else seconds
-        )
+        if seconds is None:
+            seconds = size_bytes / self.receive_bytes_s
+        return size_bytes * self.receive_j + self.connected_w * seconds
 
     def transfer_joules(self, sent_bytes: float, received_bytes: float) -> float:
         """Return the joules of sending and receiving at the typical rates, without the tail."""

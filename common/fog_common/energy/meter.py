@@ -51,7 +51,8 @@ class EnergyMeter:
             tier: The kind of node, such as `edge` or `cloud`, which selects the default board of the model.
             wait_s: The longest wait for a sensor. A slower reading is counted at a later sample.
         """
-        self.config, self.wait_s = config, wait_s
+        self.config = config
+        self.wait_s = wait_s
         self._model = config.power_model(tier)
         self._tail = RadioTail(self._model.radio)
         """Estimates the energy with which the radio wakes up, and stays awake after each transfer (its tail)."""
@@ -94,11 +95,9 @@ class EnergyMeter:
             for name, reason in self.sensor_failures.items()
             if reason != ON_MAINS
         ]
-        return (
-            f"energy is {self.source or 'unknown'}, because {' and '.join(faults)}; see `fogctl docs energy`"
-            if faults
-            else None
-        )
+        if not faults:
+            return None
+        return f"energy is {self.source or 'unknown'}, because {' and '.join(faults)}; see `fogctl docs energy`"
 
     @property
     def period_s(self) -> float:
@@ -149,25 +148,29 @@ class EnergyMeter:
             for reader, total in totals:
                 self._take_reader_delta(reader, total)
             return self.joules
-        seconds = max(0.0, end[0] - start[0])
-        breakdown = self._model_interval(start[0], seconds, list(map(_counter_delta, start[1:], end[1:])))
-        interval_j, has_energy, board_measured = 0.0, False, False
+        started_at, *start_counters = start
+        ended_at, *end_counters = end
+        seconds = max(0.0, ended_at - started_at)
+        breakdown = self._model_interval(started_at, seconds, list(map(_counter_delta, start_counters, end_counters)))
+        interval_j = 0.0
+        has_energy = False
+        board_measured = False
         for reader, total in totals:
             delta_j = self._take_reader_delta(reader, total)
-            if delta_j is not None:
-                is_gpu_reader = reader.covers == "cards"
-                self._add_joules(
-                    reader.source,
-                    delta_j,
-                    EnergyBreakdown(compute=1.0)
-                    if is_gpu_reader
-                    else breakdown and breakdown.scale_to_measurement(delta_j),
-                )
-                interval_j, has_energy = interval_j + delta_j, True
-                board_measured = board_measured or not is_gpu_reader
+            if delta_j is None:
+                continue
+            if reader.covers == "cards":
+                self._add_joules(reader.source, delta_j, EnergyBreakdown(compute=1.0))
+            else:
+                scaled_breakdown = None if breakdown is None else breakdown.scale_to_measurement(delta_j)
+                self._add_joules(reader.source, delta_j, scaled_breakdown)
+                board_measured = True
+            interval_j += delta_j
+            has_energy = True
         if not board_measured and breakdown is not None:
             self._add_joules("modelled", breakdown.total, breakdown)
-            interval_j, has_energy = interval_j + breakdown.total, True
+            interval_j += breakdown.total
+            has_energy = True
         self.watts = interval_j / seconds if has_energy and seconds > 0 else None
         return self.joules
 
@@ -203,12 +206,10 @@ class EnergyMeter:
             if total is not None and (name in self._last_totals or name not in self._counted_at):
                 self._counted_at[name] = now
                 self._failed_readers.pop(name, None)
-            elif (
-                total is None
-                and reader.failure_reason
-                and now - self._counted_at.setdefault(name, -inf) >= SENSOR_FAILURE_TIMEOUT_S
-            ):
-                self._failed_readers[name] = reader.failure_reason
+            elif total is None and reader.failure_reason:
+                last_counted_at = self._counted_at.setdefault(name, -inf)
+                if now - last_counted_at >= SENSOR_FAILURE_TIMEOUT_S:
+                    self._failed_readers[name] = reader.failure_reason
 
     def _model_interval(self, since: float, seconds: float, deltas: list[float]) -> EnergyBreakdown | None:
         """Estimate the joules of an interval, or return None without a model.
@@ -218,25 +219,28 @@ class EnergyMeter:
         """
         if self.config.reader == "none" or self.config.idle_w is None:
             return None
-        model, tail_j = self._model, self._tail.joules(since)
-        on_air_s = (deltas[1] + deltas[4]) / model.radio.send_bytes_s + (
-            deltas[2] + deltas[5]
-        ) / model.radio.receive_bytes_s
+        workers_cpu_s, workers_sent_bytes, workers_received_bytes = deltas[:3]
+        agent_cpu_s, agent_sent_bytes, agent_received_bytes = deltas[3:]
+        model = self._model
+        tail_before_j = self._tail.joules(since)
+        sending_s = (workers_sent_bytes + agent_sent_bytes) / model.radio.send_bytes_s
+        receiving_s = (workers_received_bytes + agent_received_bytes) / model.radio.receive_bytes_s
+        on_air_s = sending_s + receiving_s
         if on_air_s:
             self._tail.record_transfer(since, since + min(on_air_s, seconds))
-        idle_j = model.board.idle_w * seconds + model.work_energy(*deltas[3:]).work
-        return model.work_energy(*deltas[:3]) + EnergyBreakdown(
-            idle=idle_j, tail=max(0.0, self._tail.joules(since + seconds) - tail_j)
-        )
+        agent_j = model.work_energy(agent_cpu_s, agent_sent_bytes, agent_received_bytes).work
+        idle_j = model.board.idle_w * seconds + agent_j
+        workers_energy = model.work_energy(workers_cpu_s, workers_sent_bytes, workers_received_bytes)
+        tail_j = max(0.0, self._tail.joules(since + seconds) - tail_before_j)
+        return workers_energy + EnergyBreakdown(idle=idle_j, tail=tail_j)
 
     def _add_joules(self, source: str, delta_j: float, breakdown: EnergyBreakdown | None) -> None:
         """Add joules to a source, and split them among the uses in the proportions of `breakdown`."""
         self._joules[source] = self._joules.get(source, 0.0) + delta_j
-        ratio_by_use = (
-            {use: getattr(breakdown, use) / breakdown.total for use in ENERGY_USES}
-            if breakdown is not None and breakdown.total > 0
-            else {UNKNOWN_USE: 1.0}
-        )
+        if breakdown is not None and breakdown.total > 0:
+            ratio_by_use = {use: getattr(breakdown, use) / breakdown.total for use in ENERGY_USES}
+        else:
+            ratio_by_use = {UNKNOWN_USE: 1.0}
         for use, ratio in ratio_by_use.items():
             if not ratio:
                 continue

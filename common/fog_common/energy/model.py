@@ -105,10 +105,11 @@ class EnergyBreakdown(Struct):
         """
         idle_and_tail_j = min(measured_j, self.idle + self.tail)
         idle_scale = idle_and_tail_j / (self.idle + self.tail) if idle_and_tail_j else 0.0
-        work = self if self.work else EnergyBreakdown(compute=1.0)
-        compute, send, receive = (
-            (measured_j - idle_and_tail_j) * (part / work.work) for part in (work.compute, work.send, work.receive)
-        )
+        work_j = measured_j - idle_and_tail_j
+        proportions = self if self.work else EnergyBreakdown(compute=1.0)
+        compute = work_j * (proportions.compute / proportions.work)
+        send = work_j * (proportions.send / proportions.work)
+        receive = work_j * (proportions.receive / proportions.work)
         return EnergyBreakdown(self.idle * idle_scale, compute, send, receive, self.tail * idle_scale)
 
 

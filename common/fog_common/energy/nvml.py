@@ -38,12 +38,16 @@ class Nvml:
 
     # What every energy reader declares. `period_s` is the longest time between two readings, `interval_open` would mean
     # that a reading is not final yet, and "cards" says that only the GPUs are measured.
-    name, source, period_s, interval_open = "nvml", "measured", 1.0, False
+    name = "nvml"
+    source = "measured"
+    period_s = 1.0
+    interval_open = False
     failure_reason: str | None = None
     covers: SensorCoverage = "cards"
 
     def __init__(self, library: str) -> None:
-        self._library, self._failure_count = library, 0
+        self._library = library
+        self._failure_count = 0
         self._start_child()
 
     @classmethod
@@ -83,9 +87,10 @@ class Nvml:
             stderr=subprocess.DEVNULL,
             env=child_environment(),
         )
-        self._child_exited, self.failure_reason = False, None
+        self._child_exited = False
+        self.failure_reason = None
         self._finaliser = weakref.finalize(self, _kill_child, self._child)
-        self.period_s = self._read_reply() or self.period_s
+        self.period_s = self._read_reply() or self.period_s  # the child's first line is its sampling period
 
     def _read_reply(self) -> float | None:
         assert self._child.stdout is not None
@@ -93,10 +98,13 @@ class Nvml:
             return None if line == UNKNOWN else float(line)
         code = self._child.wait()
         self._finaliser()
-        self._child_exited, self.failure_reason = (
-            True,
-            "NVIDIA's library hangs" if code == -signal.SIGALRM else "NVIDIA's library crashes" if code else None,
-        )
+        self._child_exited = True
+        if code == -signal.SIGALRM:
+            self.failure_reason = "NVIDIA's library hangs"
+        elif code:
+            self.failure_reason = "NVIDIA's library crashes"
+        else:
+            self.failure_reason = None
         return None
 
 
@@ -117,10 +125,12 @@ class NvmlDevices:
     """
 
     def __init__(self, library: ctypes.CDLL, devices: list[ctypes.c_void_p]) -> None:
-        self._library, self._devices = library, devices
+        self._library = library
+        self._devices = devices
         self._initial_joules = [self._read_energy(device) for device in devices]
         self._power_integrator = PowerIntegrator(self._read_watts)
-        self.period_s = 1.0 if None in self._initial_joules else 30.0
+        self._integrates_power = None in self._initial_joules
+        self.period_s = 1.0 if self._integrates_power else 30.0
 
     @classmethod
     def open(cls, library: str) -> Self | None:
@@ -133,19 +143,18 @@ class NvmlDevices:
             count = ctypes.c_uint(0)
             if nvml.nvmlInit_v2() or nvml.nvmlDeviceGetCount_v2(ctypes.byref(count)):
                 return None
-            devices = [ctypes.c_void_p() for _ in range(min(count.value, 256))]
-            devices = [
-                device
-                for i, device in enumerate(devices)
-                if nvml.nvmlDeviceGetHandleByIndex_v2(ctypes.c_uint(i), ctypes.byref(device)) == 0
-            ]
+            devices = []
+            for index in range(min(count.value, 256)):
+                device = ctypes.c_void_p()
+                if nvml.nvmlDeviceGetHandleByIndex_v2(ctypes.c_uint(index), ctypes.byref(device)) == 0:
+                    devices.append(device)
             devices = [device for device in devices if cls(nvml, [device]).read_joules(0.0) is not None]
         except (OSError, AttributeError):
             return None
         return cls(nvml, devices) if devices else None
 
     def read_joules(self, now: float) -> float | None:
-        if self.period_s == 1.0:
+        if self._integrates_power:
             return self._power_integrator.read_joules(now)
         total = 0.0
         for device, initial_j in zip(self._devices, self._initial_joules, strict=True):
@@ -156,20 +165,18 @@ class NvmlDevices:
         return total
 
     def _read_energy(self, device: ctypes.c_void_p) -> float | None:
-        value = ctypes.c_ulonglong(0)
-        return (
-            value.value / 1e3
-            if self._library.nvmlDeviceGetTotalEnergyConsumption(device, ctypes.byref(value)) == 0
-            else None
-        )
+        millijoules = ctypes.c_ulonglong(0)
+        if self._library.nvmlDeviceGetTotalEnergyConsumption(device, ctypes.byref(millijoules)) != 0:
+            return None
+        return millijoules.value / 1e3
 
     def _read_watts(self) -> float | None:
         total = 0.0
         for device in self._devices:
-            value = ctypes.c_uint(0)
-            if self._library.nvmlDeviceGetPowerUsage(device, ctypes.byref(value)):
+            milliwatts = ctypes.c_uint(0)
+            if self._library.nvmlDeviceGetPowerUsage(device, ctypes.byref(milliwatts)):
                 return None
-            total += value.value / 1e3
+            total += milliwatts.value / 1e3
         return total
 
 

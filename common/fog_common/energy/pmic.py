@@ -30,12 +30,17 @@ class Pmic(PowerIntegrator):
     "fitted" instead of "measured".
     """
 
-    name, source, period_s = "pmic", "fitted", 5.0
+    name = "pmic"
+    source = "fitted"
+    period_s = 5.0
 
     def __init__(self, fit: PmicFit, run: Callable[[], str]) -> None:
         super().__init__(self.read_watts)
-        self._fit, self._run_command, self._failure_count = fit, run, 0
+        self._fit = fit
+        self._run_command = run
+        self._failure_count = 0
         self._failure: str | None = None
+        """What to report if the last run of `vcgencmd` gave no reading. It is repeated while runs are skipped."""
 
     @classmethod
     def detect(cls, config: EnergyConfig, root: Path, run: Callable[[], str] | None = None) -> Self | None:
@@ -55,13 +60,16 @@ class Pmic(PowerIntegrator):
     def read_watts(self) -> float | None:
         if self._failure_count < 3 or self._failure_count % RETRY_EVERY == 0:
             try:
-                rails, self._failure = total_rail_watts(self._run_command()), "vcgencmd prints no rails"
+                rail_watts = total_rail_watts(self._run_command())
+                self._failure = "vcgencmd prints no rails"
             except OSError as error:
-                rails, self._failure = None, f"vcgencmd fails: {error}"
-            if rails is not None:
+                rail_watts = None
+                self._failure = f"vcgencmd fails: {error}"
+            if rail_watts is not None:
                 self._failure_count = 0
-                return self._fit.slope * rails + self._fit.offset_w
-        self._failure_count, self.failure_reason = self._failure_count + 1, self._failure
+                return self._fit.slope * rail_watts + self._fit.offset_w
+        self._failure_count += 1
+        self.failure_reason = self._failure
         return None
 
 
@@ -93,7 +101,7 @@ def run_vcgencmd() -> str:
     except subprocess.TimeoutExpired:
         raise OSError("no answer within 2 s") from None
     if process.returncode:
-        raise OSError(
-            (process.stderr.strip() or process.stdout.strip()).partition("\n")[0] or f"exit code {process.returncode}"
-        )
+        output = process.stderr.strip() or process.stdout.strip()
+        first_line, _, _ = output.partition("\n")
+        raise OSError(first_line or f"exit code {process.returncode}")
     return process.stdout

@@ -19,7 +19,8 @@ class RadioTail:
 
     def record_transfer(self, now: float, until: float) -> None:
         """Record a transfer that lasts from `now` to `until`."""
-        last_transfer_end, radio = self._last_transfer_end, self._radio
+        last_transfer_end = self._last_transfer_end
+        radio = self._radio
         if not (radio.tail_w or radio.promotion_j):
             return
         asleep = last_transfer_end is None or now > last_transfer_end + radio.tail_s

@@ -22,7 +22,10 @@ class Rapl:
 
     # What every energy reader declares. `period_s` is the longest time between two readings, `interval_open` would mean
     # that a reading is not final yet, and "board" says that GPUs are not included.
-    name, source, period_s, interval_open = "rapl", "measured", 30.0, False
+    name = "rapl"
+    source = "measured"
+    period_s = 30.0
+    interval_open = False
     failure_reason: str | None = None
     covers: SensorCoverage = "board"
 
@@ -49,7 +52,10 @@ class Rapl:
             if reading is None or last is None or (reading < last and not counter_range):
                 self._last_readings = readings
                 return None
-            delta_uj += reading - last if reading >= last else reading + (counter_range or 0.0) - last
+            if reading >= last:
+                delta_uj += reading - last
+            else:  # the counter has wrapped around
+                delta_uj += reading + (counter_range or 0.0) - last
         self._last_readings = readings
         self._joules += delta_uj / 1e6
         return self._joules

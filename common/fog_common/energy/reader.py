@@ -84,20 +84,25 @@ class PowerIntegrator:
 
     def probe(self) -> Self:
         """Take a test reading, which is not counted, and return this reader. Raise NoReading if the reading fails."""
-        total, self._last_reading = self.read_joules(0.0), None
+        total = self.read_joules(0.0)
+        self._last_reading = None
         if total is None:
             raise NoReading(self.failure_reason or NO_READING)
         return self
 
     def read_joules(self, now: float) -> float | None:
-        last_reading, self._last_reading, self.failure_reason = self._last_reading, None, None
+        last_reading, self._last_reading = self._last_reading, None
+        self.failure_reason = None
         watts = self._read_watts()
         if watts is None:
             return None
         if not 0 <= watts <= MAX_PLAUSIBLE_W:
             self.failure_reason = IMPLAUSIBLE
             return None
-        if last_reading is not None and 0 <= now - last_reading[0] <= MAX_GAP_S:
-            self._joules += (now - last_reading[0]) * (watts + last_reading[1]) / 2
+        if last_reading is not None:
+            last_read_at, last_watts = last_reading
+            gap_s = now - last_read_at
+            if 0 <= gap_s <= MAX_GAP_S:
+                self._joules += gap_s * (watts + last_watts) / 2
         self._last_reading = (now, watts)
         return self._joules

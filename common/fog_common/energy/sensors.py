@@ -54,7 +54,9 @@ class SensorDiscovery:
     def __init__(self, config: EnergyConfig, root: Path, wait_s: float) -> None:
         """Start the detection, waiting at most `wait_s` for each sensor. Raise ConfigError for an unknown reader."""
         check_reader(config.reader)
-        self._config, self._root, self._wait_s = config, root, wait_s
+        self._config = config
+        self._root = root
+        self._wait_s = wait_s
         self._pending_probes: dict[str, GuardedCaller[EnergyReader]] = {
             name: GuardedCaller(name, wait_s, keep_late_result=True)
             for name in SENSORS
@@ -99,12 +101,18 @@ class SensorDiscovery:
         """Choose among the detected readers, and forget the sensors that the choice makes redundant."""
         selected: list[EnergyReader] = []
         for name, sensor in SENSORS.items():
-            if any(
-                reader.covers == "node" or (reader.covers == "cards") == (sensor.covers == "cards")
-                for reader in selected
-            ):
+            if any(_overlaps(reader, sensor) for reader in selected):
                 for table in (self._pending_probes, self._detected_readers, self.failures):
                     table.pop(name, None)
             elif name in self._detected_readers:
                 selected.append(self._detected_readers[name])
         return selected
+
+
+def _overlaps(selected_reader: EnergyReader, sensor: type[Sensor]) -> bool:
+    """Whether the sensor would count energy that the selected reader already counts."""
+    if selected_reader.covers == "node":
+        return True
+    reader_measures_gpus = selected_reader.covers == "cards"
+    sensor_measures_gpus = sensor.covers == "cards"
+    return reader_measures_gpus == sensor_measures_gpus

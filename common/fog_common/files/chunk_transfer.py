@@ -58,22 +58,21 @@ class OutgoingChunk:
         self, now: float, query: ChunkQuery, content: bytes, incarnation: int, max_payload_bytes: int, sealed: bool
     ) -> None:
         """`max_payload_bytes` is the largest message that the sender's broker takes, or 0 if there is no limit."""
-        self.query, self.size_bytes = query, len(content)
+        self.query = query
+        self.size_bytes = len(content)
         self.last_received_at = now
         self.sent_bytes = 0
         """The bytes of all frames sent, including retransmissions."""
-        blobs, digest = MemoryBlobs(), stored_file(content).digest
+        blobs = MemoryBlobs()
+        digest = stored_file(content).digest
         blobs.put(digest, content)
-        limits = _LIMITS.for_max_payload(
-            min_known_limit(_LIMITS.chunk_bytes, max_payload_bytes, query.max_payload_bytes)
-        )
+        payload_limit = min_known_limit(_LIMITS.chunk_bytes, max_payload_bytes, query.max_payload_bytes)
+        limits = _LIMITS.for_max_payload(payload_limit)
         self._endpoint = Endpoint(_LOCAL, topics.FILES, topics.FILES, incarnation, blobs, limits)
-        self._endpoint.send(
-            now,
-            _PEER,
-            MessageContent("", "", _message_body(query, sealed), (BlobMeta(digest, len(content)),)),
-            query.request_id,
+        message = MessageContent(
+            sender="", to="", body=_message_body(query, sealed), blobs=(BlobMeta(digest, len(content)),)
         )
+        self._endpoint.send(now, _PEER, message, query.request_id)
         self._blobs = blobs
 
     @property
@@ -81,7 +80,8 @@ class OutgoingChunk:
         return not self._endpoint.is_pending(self.query.request_id)
 
     def on_frame(self, now: float, payload: bytes) -> None:
-        if not self._endpoint.on_frame(now, _ROUTE, payload):
+        drop_reason = self._endpoint.on_frame(now, _ROUTE, payload)
+        if not drop_reason:
             self.last_received_at = now
 
     def on_repeated_query(self, now: float) -> None:
@@ -111,26 +111,33 @@ class IncomingChunk:
         self.requested_at = self.progress_at = now
         self._blobs = MemoryBlobs()
         self._endpoint = Endpoint(
-            _LOCAL, topics.FILES, topics.FILES, query.request_id, self._blobs, _LIMITS, {_PEER.node: _PEER}.get
+            _LOCAL,
+            topics.FILES,
+            topics.FILES,
+            query.request_id,
+            self._blobs,
+            _LIMITS,
+            address_of={_PEER.node: _PEER}.get,
         )
 
     def on_frame(self, now: float, payload: bytes) -> ReceivedChunk | None:
         """Handle a frame, and return the chunk if it is now complete."""
-        endpoint, chunk = self._endpoint, None
+        endpoint = self._endpoint
+        chunk = None
         received_before = endpoint.received_bytes(_PEER.node)
         endpoint.on_frame(now, _ROUTE, payload)
         if endpoint.received_bytes(_PEER.node) > received_before:
             self.progress_at = now
-        for message in (output.message for output in endpoint.take_arrivals() if isinstance(output, MessageArrived)):
+        for arrival in endpoint.take_arrivals():
+            if not isinstance(arrival, MessageArrived):
+                continue
+            message = arrival.message
             endpoint.accept(message)
             blobs = message.content.blobs
-            sealed = message.content.body == _message_body(self.query, True)
+            sealed = message.content.body == _message_body(self.query, sealed=True)
             max_bytes = self.query.length + (MAX_ENVELOPE_OVERHEAD_BYTES if sealed else 0)
-            if (
-                message.content.body == _message_body(self.query, sealed)
-                and len(blobs) == 1
-                and 0 < blobs[0].size <= max_bytes
-            ):
+            answers_query = message.content.body == _message_body(self.query, sealed)
+            if answers_query and len(blobs) == 1 and 0 < blobs[0].size <= max_bytes:
                 chunk = ReceivedChunk(self._blobs[blobs[0].digest], sealed)
         self._blobs.clear()
         return chunk

@@ -18,7 +18,8 @@ class DigestCheck:
     """The verification of one file. Call `step` until it returns a verdict."""
 
     def __init__(self, store: FileStore, name: str) -> None:
-        self._store, self.name = store, name
+        self._store = store
+        self.name = name
         self._hash = blake3()
         self.read_bytes = 0
 
@@ -33,4 +34,6 @@ class DigestCheck:
             return False
         self._hash.update(content)
         self.read_bytes += len(content)
-        return None if len(content) == STEP_BYTES else self._hash.hexdigest() == digest_from_name(self.name)
+        if len(content) == STEP_BYTES:
+            return None
+        return self._hash.hexdigest() == digest_from_name(self.name)

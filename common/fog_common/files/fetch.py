@@ -86,7 +86,10 @@ class FileFetch:
             check_first: Whether the file should already be there, so that its absence counts as damage.
             policy: Which chunks are accepted, and how sealed ones are handled.
         """
-        self._store, self.file, self._sender, self._policy = store, file, sender, policy
+        self._store = store
+        self.file = file
+        self._sender = sender
+        self._policy = policy
         self._partial_name = partial_name(file.digest)
         self.max_payload_bytes = 0
         """The payload limit that is passed on in each `ChunkQuery`. The owner sets it."""
@@ -109,16 +112,18 @@ class FileFetch:
         """Whether an existing file of this name failed its check and was deleted."""
         self.awaits_unsealing = False
         """Whether the fetch is paused until the owner has had the spool decrypted and calls `on_unsealed`."""
-        self._spooled_bytes, self._max_chunk_s = 0, MAX_CHUNK_S
-        self._digest_check = (
-            DigestCheck(store, file.digest) if check_first or store.size(file.digest) is not None else None
-        )
+        self._spooled_bytes = 0
+        self._max_chunk_s = MAX_CHUNK_S
+        self._digest_check: DigestCheck | None = None
+        if check_first or store.size(file.digest) is not None:
+            self._digest_check = DigestCheck(store, file.digest)
         self._chunk: IncomingChunk | None = None
         self._chunk_bytes = FIRST_CHUNK_BYTES
         self._request_id = 0
         self._stall_timeout_s = STALL_TIMEOUT_S
-        self._next_timer_at = self._next_request_at = now
-        """`_next_request_at` is the time from which the rate limit allows the next request."""
+        self._next_timer_at = now
+        self._next_request_at = now
+        """The time from which the rate limit allows the next request."""
         self._outbox: list[bytes] = []
 
     @property
@@ -170,24 +175,25 @@ class FileFetch:
 
     def on_frame(self, now: float, payload: bytes) -> None:
         """Handle any payload from the sender. Raises WireError if it is malformed."""
-        chunk, message = self._chunk, chunks.decode(payload)
+        chunk = self._chunk
+        message = chunks.decode(payload)
         if chunk is None or self.ended:
             return
-        if message is not None:
+        if message is not None:  # a control message; None means a frame of the chunk itself
             if isinstance(message, ChunkRefusal) and message.request_id == chunk.query.request_id:
                 self.error = REFUSAL_MESSAGES[message.reason].format(self._sender)
             return
         received_chunk = chunk.on_frame(now, payload)
         self._outbox += chunk.take_frames()
         if received_chunk is not None or chunk.progress_at > max(self.progress_at, chunk.requested_at):
-            self.progress_at, self._next_timer_at = now, now + RETRY_S
+            self.progress_at = now
+            self._next_timer_at = now + RETRY_S
         if received_chunk is not None:
             self.received_bytes += len(received_chunk.content)
             self._adapt_chunk_size(len(received_chunk.content), now - chunk.requested_at)
             if self.max_bytes_per_s:
-                self._next_request_at = (
-                    chunk.requested_at + IP_OVERHEAD * len(received_chunk.content) / self.max_bytes_per_s
-                )
+                min_interval_s = IP_OVERHEAD * len(received_chunk.content) / self.max_bytes_per_s
+                self._next_request_at = chunk.requested_at + min_interval_s
             try:
                 if self._check_disk_space():  # others write to the same disk
                     self._store_chunk(chunk.query.offset, received_chunk)
@@ -217,11 +223,13 @@ class FileFetch:
         max_growth = 4 * self._target_chunk_s / TARGET_CHUNK_S
         wanted_bytes = min(bytes_per_s * self._target_chunk_s, max_growth * self._chunk_bytes, MAX_CHUNK_BYTES)
         self._chunk_bytes = int(max(MIN_CHUNK_BYTES, wanted_bytes))
-        self._stall_timeout_s, self.stalled = STALL_TIMEOUT_S, False
+        self._stall_timeout_s = STALL_TIMEOUT_S
+        self.stalled = False
 
     def _store_chunk(self, offset: int, chunk: ReceivedChunk) -> None:
         """Append a chunk to the partial file or the spool. Raises WireError if the policy does not allow it."""
-        policy, digest = self._policy, self.file.digest
+        policy = self._policy
+        digest = self.file.digest
         if not chunk.sealed:
             if not policy.allow_plaintext or self._spooled_bytes:
                 raise WireError(
@@ -240,11 +248,12 @@ class FileFetch:
         self.stored_bytes = (self._store.size(self._partial_name) or 0) + self._spooled_bytes
         if not self._check_disk_space():
             return
-        if (
+        has_spool_of_earlier_attempt = (
             self._policy.spool_sealed
             and not self._spooled_bytes
             and self._store.size(spool_name(self.file.digest)) is not None
-        ):
+        )
+        if has_spool_of_earlier_attempt:
             self.awaits_unsealing = True
             return
         if not self.file.size_bytes:
@@ -267,23 +276,23 @@ class FileFetch:
     def _advance(self, now: float) -> None:
         """Request the next chunk, wait for the spool to be decrypted, or begin the final verification."""
         self.stored_bytes = (self._store.size(self._partial_name) or 0) + self._spooled_bytes
-        if self._spooled_bytes >= SPOOL_THRESHOLD_BYTES or (
-            self._spooled_bytes and self.stored_bytes >= self.file.size_bytes
-        ):
-            self._chunk, self.awaits_unsealing = None, True
+        has_all_bytes = self.stored_bytes >= self.file.size_bytes
+        if self._spooled_bytes >= SPOOL_THRESHOLD_BYTES or (self._spooled_bytes and has_all_bytes):
+            self._chunk = None
+            self.awaits_unsealing = True
             return
-        if self.stored_bytes >= self.file.size_bytes:
+        if has_all_bytes:
             self._chunk = None
             self._digest_check = DigestCheck(self._store, self._partial_name)
             self._next_timer_at = now
             return
         if now < self._next_request_at:
-            self._chunk, self._next_timer_at = None, self._next_request_at
+            self._chunk = None
+            self._next_timer_at = self._next_request_at
             return
         if self.max_bytes_per_s:
-            self._chunk_bytes = max(
-                MIN_CHUNK_BYTES, min(self._chunk_bytes, int(self.max_bytes_per_s * self._target_chunk_s))
-            )
+            rate_limited_bytes = int(self.max_bytes_per_s * self._target_chunk_s)
+            self._chunk_bytes = max(MIN_CHUNK_BYTES, min(self._chunk_bytes, rate_limited_bytes))
         self._request_id = next_serial(now, self._request_id)
         query = ChunkQuery(
             self._request_id, self.file.digest, self.stored_bytes, self._chunk_bytes, self.max_payload_bytes
@@ -313,7 +322,8 @@ class FileFetch:
         else:
             if check.name == self._partial_name:
                 self._store.rename(self._partial_name, self.file.digest)
-            self.done, self.stored_bytes = True, self.file.size_bytes
+            self.done = True
+            self.stored_bytes = self.file.size_bytes
 
     def _fail_on_write_error(self, error: OSError) -> None:
         self.error = describe_write_error(error)
