@@ -1,6 +1,8 @@
 """Evaluation of a job with `adaptation`, in which each node fine-tunes the final model before it evaluates it.
 
-The results become metrics of the job's last round. A *slot* is the numbered share of the data that one node holds.
+A node does so once for each number of fine-tuning steps in the job, and the results become metrics of the last round. A
+node is identified by its *slot*, the number of its part of the data. The first `adaptation.held_out` slots never train,
+and so show how well the model adapts to a new node.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from fog_learning.core.source_contributions import MAX_REPORTED_SLOTS
 from fog_learning.job.sections import Adaptation
 
 ADAPTED_PREFIX: Final = "adapted/"
-"""Marks the primary metric on a slot's held-out rows after some steps of fine-tuning.
+"""Marks the job's main metric, such as accuracy, on a slot's test rows after some steps of fine-tuning.
 
 The name is `adapted/STEPS` in a node's evaluation, and `adapted/STEPS/SLOT` in a round's record.
 """
@@ -29,7 +31,10 @@ def adapted_metric_name(steps: int, slot: int | None = None) -> str:
 def adaptation_ops(
     adaptation: Adaptation | UnsetType, inputs: dict[str, Ref], tag: Tag, params: OpParams
 ) -> list[Command]:
-    """Return a trainer's evaluation ops, one for each number of steps. That number is appended to the op's tag."""
+    """Return the commands that make a trainer's runtime fine-tune and evaluate, one for each number of steps.
+
+    `inputs` holds references to the tensors. Each result comes back with `tag`, followed by its number of steps.
+    """
     if adaptation is UNSET:
         return []
     params = params if adaptation.lr is None else {**params, "adapt_lr": adaptation.lr}

@@ -1,7 +1,9 @@
 """Estimates how much each node's data contributes to the model, for jobs with the section `contributions`.
 
-This is the part that runs in the root, the task that closes rounds. It builds the op that values a round's updates, and
-turns the result into metrics for each slot (one node's share of the data).
+This part runs in the server that closes rounds. It requests the op (a named tensor computation) `value_updates`, which
+values a round's updates by their Shapley values (Wang et al. 2020) or by leaving each one out. It then turns those
+values into a *gain* for each slot, that is, for each node's numbered part of the data. A gain is the slot's part of the
+round's improvement.
 """
 
 from __future__ import annotations
@@ -42,6 +44,8 @@ class ContributionEstimator(Struct):
     ) -> list[Command]:
         """Return the op that values the updates, tagged ("valued", round), or nothing if this round is not valued.
 
+        The op takes the same inputs and params (`RunOp.numbers`) as the one that averages the updates.
+
         Args:
             weights: The weights with which the round began.
             updates: Each update's model, and its number of examples by slot.
@@ -71,7 +75,11 @@ class ContributionEstimator(Struct):
         ]
 
     def take_gains(self) -> Metrics:
-        """Return each slot's gain, and reset. The slots of one cluster share its value in proportion to their examples."""
+        """Return each slot's gain, and reset.
+
+        If an update is the mean of a cluster of nodes, its value is divided among their slots in proportion to their
+        examples, and those slots are marked as pooled.
+        """
         metrics: Metrics = {}
         for index, rows in enumerate(self.rows):
             if (value := self.op_metrics.get(f"value{index}")) is not None:

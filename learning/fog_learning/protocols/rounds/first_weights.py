@@ -1,11 +1,13 @@
-"""Lets a root get the initial weights from a trainer when it cannot create them itself.
+"""Lets a job's server, here called the root, get the initial weights from a trainer when it cannot create them itself.
 
-The root is the task that closes rounds. If it does not run the job's Learner (the user's training code), it asks a
-trainer for the weights and validates them with its own `init` op.
+That is the case if the root does not run the job's Learner (the user's training code). Root and trainers are tasks of
+the job: state machines whose `step` takes an event and returns commands. They compute through ops, named tensor
+computations whose results come back with the tag of the request. The root validates a trainer's weights by passing them
+to its own `init` op.
 
-It asks the trainer with the lowest slot number, so an undisturbed job always begins with the same weights. Neither side
-checkpoints any of this. A root that restarts before its first checkpoint asks again, and so does one whose trainer
-restarts before answering.
+It asks the trainer with the lowest slot (the number of its part of the data), so an undisturbed job always begins with
+the same weights. Neither side checkpoints any of this. A root that restarts before its first checkpoint asks again, and
+so does one whose trainer restarts before answering.
 """
 
 from __future__ import annotations
@@ -125,9 +127,9 @@ class FirstWeightsRequest(Struct):
                 self.waiting_since = now
             case Joined(peer) if peer.role == TRAINER:
                 self.live[peer.task] = peer.slot
-                # Any request was lost with the old instance.
+                # A request that was sent before the trainer restarted is lost.
                 self.awaited_trainers = [task for task in self.awaited_trainers if task != peer.task]
-            # With `in_order`, a new instance is already live and Joined follows, so the task is kept.
+            # Left(peer, True) means that the trainer has already restarted and Joined follows, so it stays live.
             case Left(peer, False) if peer.role == TRAINER:
                 self.live.pop(peer.task, None)
                 self.awaited_trainers = [task for task in self.awaited_trainers if task != peer.task]

@@ -1,4 +1,8 @@
-"""Hooks through which a round runs the optional features `local_steps: auto` and `contributions`."""
+"""The points at which a server's round runs two optional features, so that the server need not test for them.
+
+With `local_steps: auto`, a StepChooser picks each round's number of local training steps. With `contributions`, a
+ContributionEstimator values each node's updates.
+"""
 
 from __future__ import annotations
 
@@ -15,15 +19,15 @@ from fog_learning.protocols.rounds.local_steps import StepChooser
 class RoundHooks(NamedTuple):
     """Forwards the events of a round to whichever optional features the job has.
 
-    The star's server and the root of a `fog` tree store the features' state. They call these methods in the order in
-    which they are defined, and a method does nothing if its feature is off.
+    The server of federated averaging and that of hierarchical averaging (`fog`) store the features' state. They call
+    these methods in the order in which they are defined, and a method does nothing if its feature is off.
     """
 
     step_chooser: StepChooser | UnsetType
     contributions: ContributionEstimator | UnsetType
 
     def set_roster(self, roster: Iterable[Peer]) -> None:
-        """Note the live tasks, when the root starts or resumes."""
+        """Record the job's live participants, when the server starts or resumes."""
         if self.step_chooser:
             self.step_chooser.set_roster(roster)
 
@@ -44,18 +48,25 @@ class RoundHooks(NamedTuple):
         updates: Sequence[tuple[Ref, dict[int, int]]],
         examples: Sequence[int] = (),
     ) -> list[Command]:
-        """Return the op, if any, that needs the round's individual updates. See `ContributionEstimator.begin`."""
+        """Return the command, if any, that values the round's individual updates before they are averaged.
+
+        Args:
+            weights: A reference to the weights with which the round began.
+            updates: Each update's model, and its number of examples by slot (a node's numbered part of the data).
+            examples: The weight of each update in the mean. By default it is the sum over its slots.
+        """
         return self.contributions.begin(round_number, weights, updates, examples) if self.contributions else []
 
     def on_contributions(self, metrics: Metrics) -> None:
-        """Store the result of the op from `before_merge`."""
+        """Store the result of the computation that `before_merge` has requested."""
         if self.contributions:
             self.contributions.op_metrics = metrics
 
     def close_round(self, metrics: Metrics, round_s: float, now: float, nodes: int) -> Metrics:
         """Choose the next round's steps, and return extra metrics for this round's record.
 
-        `metrics` holds the round's loss and its `pacing_metrics`.
+        `metrics` holds the round's loss, its starting loss and its longest training time. The extra metrics are the
+        steps that were taken, and each node's gain (its part of the round's improvement).
         """
         gains = self.contributions.take_gains() if self.contributions else {}
         steps = self.step_chooser.close_round(metrics, round_s, now, nodes) if self.step_chooser else {}

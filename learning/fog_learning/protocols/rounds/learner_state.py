@@ -1,12 +1,12 @@
 """A trainer's local state between rounds, with the history that is needed to repeat a round after a rollback.
 
-The state is the `round.state` of a Learner (user code) in asynchronous rounds, a tree or gossip. Asynchronous rounds
-keep a personalised model or its blocks in the same way. The star has its own version of this, in
-`fog_learning.protocols.star.trainer`.
+The state is whatever a Learner (the user's training code) keeps in `round.state`, or the personalised part of a model.
+This module serves asynchronous rounds, hierarchical averaging and gossip. Synchronous federated averaging has its own
+version, in `fog_learning.protocols.star.trainer`.
 
-The op `train` takes the state as its input "own", and returns it under that name unless it is empty. A repeated
-training begins from the same state as the first time, and replaces itself and all later trainings. The state therefore
-reflects each round at most once.
+The state is held as a `Ref`, a reference to tensors. The op (named tensor computation) `train` takes it as its input
+"own", and returns it under that name unless it is empty. A repeated training begins from the same state as the first
+time, and replaces itself and all later trainings. The state therefore reflects each round at most once.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class TrainingRecord(Struct, frozen=True, array_like=True):
     round: int
     """The job's round, or the trainer's local round if rounds are asynchronous."""
     subround: int
-    """Orders the trainings within one round, of which a tree can have several."""
+    """Orders the trainings within one round, of which hierarchical averaging can have several."""
     state_before: Ref | None
     """None stands for an empty state."""
 
@@ -47,7 +47,7 @@ class LearnerState(Struct):
 
     @classmethod
     def from_job(cls, job: JobFile, rounds: int = MAX_SPOOLED_PER_TYPE) -> LearnerState | UnsetType:
-        """Return UNSET for a job without a Learner."""
+        """Return UNSET for a job without a Learner. By default it can undo as many rounds as can be resent."""
         return UNSET if job.learner is UNSET else cls(rounds)
 
     @property
@@ -81,7 +81,10 @@ class LearnerState(Struct):
         self.running = self.uncommitted = None
 
     def commit(self) -> None:
-        """Make the finished training part of the state, if there is one. The checkpoint that follows holds its update, too."""
+        """Make the finished training part of the state, if there is one.
+
+        The trainer's next checkpoint then holds both this state and the training's update.
+        """
         if self.uncommitted is None:
             return
         (finished, self.latest), self.uncommitted = self.uncommitted, None

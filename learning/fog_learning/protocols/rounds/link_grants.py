@@ -1,8 +1,9 @@
-"""Asks a radio link which trainers may transmit in a round (`participation.grants`, ADR 47).
+"""Asks a shared radio link which trainers may transmit in a round, for jobs with `participation.grants` (ADR 47).
 
-The root, the task that closes rounds, runs the op `grant` with the params `round` and `slots`, where a slot stands for
-one trainer. The answer names the slots that must stay silent, and those whose update will be *garbled*, which means
-that it fails the link's error check.
+The server asks by running the op (a named computation) `grant` with the params `round` and `slots`, where a slot is the
+number of one trainer. The answer names the slots that must stay silent, and those whose update will be *garbled*, which
+means that it fails the link's error check. An op can only return tensors and float metrics, so the answer is encoded as
+the metrics `silent{slot}` and `garbled{slot}`.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ def grant_all(
 
 
 def requested_slots(params: Mapping[str, Any]) -> Slots:
-    """Return the slots that the params of a `grant` op ask about."""
+    """Return the slots that a `grant` op asks about, which its params hold as a bitmap in hex."""
     return Slots.from_bits(bytes.fromhex(str(params["slots"])))
 
 
@@ -42,7 +43,7 @@ class GrantAnswer(Struct, frozen=True):
 
 
 class LinkGrants(Struct):
-    """The root's record of its grant requests and their answers."""
+    """The server's record of its grant requests and their answers."""
 
     requested: Slots | None = field(default=None, name="asked")
     """The slots of the request that is not answered yet."""

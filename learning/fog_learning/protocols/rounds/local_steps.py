@@ -1,4 +1,4 @@
-"""Chooses the number of local steps for each round, in jobs with `local_steps: auto`.
+"""Lets the server choose the number of local training steps for each round, in jobs with `local_steps: auto`.
 
 A round of s steps costs c + a s, where c is the cost of exchanging models and a is that of one step. The nodes' models
 drift apart, so the round is only worth s / (1 + s / h) steps. Progress per cost is then highest at s = sqrt(h c / a).
@@ -27,14 +27,16 @@ Steps = Annotated[int, Meta(ge=1, le=MAX_STEPS)]
 TRAINING_S: Final = "training_s"
 """The name of the metric for the seconds that an update took to train. A cluster reports its slowest node."""
 HORIZON_SCALE: Final = 700.0
-"""h = HORIZON_SCALE · (mean loss of a round / starting loss of the next)³. The constant and the exponent are empirical.
-"""
+"""h = HORIZON_SCALE · (mean loss of a round / starting loss of the next)³. Constant and exponent are empirical."""
 TIMING_WINDOW_ROUNDS: Final = 3
 """Times are the median over this many rounds, so that a single outage decides nothing."""
 
 
 def step_params(steps: int | UnsetType, default_steps: int) -> dict[str, int]:
-    """Return the params of the op `train` for the steps that the server asked for, or else for `default_steps`."""
+    """Return the params of a local training, for the steps that the server asked for or else for `default_steps`.
+
+    If the server chose them, the training is also asked to report START_LOSS, the loss of its first batch.
+    """
     return {"steps": default_steps} if steps is UNSET else {"steps": steps, START_LOSS: 1}
 
 
@@ -57,7 +59,7 @@ def pacing_metrics(updates: Iterable[tuple[int, Metrics]]) -> Metrics:
 
 
 def local_steps_of(record: RoundRecord, default_steps: int) -> int:
-    """Return the local steps of a closed round."""
+    """Return the local steps of a closed round, as its metrics (`record.numbers`) give them."""
     if is_plausible(record.numbers.get("local_steps"), 1, MAX_STEPS):
         return int(record.numbers["local_steps"])
     return default_steps
@@ -92,6 +94,10 @@ class StepChooser(Struct):
         return cls(job.budgets, job.stragglers.deadline_s) if job.method.get("local_steps") == "auto" else UNSET
 
     def set_roster(self, roster: Iterable[Peer]) -> None:
+        """Set `power` from the job's live participants. Those with a negative `slot` hold no data, and are ignored.
+
+        A node's power is estimated from the typical hardware of its tier (thing, edge, fog or cloud).
+        """
         nodes = [
             (resolve_board(None, peer.tier, core_w=peer.link.core_w), peer.link.byte_j or DEFAULT_BYTE_J)
             for peer in roster
@@ -105,7 +111,7 @@ class StepChooser(Struct):
             )
 
     def close_round(self, metrics: Metrics, round_s: float, now: float, nodes: int) -> Metrics:
-        """Choose the next round's steps from this round's loss and `pacing_metrics`, and return metrics for its record."""
+        """Choose the next round's steps from this round's loss and `pacing_metrics`, and return metrics to record."""
         steps_taken = self.steps
         loss = metrics.get("loss", 0.0)
         start_loss = metrics.get(START_LOSS, 0.0)
@@ -129,7 +135,8 @@ class StepChooser(Struct):
         step_limits = []
         if self.deadline_s is not None:
             step_limits.append((0.8 * self.deadline_s - exchange_s) / step_s)
-        if budgets.time_s is not None:  # a round that a budget cuts off is lost
+        if budgets.time_s is not None:
+            # A round that a budget cuts off is lost, so it may use only half of what is left.
             step_limits.append(((budgets.time_s - now) / 2 - exchange_s) / step_s)
         idle_w, core_w, byte_j = self.power
         if idle_w and (

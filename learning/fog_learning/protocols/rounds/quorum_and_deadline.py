@@ -1,8 +1,10 @@
 """Decides when a round closes, by quorum and deadline, for every method that works in rounds.
 
-By default a round waits for all tasks that take part. With a quorum below 1, it closes once the quorum has answered and
-the *adaptive deadline* has passed, which is derived from recent arrival times. After the job's *fixed deadline* it
-closes as soon as it has one update. Each method decides what to do with updates that arrive later.
+By default a round waits for all members, the trainers or clusters that are asked for an update. The quorum is a
+fraction of them, and is set with the deadlines in the job's section `stragglers`. With a quorum below 1, it closes once
+the quorum has answered and the *adaptive deadline* has passed, which is derived from recent arrival times. After the
+job's *fixed deadline* it closes as soon as it has one update. Each method decides what to do with updates that arrive
+later.
 """
 
 from __future__ import annotations
@@ -17,14 +19,17 @@ from msgspec import Struct, field
 from fog_learning.job.sections import Stragglers
 
 ClosingDecision = Literal["open", "late", "close"]
-"""Whether the round stays "open", closes and leaves the missing tasks "late", or can "close" with all tasks."""
+"""Whether the round stays "open", closes and leaves the missing members "late", or can "close" with all of them."""
 
 MIN_RECENT_ARRIVALS: Final = 16
 """At least this many arrival times are remembered, or those of four rounds if that is more."""
 
 
 class RoundClosingPolicy(Struct):
-    """Tracks the deadlines of the open round of one server or cluster head. Times are job time, in seconds."""
+    """Tracks the deadlines of the open round of one server, or of the node that aggregates a cluster.
+
+    Times are job time: seconds on a clock that continues from the checkpoint after a restart.
+    """
 
     stragglers: Stragglers
     opened_at: float = 0.0
@@ -58,8 +63,8 @@ class RoundClosingPolicy(Struct):
 
         Args:
             received_count: The number of updates that count.
-            member_count: The number of tasks that take part.
-            all_answered: Whether no live task is still awaited.
+            member_count: The number of members that take part.
+            all_answered: Whether no live member is still awaited.
         """
         if self.adaptive_deadline_at is not None and now >= self.adaptive_deadline_at:
             self.adaptive_deadline_at, self.adaptive_deadline_passed = None, True
@@ -87,7 +92,7 @@ class RoundClosingPolicy(Struct):
         return self.stragglers.quorum < 1.0 and received_count >= quorum_size(self.stragglers.quorum, member_count)
 
     def required_updates(self, member_count: int) -> int:
-        """Return the number of updates below which a round would keep waiting for a slow task."""
+        """Return the number of updates below which a round would keep waiting for a slow member."""
         if self.stragglers.quorum < 1.0 and self.stragglers.deadline_s is None:
             return quorum_size(self.stragglers.quorum, member_count)
         return 1
@@ -110,9 +115,9 @@ class RoundClosingPolicy(Struct):
 
 
 def quorum_size(quorum: float, member_count: int) -> int:
-    """Return how many tasks must have answered before the adaptive deadline applies.
+    """Return how many members must have answered before the adaptive deadline applies.
 
-    It is at least 1. It is rounded down, so that a quorum below 1 always allows a task to be missing.
+    It is at least 1. It is rounded down, so that a quorum below 1 always allows a member to be missing.
     """
     return max(1, math.floor(quorum * member_count + 1e-9))
 
@@ -121,7 +126,7 @@ def adaptive_deadline_s(stragglers: Stragglers, recent_arrivals: Sequence[float]
     """Return how many seconds after its opening a round may close with only a quorum.
 
     This is median + max(mad_factor · MAD, grace_s) of the recent arrival times, where MAD is their median absolute
-    deviation. It is None if there are no arrivals yet, or if the round waits for all tasks.
+    deviation. It is None if there are no arrivals yet, or if the round waits for all members.
     """
     if stragglers.quorum >= 1.0 or not recent_arrivals:
         return None
@@ -136,5 +141,5 @@ def fixed_deadline(stragglers: Stragglers, opened_at: float) -> float | None:
 
 
 def stale_weight(examples: float, age: int, exponent: float) -> float:
-    """Return the weight of an update that is `age` rounds late: n (1 + s)^-a (Xie et al. 2019, polynomial)."""
+    """Return the weight of an update that is `age` rounds late, by the polynomial discount of Xie et al. 2019."""
     return float(examples * (1.0 + age) ** -exponent)

@@ -1,8 +1,8 @@
-"""Records which peers' models an evaluation or a result came from, in methods where each peer has its own model.
+"""Records which peers' models an evaluation or a job's result came from, in methods such as gossip.
 
-Rounds and results can only carry float metrics, so these facts are encoded as metrics. A peer is identified by its
-slot, the numbered share of the data that it holds. The two PEER keys say that a round evaluated the model of that slot
-alone, and up to which round that model had trained.
+There each peer has its own model, and the result is a mean of those that could be collected. The records of rounds and
+results can only carry float metrics, so these facts are encoded as metrics. A peer is identified by its slot, the
+number of its part of the data.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from fog_common.wire.api.slots import PeerModelOutcome
 from fog_learning.core.evaluation_sums import is_plausible
 
 PEER_SLOT_KEY, PEER_ROUND_KEY = "peer/slot", "peer/round"
+"""The metrics that say whose model alone a round has evaluated, and up to which round that model had trained."""
 SLOTS_PER_VALUE: Final = 48
 """How many slots one metric `OUTCOME/INDEX` covers, with one bit each. A float holds that many bits exactly."""
 
@@ -32,7 +33,10 @@ def decode_single_peer(metrics: Metrics) -> tuple[int, int] | None:
 
 
 def encode_peer_parts(parts: Mapping[int, PeerModelOutcome]) -> Metrics:
-    """Return the metrics of a result that say what became of each slot's model."""
+    """Return the metrics of a result that say what became of each slot's model.
+
+    `parts` maps each slot to its outcome, such as "averaged" (it is in the result) or "away" (its node was offline).
+    """
     metrics: Metrics = {}
     for slot, part in sorted(parts.items()):
         name = f"{part}/{slot // SLOTS_PER_VALUE}"

@@ -1,9 +1,10 @@
-"""Client sampling, which chooses the slots that take part in each round of a job with `participation`.
+"""Client sampling, by which a server chooses the trainers of each round in a job with the section `participation`.
 
-A slot is the numbered share of the data that one trainer holds. A round chooses among the trainers that are live when
-it opens. If none of the chosen ones can give an update, it doubles their number with the next in rank, and finally
-takes all, including those that join later. Sampling therefore never stalls or fails a round that would close without
-it.
+A trainer is identified by its slot, the number of its part of the data. The job's sampling rule either ranks the slots,
+or draws them by importance and gives each a *gain*, a factor for its update. A round chooses among the trainers that
+are live when it opens. If none of the chosen ones can give an update, it doubles their number with the next in rank,
+and finally takes all, including those that join later. Sampling therefore never stalls or fails a round that would
+close without it.
 """
 
 from __future__ import annotations
@@ -104,12 +105,15 @@ SlotObservations = Annotated[dict[SlotNumber, SlotObservation], Meta(max_length=
 
 
 def gain_params(gain: float | UnsetType) -> dict[str, float]:
-    """Return the extra params of the op `train` for this gain, if there is one."""
+    """Return the extra params that make a local training scale its update by this gain, if there is one."""
     return {} if gain is UNSET else {"gain": gain}
 
 
 def reported_metrics(metrics: Metrics) -> Metrics:
-    """Return those metrics of a training op that are sent with its update."""
+    """Return those metrics of a local training that are sent with its update.
+
+    "norm" is the norm of the update, and "gap" is the duality gap of a primal-dual method.
+    """
     return {
         name: metrics[name] for name in ("loss", "norm", "gap", TRAINING_S, START_LOSS) if name in metrics
     } | train_metrics(metrics)
@@ -121,7 +125,7 @@ class ClientSampler(Struct, omit_defaults=True):
     participation: Participation = field(name="rules")
     seed: int
     live: dict[int, Peer] = field(default_factory=dict)
-    """The task of each slot that may be chosen."""
+    """The trainer of each slot that may be chosen."""
     round: int = 0
     chosen: Slots | None = Slots()
     """The slots of the open round. None means all of them."""
@@ -136,7 +140,7 @@ class ClientSampler(Struct, omit_defaults=True):
         return None if job.participation is None else cls(job.participation, job.seed)
 
     def add_peers(self, peers: Iterable[Peer]) -> None:
-        """Note live tasks; those without data are ignored."""
+        """Record live participants of the job. Those without data have a negative slot, and are ignored."""
         for peer in peers:
             if peer.slot >= 0:
                 self.live[peer.slot] = peer

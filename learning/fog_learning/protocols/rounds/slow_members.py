@@ -1,8 +1,9 @@
-"""Backoff for stragglers, the members that are too slow for the rounds of their server or cluster head.
+"""Backoff for stragglers, the members that are too slow for the rounds of their server or their cluster's aggregator.
 
-A member enters backoff once none of its updates has counted for BACKOFF_AFTER_ROUNDS rounds and BACKOFF_AFTER_S
-seconds. Status notes say that it "rests". It is then only called (asked for an update) in occasional rounds, so that no
-newer model interrupts its download and no updates queue up on its uplink. After such a call:
+A member is a trainer or a cluster that sends updates, and is identified by its task name. It enters backoff once none
+of its updates has counted for BACKOFF_AFTER_ROUNDS rounds and BACKOFF_AFTER_S seconds. Status notes say that it
+"rests". It is then only called (asked for an update) in occasional rounds, so that no newer model interrupts its
+download and no updates queue up on its uplink. After such a call:
 
 - If its update counts in that round, the backoff is over.
 - If its update counts late, the member is called again at once, and so continues at its own pace.
@@ -34,20 +35,21 @@ BACKOFF_AFTER_S: Final = 120.0
 MAX_DOUBLINGS: Final = 5
 
 Instance = tuple[int, int]
-"""The `since` and `incarnation` of a Peer, which change when its task is moved or restarts."""
+"""Identifies one run of a member, as `(Peer.since, Peer.incarnation)`. They change when it moves or restarts."""
 
 
 def queue_length(previous_round: int, round_number: int, late_rounds: int = 0) -> int:
-    """Return how many of a member's updates may stay queued (`Send.newest`) when it sends that of `round_number`.
+    """Return how many of a member's unacknowledged updates may stay queued when it sends that of `round_number`.
 
-    `previous_round` is the round of its previous update. After a backoff the result is 1, which withdraws the updates
-    that still wait for the uplink, since none of them can count.
+    `previous_round` is the round of its previous update, and `late_rounds` is how late an update may be and still
+    count. After a backoff the result is 1, which withdraws the updates that still wait for the uplink, since none of
+    them can count.
     """
     return 1 if previous_round and round_number > previous_round + late_rounds + 1 else MAX_SPOOLED_IN_FLIGHT
 
 
 class Straggler(Struct, omit_defaults=True):
-    """A member that has missed a round since its last update that counted. Times are job time, in seconds."""
+    """A member that has missed a round since its last update that counted. Times are seconds on the job's clock."""
 
     first_missed_at: float = field(name="since")
     """When the first round that it missed opened."""
@@ -78,8 +80,9 @@ class Straggler(Struct, omit_defaults=True):
         return (self.base_backoff_s or 0.0) * 2.0**self.doublings
 
     def is_too_slow_to_count(self, settings: Stragglers) -> bool:
-        """Whether its updates do not count even at its own pace. With `late: accept`, that takes a few calls to find
-        out.
+        """Whether its updates do not count even at its own pace.
+
+        If the job accepts late updates (`stragglers.late: accept`), that takes a few calls to find out.
         """
         has_failed = self.doublings > 1 or (self.took_s > 0 and not self.tries)
         return not self.counts_late and (has_failed or settings.late == "drop")

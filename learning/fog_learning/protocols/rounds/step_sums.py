@@ -1,4 +1,4 @@
-"""Accumulates the loss and the examples of a round that consists of several training steps."""
+"""Accumulates the loss and the examples of a round in which all nodes take several training steps together."""
 
 from __future__ import annotations
 
@@ -23,9 +23,10 @@ class StepSums(Struct):
         self.min_nodes = min(self.min_nodes or nodes, nodes)
 
     def round_record(self, round_number: int, now: float, slots: bytes = b"") -> RoundRecord:
-        """Return the record of a round that closes at job time `now`.
+        """Return the record of a round that closes at `now`, in seconds on the job's clock.
 
-        Its loss is the mean over all examples, or 0.0 if there were none.
+        Its loss is the mean over all examples, or 0.0 if there were none. `slots` is a bitmap of the numbered parts of
+        the data that the round has trained on.
         """
         loss = self.weighted_loss / self.examples if self.examples else 0.0
         return RoundRecord(round_number, now, self.min_nodes, self.examples, {"loss": loss}, slots)

@@ -1,4 +1,7 @@
-"""Counts the updates that a server or cluster head has refused, and excludes nodes that send too many bad ones."""
+"""Counts the updates that an aggregating server has refused, and excludes nodes that send too many bad ones.
+
+Updates come from tasks, the named participants of a job, each of which runs on a node and may be moved to another.
+"""
 
 from __future__ import annotations
 
@@ -20,8 +23,8 @@ class StrikeCounter(Struct):
     example_limit: Literal["own", "all", "any"] = field(default="own", name="may_have")
     """How many examples an update may claim.
 
-    "own" allows the rows of its own node. "all" allows those of all nodes, for jobs that move rows. "any" sets no such
-    limit, for jobs in which rows keep arriving.
+    "own" allows the training rows of the sender's node. "all" allows those of all nodes, for jobs in which nodes pass
+    rows to each other. "any" sets no such limit, for jobs in which rows keep arriving.
     """
     node_by_task: dict[str, str] = field(default_factory=dict, name="nodes")
     """The node of every task seen so far."""

@@ -1,4 +1,7 @@
-"""A base class for state machines that need several wake-up times, although the runtime gives each only one timer."""
+"""A base class for state machines that need several wake-up times, although the runtime gives each only one timer.
+
+A `Machine` is the logic of one participant of a job. Its `step` takes an event and returns commands for the runtime.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ class MultiTimerMachine(Machine, kw_only=True):
     """Keeps the timer set to the earliest wake-up time. A subclass defines `wake_times` and `handle_event`."""
 
     timer_at: float | None = field(default=None, name="alarm")
-    """The job time for which the timer is set, or None if it is not set."""
+    """The time for which the timer is set, in seconds on the job's clock, or None if it is not set."""
 
     def step(self, event: Event, now: float) -> list[Command]:
         if isinstance(event, TimerFired):

@@ -20,7 +20,7 @@ _TRAIN_METRIC_NAME: Final = re.compile(r"train_[A-Za-z0-9_]{0,40}")
 
 
 def train_metrics(values: Metrics) -> Metrics:
-    """Return the `train_NAME` metrics of an op or an update, without any that a Learner could not have reported."""
+    """Return the `train_NAME` metrics of a training, without invalid names or values and up to a Learner's limit."""
     valid = [
         (name, value) for name, value in values.items() if _TRAIN_METRIC_NAME.fullmatch(name) and is_plausible(value)
     ]
@@ -42,5 +42,5 @@ def mean_metrics(updates: Iterable[tuple[int, Metrics]]) -> Metrics:
 
 
 def report_loss(metrics: Metrics) -> list[Command]:
-    """Return the command that sets the loss gauge, if there is a loss. A worker has no gauges for the other metrics."""
+    """Return the command that sets the loss in the node's telemetry, if there is one. Other metrics have no gauge."""
     return [ReportMetric(LOSS, metrics[LOSS])] if LOSS in metrics else []

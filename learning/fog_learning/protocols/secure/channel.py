@@ -1,10 +1,13 @@
-"""Both ends of secure aggregation (Bonawitz et al. 2017), as parts of a state machine.
+"""Both ends of secure aggregation (Bonawitz et al. 2017), as parts of the state machines of a server and its trainers.
 
-The *head* is the server or cluster head that learns the sum, and its *members* are the nodes whose updates go into it.
-The surrounding protocol asks the nodes to train and waits for them as usual, but a node only reports that its update is
+The *head* is the server or cluster aggregator that learns the sum, and its *members* are the nodes whose updates go
+into it. A member has a task name, to which messages are sent, and a slot, the number of its part of the data. The
+surrounding protocol asks the nodes to train and waits for them as usual, but a node only reports that its update is
 ready. When the round closes, the head runs an *attempt* at a secure sum among the ready nodes.
 
-This module does no I/O and never sees a member's secrets, which stay in `ops.member`.
+This module takes events and returns commands, without I/O. It holds tensors only as references (`Ref`), and leaves all
+arithmetic to ops, named computations whose results come back with the tag of the request. It never sees a member's
+secrets, which stay in `ops.member`.
 """
 
 from __future__ import annotations
@@ -96,7 +99,7 @@ class AggregationFailed(Struct, frozen=True, tag=True):
 
 
 class Member(Struct):
-    """The head's record of one member in the current attempt. `slot` is the number of its share of the data."""
+    """The head's record of one member in the current attempt."""
 
     slot: int
     examples: int
@@ -104,7 +107,9 @@ class Member(Struct):
     offer: KeyOffer | None = None
     """Kept until the set of members in the sum is final."""
     shares: dict[int, bytes] = field(default_factory=dict)
+    """Its encrypted Shamir shares, by the slot that will hold them."""
     group: int = 0
+    """An index into the head's `groups`."""
 
     def as_contributor(self, summed_metrics: Collection[str] | None) -> Contributor:
         """Describe which of `summed_metrics` the member adds a value to. None stands for all metrics."""
@@ -129,7 +134,7 @@ class SecureServerChannel(Struct):
     The first three steps end by the job's quorum and deadline, and drop the members that have not answered. If too few
     remain, the attempt is abandoned. `reveal` has no deadline, and fails if too few members still have their shares.
 
-    Two invariants, which are two of the four crash rules of ADR 66, keep single updates hidden:
+    Two invariants keep single updates hidden even if the head crashes (ADR 66):
 
     - The set and the masked sum are in a replicated checkpoint before any share is requested. A head that crashes after
       that continues the same attempt.
@@ -137,18 +142,22 @@ class SecureServerChannel(Struct):
     """
 
     bound: float
+    """The magnitude at which the change of a weight is clipped, so that it fits the fixed-point encoding."""
     closing_policy: RoundClosingPolicy = field(name="closing")
     """Applies the job's quorum and deadline to the current step."""
     step: AttemptStep = "idle"
     attempt: Attempt = (0, 0, 0, 0)
+    """The round, the two numbers that identify the head's process (see `begin_attempt`), and a counter."""
     checkpoint_label: int = field(default=0, name="label")
     members: dict[str, Member] = field(default_factory=dict)
     """The members, by task, that were asked in this step and have not dropped out."""
     pending_requests: dict[str, Request] = field(default_factory=dict, name="asked")
     """The requests without an answer."""
     dropped: dict[str, str] = field(default_factory=dict)
+    """Why each of these members has dropped out. The reason is empty if it has left or has lost its update."""
     groups: list[MaskingGroup] = field(default_factory=list)
     model: str = ""
+    """The digest of the weights from which the members have trained."""
     scale: EncodingScale | None = None
     sum: Ref | None = None
     """The sum of the masked updates of all groups."""
@@ -181,8 +190,8 @@ class SecureServerChannel(Struct):
         """Begin an attempt, and return its first requests.
 
         Args:
-            instance: This head's view (placement number) and incarnation (restart count).
-            label: The label of the checkpoint that will hold the masked sum.
+            instance: This head's view and incarnation, two numbers that rise when it is moved or restarted.
+            label: The round number under which to save the checkpoint that will hold the masked sum.
             ready: The (slot, examples) of each task that has an update. There must be at least MIN_GROUP_SIZE.
         """
         self.reset()
@@ -218,7 +227,9 @@ class SecureServerChannel(Struct):
     def handle(self, event: Event, template: Ref | None, now: float) -> list[Command]:
         """Handle a member's answer or the result of an op.
 
-        `template` is the round's weights, or None if the round only evaluates.
+        `template` is the weights from which the round began, or None if the round only evaluates. Ops get it as their
+        input "like". The op that adds a masked update has the tag ("secure", attempt counter, task), and the one that
+        unmasks the sum has ("secure", attempt counter).
         """
         refs = {} if template is None else {"like": template}
         match event:
@@ -351,6 +362,7 @@ class SecureServerChannel(Struct):
             self.busy_members[task] = reason
             self.retry_at = self.retry_at or now + RETRY_S
         elif answer.kind == "opened" and not self.is_set_final:
+            # The member has already helped to unmask a sum of this round, and a second sum could reveal an update.
             self._end_attempt(AggregationFailed(f"{task}: {reason}"))
         else:
             self._drop_member(task, "" if answer.kind == "lost" else reason)
@@ -413,8 +425,8 @@ class SecureServerChannel(Struct):
     def _form_groups(self, now: float) -> list[Command]:
         """Assign the members to groups round-robin, and ask for their shares.
 
-        That way the loss of one site takes only a few members from each group, and the members that evaluate are spread
-        evenly.
+        That way the loss of one local network takes only a few members from each group, and the members that evaluate
+        are spread evenly.
         """
         self.members = dict(sorted(self.members.items(), key=lambda item: not item[1].as_contributor(None).evaluates))
         offers = {task: member.offer for task, member in self.members.items() if member.offer is not None}
@@ -529,7 +541,10 @@ class SecureClientChannel(Struct):
         return cls(slot, job.privacy.secure.bound) if job.privacy.secure else UNSET
 
     def hold(self, update: LocalUpdate, trained: Ref | None, base: Ref) -> None:
-        """Keep an update until a head asks for it. `trained` is None in a round that only evaluates."""
+        """Keep an update until a head asks for it.
+
+        `base` is the weights before training. `trained` is those after it, or None in a round that only evaluates.
+        """
         self.update = update
         self.tensors = {} if trained is None else {"weights": trained, "like": base}
 

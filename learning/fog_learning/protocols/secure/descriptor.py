@@ -1,4 +1,11 @@
-"""The messages and ops that secure aggregation adds to a method's descriptor."""
+"""Adds secure aggregation to a learning method's descriptor, the `Method` record of its messages and ops.
+
+An op is a named tensor computation. With `answer_head`, a trainer answers the requests of the head, the server that
+learns the sum. With `add_masked` and `unmask`, the head sums the masked updates and removes the masks.
+
+Of an op's fields, `family` is its group in telemetry, and the "plain" `engine` runs it on NumPy arrays. `log` gives it
+durable local storage, and `secrets` gives it the node's keys.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +26,7 @@ OPS: Final = (
         engine="plain",
         log=True,
         secrets=True,
+        # The param `masks` is 1 for the answer that masks the update, and 0 for the others, which cost next to nothing.
         flops=lambda work, params: codec_flops(work, params) * float(params["masks"]),
     ),
     Op(name="add_masked", function=f"{_OPS_PACKAGE}.head:add_masked", family="average", engine="plain"),
@@ -34,7 +42,11 @@ OPS: Final = (
 
 
 def secure_variant(method: Method) -> Method:
-    """Return the descriptor for jobs with `privacy.secure_aggregation`."""
+    """Return the descriptor for jobs with `privacy.secure_aggregation`.
+
+    The method's `traffic` formula does not hold for masked updates, and a simulated radio cell cannot add them up over
+    the air (`summed`), so both are cleared.
+    """
     return replace(
         method, messages=(*method.messages, *MESSAGES), ops=(*method.ops, *OPS), traffic=None, summed="", secure=True
     )

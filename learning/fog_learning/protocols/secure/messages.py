@@ -1,6 +1,7 @@
 """The messages of one attempt at secure aggregation (Bonawitz et al. 2017).
 
-The *head* is the task that learns the sum, and each *member* is identified by its slot number. The head sends four
+The *head* is the server or cluster aggregator that learns the sum of its *members'* updates. A member is identified by
+its slot, the number of its part of the data, and masks its update within a group of members. The head sends four
 requests in turn, and each member answers or declines:
 
 1. KeyRequest is answered by KeyOffer, with two new X25519 keys that the node has signed.
@@ -32,7 +33,7 @@ from fog_common.wire.types import (
 from fog_learning.job.privacy import MAX_GROUP_SIZE
 
 Attempt = tuple[Round, NonNegativeInt, NonNegativeInt, NonNegativeInt]
-"""The round, the head's view (placement number) and incarnation (restart count), and a counter.
+"""The round, two numbers that rise when the head is moved (its view) or restarted (its incarnation), and a counter.
 
 A later attempt compares greater.
 """
@@ -56,11 +57,11 @@ class MemberKeys(Struct, frozen=True, array_like=True):
     """Whether the processor has AES instructions. A group masks with AES-CTR if all do, and otherwise with ChaCha20."""
     certificate: CertificateBytes = b""
     signature: ShortBytes = b""
-    """This and `certificate` are empty in a job that is not sealed (encrypted end to end)."""
+    """This and `certificate` are empty in a job without end-to-end encryption."""
 
 
 class EncodingScale(Struct, frozen=True, array_like=True):
-    """What all members of an attempt need to encode their updates alike."""
+    """What all members of an attempt need to encode their updates as the same kind of fixed-point integers."""
 
     members: Annotated[int, Meta(ge=1, le=10_000)]
     examples: Annotated[int, Meta(ge=1, le=1 << 53)]
@@ -80,8 +81,7 @@ class KeyOffer(Struct, frozen=True, tag=True):
     model: ShortStr
     """The digest of the weights from which it trained."""
     classes: Annotated[tuple[NonNegativeInt, ...], Meta(max_length=MAX_ITEMS)] = ()
-    """The classes of its training rows, if it has per-class metrics and has already told the coordinator its classes.
-    """
+    """The classes of its training rows, if it has per-class metrics and has already told them to the coordinator."""
 
 
 class ShareRequest(Struct, frozen=True, tag=True):
@@ -140,7 +140,7 @@ Answer: TypeAlias = KeyOffer | SealedShares | MaskedUpdate | RevealedShares | De
 MESSAGES: Final = (*get_args(Request), *get_args(Answer))
 
 
-# -- arguments and results of ops, which never travel ----------------------------------------
+# -- arguments and results of local computations, which never travel -------------------------
 
 
 class SummedMetrics(Struct, frozen=True):
@@ -148,7 +148,7 @@ class SummedMetrics(Struct, frozen=True):
 
     training: Metrics = {}
     evaluation: Metrics = {}
-    """Evaluation metrics, in the form of `core.evaluation_sums`."""
+    """Evaluation metrics, in a form that can be pooled over nodes (see `core.evaluation_sums`)."""
 
 
 class LocalUpdate(Struct, frozen=True):

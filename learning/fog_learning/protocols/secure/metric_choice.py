@@ -1,7 +1,8 @@
 """Chooses the metrics that a secure sum may include, so that none can be traced to fewer than MIN_GROUP_SIZE members.
 
-The masks cancel within each group of members, so an aggregator that records the masked updates can unmask each group's
-sum separately. The rules therefore apply to each group.
+In secure aggregation, the members (training nodes) mask their metrics along with their updates, and the aggregator
+learns only the sums. The members are divided into groups, and the masks cancel within each group, so an aggregator that
+records the masked updates can unmask each group's sum separately. The rules therefore apply to each group.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from fog_common.wire.types import MAX_ITEMS
 from fog_learning.job.privacy import MIN_GROUP_SIZE
 
 TRAINING_PREFIX, EVALUATION_PREFIX = "t:", "e:"
-"""Prefixes of the names that a member announces."""
+"""Prefixes that tell a member's training metrics from its evaluation metrics."""
 CLASS_TABLES: Final = frozenset({"confusion", "classes"})
 """The names of the two tables of per-class counts: the confusion matrix, and the totals by class."""
 

@@ -1,6 +1,8 @@
-"""Limits how much of a secure sum may come from a single node.
+"""Limits the fraction of a securely aggregated sum that may come from a single node.
 
-A sum weights updates by their rows, so it barely hides the update of a node that has most of its group's rows.
+The nodes, or members, mask their updates in groups, and each group's sum can be unmasked. A sum weights updates by
+their training rows, so it barely hides the update of a node that has most of its group's rows. A node's owner can limit
+that fraction in the node's policy, its local privacy settings. "Share" here means this fraction, not a secret share.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ def max_row_share(rows: int, other_rows: Iterable[int], threshold: int) -> float
 
 
 def row_share_refusal(share: float, limit: float) -> str | None:
-    """Return why a node whose `max_row_share` exceeds its policy's limit sends no update, or None if it is within it."""
+    """Return why a node sends no update if its `max_row_share` exceeds its policy's limit, and otherwise None."""
     if share <= limit:
         return None
     return (

@@ -1,10 +1,16 @@
-"""The protocol of the star, federated averaging (McMahan et al. 2017), and the descriptor parts that its methods share.
+"""The protocol of the star, in which one server averages its trainers' models (FedAvg, McMahan et al. 2017).
+
+A learning method registers itself with a descriptor, a record of its roles (kinds of participant), messages,
+computations and checks. This module has the parts that all methods on a star share. A method's settings, the job's
+`method` section, are called its `plan`.
 
 `local_steps: 1` gives FedSGD, and `prox_mu` > 0 gives FedProx (Li et al. 2020). A `server_optimizer` of momentum, adam
 or yogi gives FedOpt (Reddi et al. 2021), which treats the difference between the mean and the old weights as a
-gradient. `layers` averages only the named model blocks and leaves the others to each trainer, as gFL does.
+gradient. `layers` averages only the named blocks (top-level layers) of the model and leaves the others to each trainer,
+as generalised federated learning does (gFL, in Malandrino and Chiasserini 2021).
 
-The machines compute through these ops, which `fog_learning.core.op_table` lists. A question mark means optional.
+The server and the trainers are state machines. They request tensor computations, called ops, by these names (see
+`fog_learning.core.op_table`). A question mark means optional.
 
 | op             | inputs        | params                                     | outputs       | metrics                |
 |----------------|---------------|--------------------------------------------|---------------|------------------------|
@@ -13,10 +19,11 @@ The machines compute through these ops, which `fog_learning.core.op_table` lists
 | evaluate_local | weights, own? | slot, layers                               |               | examples, loss, …      |
 | evaluate       | weights       | round                                      |               | examples, loss, …      |
 
-`weights` is a mapping of tensors, and `own` is the trainer's local state. `layers` is a comma-separated string, which
-is empty for all blocks. If it names some, `weights` holds only those and `own` holds the rest. Without `own`, the rest
-starts as `init` would create it for the full model. An evaluation also returns the metrics that go with the job's loss,
-such as accuracy. `strategies.commands` lists the ops that aggregate the updates.
+`weights` is a mapping of tensors, and `own` is the trainer's local state. `slot` is the number of the trainer's part of
+the data, and `gain` scales its update under importance sampling. `layers` is a comma-separated string, which is empty
+for all blocks. If it names some, `weights` holds only those and `own` holds the rest. Without `own`, the rest starts as
+`init` would create it for the full model. An evaluation also returns the metrics that go with the job's loss, such as
+accuracy. `strategies.commands` lists the ops that aggregate the updates.
 
 With a Learner (user code), `own` is its `round.state`, `loss` is optional, and `train` may report further metrics
 (`rounds.train_metrics`). A server that does not evaluate has no Learner, and gets `first`, the initial weights, from a
@@ -26,10 +33,11 @@ An update must match the server's weights in names, shapes and dtypes, hold fini
 than its node declared before the job began. Any other is refused, and after `aggregation.strikes` refusals the node is
 excluded from the job.
 
-An update is identified by its round and its slots (the shares of the data behind it). It can only count if no earlier
+An update is identified by its round and the slots that it was trained on. It can only count if no earlier
 update of its round holds any of its slots. Then:
 
-- An update of the open round is weighted by its n examples, if it was trained from that round's weights (`branch`).
+- An update of the open round is weighted by its n examples, if it was trained from that round's weights. Its `branch`,
+  a hash of the history of its starting weights, shows that.
 - An update of a round that is not open yet was requested before the server crashed. It waits for that round.
 - With `late: accept`, an update that is s <= `late_rounds` rounds late counts in the open or the next round, with the
   weight n (1 + s)^-staleness. It never counts towards the quorum.
@@ -42,7 +50,8 @@ Some options change which trainers are called, that is, asked for an update:
 - With `participation.grants`, the radio link has the last word on who is called, and may corrupt updates
   (`rounds.link_grants`). If all updates are corrupted or no node may send, the round closes with unchanged weights.
 - With `adaptation`, a call after the last round makes each trainer run `evaluate_adapted`
-  (`fog_learning.training.adaptation`) once for each number of steps. Held-out trainers take part in that call only.
+  (`fog_learning.training.adaptation`) once for each number of steps. Held-out trainers, which never train, take part in
+  that call only.
 """
 
 from __future__ import annotations
@@ -88,6 +97,10 @@ from fog_learning.protocols.star.trainer_channel import CompressedTrainerChannel
 
 MESSAGES: Final = (RoundCall, Update, NoUpdate, *evaluator.MESSAGES)
 CODED_MESSAGES: Final = (CodedCall, CodedUpdate, CatchUpRequest, CatchUp)
+"""The additional messages of a job with compression."""
+
+# The server may run on any node (`free`), needs torch only to evaluate (`light`), has its checkpoints replicated
+# (`stateful`), and broadcasts to the trainers (`casts_to`).
 SERVER: Final = Role(
     "server", Server, bound="free", light=True, stateful=True, talks_to=("trainer", EVALUATOR), casts_to=("trainer",)
 )
@@ -99,7 +112,7 @@ OPS: Final = ops_named(
     "evaluate_adapted",
     "accumulate",
     "accumulate_all",
-    "vet",
+    "vet",  # checks an update without adding it to a sum
     "mean",
     "combine",
     "server_opt",
@@ -110,7 +123,7 @@ OPS: Final = ops_named(
 
 
 def build(job: JobFile, plan: StarSettings, peer: Peer, ops: TrainerOps | UnsetType = UNSET) -> Machine:
-    """Build the state machine for one task of a star.
+    """Build the state machine of `peer`, which is the server, a trainer, or a separate evaluator.
 
     Args:
         plan: The method's settings. Only the fields of StarSettings are kept, even if it is a subclass.
@@ -169,7 +182,7 @@ def idle(job: JobFile, plan: StarSettings) -> Iterator[IneffectiveKeys]:
 
 
 def preflight(model: ModelFacts, plan: StarSettings) -> list[str]:
-    """Return an error for each name in `layers` that is not a block of the model."""
+    """Return, before the job starts, an error for each name in `layers` that is not a block of the model."""
     return model.unknown_block_errors("layers", plan.layers)
 
 

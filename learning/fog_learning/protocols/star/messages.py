@@ -1,8 +1,9 @@
-"""Messages between the server of a star and its trainers.
+"""The messages of federated averaging, between one server and its trainers.
 
-A *call* is the server's request to train or evaluate in one round. A *slot* is the numbered share of the data that one
-trainer holds. The *coded* messages are used in jobs with compression, and have short names on the wire.
-`fog_learning.protocols.star.descriptor` describes the protocol.
+A *call* is the server's request to train or evaluate in one round. A trainer is identified by its *slot*, the number of
+its part of the data. Tensors appear as a `Ref`, a reference whose bytes the runtime transfers. The *coded* messages are
+used in jobs with compression, where each trainer rebuilds a *reference model* from compressed changes. Tags and `name=`
+strings are the names on the wire. `fog_learning.protocols.star.descriptor` describes the protocol.
 """
 
 from __future__ import annotations
@@ -80,23 +81,23 @@ class Update(ExpiringMessage, frozen=True, tag="Update"):
     slots: Slots
     metrics: Metrics = field(default_factory=dict, name="numbers")
     branch: Branch = ""
-    """The branch from which the training began. The update is on time for a round only if that round has this branch.
-    """
+    """The branch from which the training began. The update is only on time for a round with this branch."""
     evaluation: Metrics = field(default_factory=dict, name="rating")
     generation: NonNegativeInt = field(default=0, name="era")
-    """The trainer's generation, in jobs that move rows between nodes."""
+    """How often the server has given this trainer up as lost, in jobs that move training rows between nodes."""
     borrowed_rows: RowPortions = field(default=(), name="used")
     """The rows of other trainers that went into this update, in jobs that move rows between nodes."""
 
     def expired_form(self, newer_count: int, keep: int) -> Update | None:
-        """Return the update while the sender's spool should keep it, and None afterwards.
+        """Return the update while its sender should keep it for resending, and None afterwards.
 
-        An update that may still count in later rounds, up to round `keep`, is kept for that many rounds longer.
+        `newer_count` is how many newer updates the sender keeps. An update that may still count in later rounds, up to
+        round `keep`, is kept for that many rounds longer.
         """
         return self if newer_count < MAX_SPOOLED_PER_TYPE + keep - self.round else None
 
     def as_ready_notice(self) -> Update:
-        """Return the update without its weights and metrics, as a report that the trainer has them."""
+        """Return the update without its weights and metrics, to report that they await secure aggregation."""
         return Update(self.round, None, self.examples, self.slots, {}, self.branch)
 
 
@@ -169,7 +170,7 @@ class CodedCall(
 class CodedUpdate(Update, frozen=True, tag="U", omit_defaults=True):
     """An update whose `weights` are the compressed change of the model.
 
-    The spool of outgoing messages does not keep it, because the trainer answers a repeated call with the same update.
+    It is not kept for resending, because the trainer answers a repeated call with the same update.
     """
 
     round: Round = field(name="n")

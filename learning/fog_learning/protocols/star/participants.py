@@ -1,6 +1,8 @@
-"""The server's record of a star's trainers: which are live, and which take part in a round.
+"""The record that a federated-averaging server keeps of its trainers: which are live, and which take part in a round.
 
-A *slot* is the numbered share of the data that one trainer holds. To *call* a trainer is to ask it for an update.
+A trainer has a task name, to which messages are sent, and a *slot*, the number of its part of the data. To *call* a
+trainer is to ask it for an update. The methods here send nothing themselves. They return commands, which the `Channel`
+builds in plain or compressed form.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from fog_learning.protocols.star.server_channel import Channel
 
 
 class HeldOutTrainers(Struct):
-    """The first `count` slots, which `adaptation.held_out` excludes from training."""
+    """The first `count` slots, which never train and only test how well the final model adapts to new nodes."""
 
     count: int
     waiting: dict[str, int] = field(default_factory=dict)
@@ -32,8 +34,9 @@ class HeldOutTrainers(Struct):
 class TrainerPool(Struct):
     """Tracks the live trainers, and decides which of them each round calls.
 
-    A live trainer is left out if client sampling does not choose it, if the radio link does not let it send, or if it
-    is a straggler in backoff. Held-out trainers only join `live` for the final evaluation.
+    A live trainer is left out if client sampling does not choose it, if a shared radio link does not *grant* it the
+    right to send, or if it is a straggler in backoff, which is only called now and then. Held-out trainers only join
+    `live` for the final evaluation.
     """
 
     sampler: ClientSampler | None = None
@@ -43,7 +46,7 @@ class TrainerPool(Struct):
     task_by_slot: dict[int, str] = field(default_factory=dict, name="owners")
     """The trainer of each slot seen so far, live or not."""
     chosen_by_round: dict[int, bytes] = field(default_factory=dict, name="chosen")
-    """The chosen slots, as `Slots.bits`, of each round whose updates may still arrive. No entry means all slots."""
+    """The chosen slots, as a bitmap, of each round whose updates may still arrive. No entry means all slots."""
     sample: dict[str, int] | None = None
     """The part of `live` that the open round has chosen and that is not in backoff. None means all of it."""
     observations: dict[int, SlotObservation] | UnsetType = field(default=UNSET, name="showings")
@@ -139,7 +142,7 @@ class TrainerPool(Struct):
         return channel.call_all(self.live, call)
 
     def call_granted(self, call: RoundCall, channel: Channel, metrics: Metrics) -> list[Command]:
-        """Call the trainers that the link allows to send. `metrics` is the result of the op `grant`."""
+        """Call the trainers that the link allows to send. `metrics` encodes the link's answer."""
         assert self.link_grants is not UNSET
         already_chosen = Slots.from_bits(self.chosen_by_round[call.round_number])
         granted = self.link_grants.on_answer(call.round_number, metrics)
@@ -185,7 +188,7 @@ class TrainerPool(Struct):
         return [self.link_grants.request_op(call.round_number, uncalled_slots)]
 
     def call_for(self, slot: int, call: RoundCall) -> RoundCall:
-        """Return the open round's call for one trainer, with its importance-sampling gain if it has one."""
+        """Return the open round's call for one trainer, with any factor (gain) from importance sampling."""
         gain = self.sampler.gains.get(slot) if self.sampler is not None and call.train else None
         return call if gain is None else replace(call, gain=gain)
 
@@ -202,7 +205,7 @@ class TrainerPool(Struct):
             )
 
     def unchosen_bits(self, counted_slots: Slots) -> bytes:
-        """Return `RoundRecord.unchosen` for the open round.
+        """Return a bitmap of the slots that the open round has left out on purpose, for its record.
 
         `counted_slots` are the slots in the round's model, including those of late updates.
         """

@@ -1,6 +1,7 @@
-"""The base descriptor of the methods that run a star and give each node a personalised model.
+"""The template for learning methods that average on one server and also give each node a personalised model.
 
-Each such method fills in its name and its own parts. See docs/methods/personalised.md.
+A `Method` record describes a method to the rest of the system. Each such method copies PERSONALISED_STAR, and fills in
+its name and its own parts. "Star" is the topology of one server and its trainers. See docs/methods/personalised.md.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from fog_learning.protocols.star.trainer import Trainer
 
 
 def check(job: JobFile, plan: StarSettings) -> None:
-    """Raise ConfigError if the job cannot run with personalised models."""
+    """Raise ConfigError if the job, whose `method` section is `plan`, cannot run with personalised models."""
     if job.evaluation.where == "central":
         raise ConfigError(
             f"evaluation.where: with method {job.method['name']} each node has a personalised model, "
@@ -35,13 +36,15 @@ def check(job: JobFile, plan: StarSettings) -> None:
 PERSONALISED_STAR: Final = Method(
     name="",
     title="",
-    source="",
+    source="",  # the method's paper
     plan=StarSettings,
+    # The kinds of participant. There is one trainer for each slot, that is, for each node's part of the data.
     roles=(replace(star.SERVER, talks_to=("trainer",)), Role("trainer", Trainer, bound="slot", talks_to=("server",))),
     messages=(*star.MESSAGES, *star.CODED_MESSAGES),
-    ops=(*star.OPS, *compression.OPS),
-    root="server",
+    ops=(*star.OPS, *compression.OPS),  # the tensor computations that the participants request by name
+    root="server",  # the role that closes rounds
     build=star.build,
+    # The sections that a job file may have.
     sections=(
         "data",
         "train",
@@ -53,10 +56,10 @@ PERSONALISED_STAR: Final = Method(
         "compression",
         "adaptation",
     ),
-    headline=(EVALUATION_METRICS, LOSS),
+    headline=(EVALUATION_METRICS, LOSS),  # the primary metrics
     check=check,
-    idle=star.idle,
-    demands=requirements,
+    idle=star.idle,  # finds job keys that have no effect
+    demands=requirements,  # estimates computation, traffic and memory
     traffic=traffic,
-    summed="train",
+    summed="train",  # the computation whose outputs the server needs only as a weighted mean
 )

@@ -1,6 +1,9 @@
-"""Estimates of the computation, traffic and memory that a star needs.
+"""Estimates the computation, traffic and memory of federated averaging with one server (a star).
 
-They use the cost model of `fog_learning.core.costs.demands`, with one round as its cycle.
+The coordinator chooses a job's nodes by these estimates. In the cost model of `fog_learning.core.costs.demands`, a job
+repeats a `cycle` of phases, and other work such as evaluation runs `beside` it. Here the cycle is one round: a phase of
+the trainers, then one of the server. A `Phase` gives the FLOPs, the number of dispatched computations, the bytes sent
+(as a broadcast with `cast`), and the checkpoints to wait for (`saves`). A block is a top-level layer of the model.
 """
 
 from __future__ import annotations
@@ -39,6 +42,7 @@ Measurements of `fog_learning.training.backends.dense` range from 0.31 to 0.41.
 
 
 def _block_overhead(job: JobFile, spec: ModelSpec) -> float:
+    """Return a block's relative overhead. Autograd is skipped for a plain MLP without user code or early exits."""
     dense = all(isinstance(layer, Linear | Relu | Flatten) for block in spec.blocks for layer in block.layers)
     has_plain_loss = job.loss == "cross_entropy" and job.train.has_default_loss
     if dense and not (spec.factory or spec.exits) and has_plain_loss:
@@ -58,7 +62,8 @@ def requirements(
     """Return the requirements of the job. The tuple has one item, because a star can only run in one way.
 
     Args:
-        slots: The number of trainers.
+        plan: The job's `method` section.
+        slots: The number of trainers, including any that `job.held_out` excludes from training.
         passes: How many gradients of a batch each local step computes.
         keeps: Whether each trainer keeps a full personalised model.
     """
@@ -77,14 +82,16 @@ def requirements(
         local_share = 0.0
     local_state_copies = (MAX_UNDO_ROUNDS + 1) * local_share
     blocks = (len(spec.facts()) + len(spec.exits)) * _block_overhead(job, spec) + 1  # drawing a batch counts as a block
+    # A node's overhead per step is measured on a benchmark model, so count in steps of that model.
     standard_steps = passes * steps * blocks / BENCHMARK_MODEL_BLOCKS
     sample_size = None if job.participation is None else job.participation.sample_size(slots)
     updates = sample_size or slots
     up_bytes, down_bytes = link_bytes(job, spec, updates, plan.layers) or (weight_bytes, weight_bytes)
     compresses = int(job.compression is not None)
+    # A trainer saves checkpoints only if it has state that the server's request cannot restore (ADR 27).
     trainer_checkpoints = (
         compresses or job.stragglers.late == "accept" or keeps or bool(plan.layers) or job.data.shared is not None
-    )  # ADR 27
+    )
     step_flops = TRAINING_STEP_COST * spec.flops * batch + UPDATE_FLOPS * parameters
     trainer_flops = step_flops * passes * steps + compresses * CODEC_FLOPS * parameters
     trainer_phase = Phase(
@@ -110,7 +117,7 @@ def requirements(
         cast=sample_size is None,
         saves=1,
     )
-    # Small updates arrive in memory, all at once.
+    # Memory is counted in copies of the model. Small updates arrive in memory, all at once.
     trainer_copies = 4.0
     server_copies = 7.0 + max(held_updates, updates * up_bytes / max(1.0, weight_bytes))
     if large_model_bytes(job, spec):

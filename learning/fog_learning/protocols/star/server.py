@@ -1,6 +1,9 @@
-"""The server of a star, which opens each round, collects its updates and aggregates them.
+"""The server of synchronous federated averaging, which opens each round, collects its updates and aggregates them.
 
-`fog_learning.protocols.star.descriptor` describes the protocol and its ops (named tensor computations).
+The server and its trainers, which form a star, are the *tasks* of a job, and address each other by task name. A trainer
+also has a *slot*, the number of its part of the data. The server holds tensors only as references (`Ref`), and works on
+them through *ops*, named computations that it requests with `RunOp`. `fog_learning.protocols.star.descriptor` describes
+the protocol and its ops.
 """
 
 from __future__ import annotations
@@ -74,8 +77,9 @@ class Server(ServerWithChannel):
     """Runs synchronous rounds: it calls the trainers, decides which updates count, and computes the next weights.
 
     The server is a pure state machine, whose `step` takes an event and returns commands for the runtime. To *call* a
-    trainer is to send it the round's model and ask for an update. A *slot* is the numbered share of the data that one
-    trainer holds. The `channel` decides how models and updates travel, and the `hooks` run optional features.
+    trainer is to send it the round's model and ask for an update. The `channel` decides how models and updates travel:
+    plain, compressed, or masked for secure aggregation. In the last case it *defers* updates, which stay on the
+    trainers until the round closes. The `hooks` run optional features.
 
     Phases:
 
@@ -85,8 +89,9 @@ class Server(ServerWithChannel):
       `closing_policy` allows it and those additions have finished.
     - `averaging`: the next weights are being computed. The server then saves a checkpoint, and opens the next round or
       finishes. It returns to `open` if every update was refused or a secure sum was abandoned.
-    - `rating`: the last round has closed, and the job ends when its central evaluation does. Earlier evaluations
-      overlap the next round. A final federated evaluation is instead one more `open` round, without training.
+    - `rating` (evaluating): the last round has closed, and the job ends when its central evaluation does. Earlier
+      evaluations overlap the next round. A final federated evaluation is instead one more `open` round, without
+      training.
     - `stopping`: the job was stopped, and ends once the channel has rebuilt the weights.
 
     Invariants:
@@ -97,18 +102,23 @@ class Server(ServerWithChannel):
     - The checkpoint that closes a round contains no partial sum of the next round.
 
     After a crash the runtime restores a checkpoint and repeats the commands that followed it, which calls the trainers
-    again. A replica may be older than the lost state, so updates can arrive for rounds that are not open yet. They wait
-    in `early_updates`. With compression a replica holds no weights, and the channel rebuilds them.
+    again. A replica (a checkpoint's copy on another node) may be older than the lost state, so updates can arrive for
+    rounds that are not open yet. They wait in `early_updates`. With compression a replica holds no weights, and the
+    channel rebuilds them.
 
-    Op results are matched by their tags. "added" adds one update, "mean" and "weights" aggregate, "rated" evaluates,
-    "valued" estimates each node's contribution, and "granted" asks the radio link which nodes may send.
+    An op's result comes back with the tag of its request, which is mostly (kind, round, …). "added" adds one update,
+    "mean" and "weights" aggregate, "rated" evaluates, "valued" estimates each node's contribution, and "granted" asks
+    the radio link which nodes may send.
     """
 
     plan: StarSettings
+    """The job's `method` section."""
     round_log: RoundLog = field(name="ledger")
+    """Tracks the open round, and the closed rounds that await their evaluation."""
     closing_policy: RoundClosingPolicy = field(name="closing")
     aggregation: Aggregation = field(name="rules")
     strikes: StrikeCounter = field(name="conduct")
+    """Counts each node's refused updates, and excludes a node that has too many."""
     trainers: TrainerPool
     phase: Literal["starting", "idle", "open", "averaging", "rating", "stopping"] = "starting"
     weights: Ref | None = None
@@ -117,6 +127,7 @@ class Server(ServerWithChannel):
     strategy_state: dict[str, Ref] = field(default_factory=dict, name="moments")
     """The tensors that `strategy` keeps between rounds, such as an optimiser's moments."""
     tally: RoundTally = field(default_factory=RoundTally)
+    """The updates and errors of the open round."""
     received_slots: dict[int, dict[int, bool]] = field(default_factory=dict, name="heard")
     """The slots whose update has arrived, by round, for the open round and the few before it."""
     last_underfilled_round: int = field(default=0, name="few")
@@ -130,10 +141,11 @@ class Server(ServerWithChannel):
     """Updates for rounds that the server had opened before a crash. They count if it reaches the same weights again."""
     waiting_since: float = field(default=0.0, name="since")
     remote_evaluation: RemoteEvaluation | None = field(default=None, name="remote")
+    """Set if another task evaluates the model in place of the server."""
     adaptation: Adaptation | UnsetType = UNSET
+    """Set if each trainer fine-tunes the final model before it evaluates it."""
     loss_is_optional: bool | UnsetType = field(default=UNSET, name="learner")
-    """Whether updates may lack a loss. A Learner (user code) chooses its metrics, and differential privacy hides them.
-    """
+    """Whether updates may lack a loss, as with a Learner (user code) or with differential privacy."""
     first_weights: FirstWeightsRequest | UnsetType = UNSET
     custom_strategy: bool | UnsetType = UNSET
     """Whether the job supplies its own aggregation strategy, in the section `strategy`."""
@@ -160,8 +172,9 @@ class Server(ServerWithChannel):
 
     @property
     def model(self) -> Ref:
-        """The weights that are evaluated and become the result. Trainers can only evaluate the model as they received
-        it.
+        """The weights that are evaluated and become the result.
+
+        If the trainers evaluate, these are the weights as they received them, which compression may have changed.
         """
         assert self.weights is not None
         if self.round_log.evaluation.where == "federated":
@@ -203,7 +216,7 @@ class Server(ServerWithChannel):
                 return [*restore_commands, *calls, *round_commands]
             case Joined(peer) if peer.role == "trainer":
                 return self._on_trainer_joined(peer, now)
-            # With `in_order`, a new instance is already live and Joined follows, so the task is kept.
+            # Left(peer, True) means that the trainer has already restarted and Joined follows, so it stays live.
             case Left(peer, False) if peer.role == "trainer":
                 return self._on_trainer_left(peer, now)
             case Delivered(sender, Update() | NoUpdate() as message) if not self._sender_owns_slot(
@@ -282,6 +295,7 @@ class Server(ServerWithChannel):
         return []
 
     def waiting(self, now: float) -> Waiting | None:
+        """Describe for the job's status what the server waits for, as (what, have, need, from which tasks, since)."""
         if self.first_weights:
             return self.first_weights.waiting()
         if self._has_too_few_updates() and self._all_answered():
@@ -358,6 +372,7 @@ class Server(ServerWithChannel):
         return self.channel.rebuilds_models and self.remote_evaluation is None
 
     def _ops_after_restore(self, label: int) -> list[Command]:
+        """Return the ops to run after the checkpoint of round `label` has been restored."""
         evaluates = (
             self._evaluates_before_checkpoint
             and self.round_log.is_evaluated_centrally(label)
@@ -381,7 +396,7 @@ class Server(ServerWithChannel):
 
     @property
     def _may_accept_late(self) -> bool:
-        """Whether the job's checks would allow `late: accept`."""
+        """Whether the job could set `late: accept`. That needs updates that are summed as they arrive (streaming)."""
         return (
             type(self) is Server
             and self.aggregation.is_streaming
@@ -395,6 +410,7 @@ class Server(ServerWithChannel):
     # -- trainers come and go ----------------------------------------------------------
 
     def _set_roster(self, roster: tuple[Peer, ...]) -> None:
+        """Replace the live trainers with those in `roster`, the list of the job's live tasks."""
         live = [peer for peer in roster if peer.role == "trainer"]
         for slot in self.trainers.task_by_slot.keys() - {peer.slot for peer in live}:
             self._drop_trainer(slot)
@@ -503,7 +519,7 @@ class Server(ServerWithChannel):
     # -- updates come ------------------------------------------------------------------
 
     def _sender_owns_slot(self, sender: str, slots: Slots) -> bool:
-        """Whether the sender answers for its own slot and is not excluded. A trainer that has just left still passes."""
+        """Whether the sender answers for its own slot and is not excluded. It passes even if it has just left."""
         return (
             len(slots) == 1
             and self.trainers.task_by_slot.get(slots.members[0]) == sender
@@ -679,7 +695,7 @@ class Server(ServerWithChannel):
         return all(self._has_answered(slot) for slot in self.trainers.called.values())
 
     def _close_if_ready(self, now: float) -> list[Command]:
-        """Start aggregating if the open round may close. Otherwise call more trainers, fail the job, or keep waiting."""
+        """Start aggregating if the open round may close. Otherwise call more trainers, fail the job, or wait."""
         if self.phase != "open" or self.trainers.awaits_grant:
             return []
         if self._has_too_few_updates():
@@ -692,7 +708,7 @@ class Server(ServerWithChannel):
             and not received_count
             and any(slot not in self.tally.refused_slots for slot in self.trainers.called.values())
         )
-        # Trainers in backoff are included, so that a backoff does not lower the quorum.
+        # Stragglers in backoff are not called, but they are counted, so that a backoff does not lower the quorum.
         member_count = called_count + len(self.trainers.backed_off)
         needs_backed_off = all_answered and 0 < received_count < self.closing_policy.required_updates(member_count)
         if needs_backed_off and (calls := self.trainers.call_backed_off(self._round_call(), self.channel)):
@@ -708,7 +724,7 @@ class Server(ServerWithChannel):
         return self._timer_commands()
 
     def _expects_late_update(self, received_count: int, member_count: int) -> bool:
-        """Whether to wait until the deadline for a straggler's late update, which faster rounds would make too stale."""
+        """Whether to wait until the deadline for a straggler's update, which faster rounds would make too stale."""
         has_deadline = self.stragglers.deadline_s is not None or self.closing_policy.has_quorum(
             received_count, member_count
         )
@@ -740,7 +756,7 @@ class Server(ServerWithChannel):
         return [*self.hooks.before_merge(self.round, self.weights, updates), *self._aggregation_ops()]
 
     def _reopen_round(self, now: float) -> list[Command]:
-        """Reopen a round in which every update was refused. Updates that arrived meanwhile are then not late after all."""
+        """Reopen a round in which every update was refused. Updates that arrived meanwhile are then on time."""
         self.phase = "open"
         self.tally.sum = None
         self.received_slots[self.round] = {}
@@ -768,8 +784,9 @@ class Server(ServerWithChannel):
         return [mean] if self.custom_strategy else [mean, step]
 
     def _custom_strategy_op(self, strategy: ServerStrategy, examples: float | None) -> RunOp:
-        """Return the op of the user's strategy. It runs only after the mean, when it is known which updates were
-        refused.
+        """Return the op of the user's strategy.
+
+        It runs only after the mean, when it is known which updates were refused.
         """
         _, step = self._mean_and_strategy_ops(strategy, examples)
         return step

@@ -1,8 +1,11 @@
-"""The server's end of a star's channel, which sends models and receives updates (ADR 82).
+"""The server's end of a channel, the layer of federated averaging that sends models and receives updates (ADR 82).
 
 A channel is plain, compressed or secure. The server decides which trainers are called (asked for an update) and which
-updates count. The channel builds those calls, and sees every event first so that it can handle its own messages.
-Nothing here does I/O.
+updates count. The channel builds those calls, and sees every event first so that it can handle its own messages. A
+trainer has a task name, to which messages are sent, and a slot, the number of its part of the data.
+
+Like the server's state machine, a channel does no I/O and only returns commands. It holds tensors as references
+(`Ref`), and works on them through ops, computations that it requests by name.
 """
 
 from __future__ import annotations
@@ -96,7 +99,7 @@ class PlainStarServerChannel(PlainServerChannel):
         return True
 
     def call(self, task: str, slot: int, call: RoundCall) -> Send:
-        """Return the command that calls one trainer."""
+        """Return the command that calls one trainer. With `latest`, it replaces an earlier call that is undelivered."""
         return Send(task, call, latest=True)
 
     def call_all(self, live: Mapping[str, int], call: RoundCall) -> list[Command]:
@@ -120,7 +123,10 @@ class PlainStarServerChannel(PlainServerChannel):
         return [], [event]
 
     def is_current(self, update: Update, branch: Branch, is_open: bool) -> bool:
-        """Whether an update for the newest round was trained from that round's weights, whose branch is `branch`."""
+        """Whether an update for the newest round was trained from that round's weights.
+
+        `branch` is a hash of their history, which tells them from other weights that the round had before a crash.
+        """
         return update.branch == branch
 
     def base_model_of(self, update: Update) -> HeldModel | None:
@@ -159,10 +165,11 @@ class CompressedStarServerChannel(CompressedServerChannel, PlainStarServerChanne
 
     @property
     def takes_late_updates(self) -> bool:
+        """Time-correlated sparsification ("tcs") and signSGD ("sign") do not allow late updates."""
         return self.up_scheme.codec not in ("tcs", "sign")
 
-    # With `up: auto`, trainers are assigned their codecs as soon as there is a reference model. Those that are live
-    # by then are assigned together, and later ones as they join.
+    # With `compression.up: auto`, `chooser` assigns each trainer a codec for its link as soon as there is a reference
+    # model. The trainers that are live by then are assigned together, and later ones as they join.
 
     def on_first_model(self, refs: Mapping[str, Ref], metrics: Metrics) -> Ref:
         weights = super().on_first_model(refs, metrics)
@@ -180,7 +187,7 @@ class CompressedStarServerChannel(CompressedServerChannel, PlainStarServerChanne
             self.assign_new_clients()
 
     def call(self, task: str, slot: int, call: RoundCall) -> Send:
-        """Return the call for one trainer. One whose model is unknown gets the last change, and asks if it needs more."""
+        """Return the call for one trainer. If its model is unknown, it gets the last change and may ask for more."""
         is_model_unknown = task == self.event_sender
         model = self.delivery_for(slot, self.reference_for(slot).previous_digest if is_model_unknown else None)
         self.held_digests[slot] = model.digest
@@ -198,7 +205,7 @@ class CompressedStarServerChannel(CompressedServerChannel, PlainStarServerChanne
         return [Broadcast("trainer", coded_call, latest=True)]
 
     def repeat_call(self, task: str, slot: int, call: RoundCall) -> list[Command]:
-        """Repeat a call only with `up: auto`, which has several reference models of which a replica keeps just one."""
+        """Repeat a call only with `up: auto`, where a replicated checkpoint keeps one of several reference models."""
         return [self.call(task, slot, call)] if self.chooser else []
 
     def receive(self, event: Event, live: Mapping[str, int], template: Ref | None, now: float) -> ReceiveResult:
@@ -325,7 +332,7 @@ class ServerWithChannel(Machine, kw_only=True):
     compressed: CompressedStarServerChannel | None = field(default=None, name="coding")
     secure: SecureServerChannel | UnsetType = UNSET
     instance: tuple[int, int] | UnsetType = UNSET
-    """The server's view (placement number) and incarnation (restart count), with secure aggregation."""
+    """With secure aggregation, two numbers that rise when the server is moved (`since`) or restarts (`incarnation`)."""
     summed_metrics: SummedMetrics | UnsetType = field(default=UNSET, name="metrics")
     """The metrics of the last sum, with secure aggregation."""
 
@@ -335,5 +342,5 @@ class ServerWithChannel(Machine, kw_only=True):
         return SecureStarServerChannel(channel, self.secure, self) if self.secure else channel
 
     def state_for_replica(self) -> Self | None:
-        """Return the state without the channel's models, or None if the channel could not rebuild them."""
+        """Return the state to copy to another node, without the channel's models. None means the full state."""
         return None if self.compressed is None else replace(self, compressed=self.compressed.state_for_replica())

@@ -1,4 +1,8 @@
-"""The updates and errors that the server of a star has collected in the open round."""
+"""The updates and errors that a federated-averaging server has collected in the open round.
+
+A trainer is identified by its slot, the number of its part of the data. Tensors are held as references (`Ref` and
+`Handle`). The `name=` strings are the fields' names in checkpoints.
+"""
 
 from __future__ import annotations
 
@@ -37,19 +41,21 @@ class RoundTally(Struct, omit_defaults=True):
 
     updates: list[ReceivedUpdate] = field(default_factory=list, name="answers")
     sum: Handle | None = None
+    """The running sum of the updates."""
     batches: UpdateBatches = field(default_factory=UpdateBatches)
+    """Groups the additions to that sum, and tracks which have finished."""
     errors_by_slot: dict[int, str] = field(default_factory=dict, name="troubled")
     """Why each of these slots has no update in this round."""
     refused_slots: list[int] = field(default_factory=list, name="refused")
     """Slots whose update was refused."""
     late_updates: list[UpdateKey] = field(default_factory=list, name="mixed")
-    """The updates of earlier rounds that were added to the sum."""
+    """The updates of earlier rounds that were added to the sum, as (round, slots, hash of the starting weights)."""
     max_staleness: int = field(default=0, name="stale")
     """The number of rounds by which the oldest of them is late."""
     update_ids: UpdateIds = field(default_factory=dict, name="stamps")
     """The IDs of the compressed updates that were added."""
     interrupted: dict[str, Instance] = field(default_factory=dict)
-    """Trainers that disconnected while they were called. The runtime delivers the call if the same instance returns."""
+    """The process of each trainer that disconnected before it answered. If it returns, it still gets the request."""
 
     @property
     def first_error(self) -> str:

@@ -1,4 +1,7 @@
-"""Formulas for the network traffic of a star. They count tensor payloads only, without headers or retransmissions."""
+"""Formulas for the network traffic of federated averaging with one server (a star).
+
+They count tensor payloads only, without headers or retransmissions.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ def traffic_per_step(
     """Return the bytes of one round's weights in both directions, divided by its local steps.
 
     Args:
-        layers: The model blocks that are sent. If it is empty, all are.
+        layers: The top-level layers of the model that are sent. If it is empty, all are.
         sampled: Whether the nodes are a sample of the trainers, so that each gets its own message and no broadcast.
     """
     weight_bytes = value_bytes * shared_parameter_count(spec, layers) / local_steps
@@ -39,14 +42,21 @@ def traffic_per_step(
 
 
 def paper_values_per_step(spec: ModelSpec, nodes: int) -> int:
-    """Return the values sent per step by the formula of the FCDDT paper, 2 p |w| for p nodes and weights w."""
+    """Return the values sent per step by the formula of Qian and Barzegaran 2021.
+
+    It is 2 p |w|, for p nodes and a model of |w| parameters.
+    """
     return 2 * nodes * spec.parameters
 
 
 def traffic(
     job: JobFile, plan: StarSettings, spec: ModelSpec, records: Sequence[RoundRecord], stored: int | None
 ) -> TrafficEstimate | None:
-    """Estimate the traffic of a job from the records of its closed rounds."""
+    """Estimate the traffic of a job from the records of its closed rounds, by this module's formula and by the paper's.
+
+    `plan` is the job's `method` section. `stored` belongs to the signature that all methods share, and is not used
+    here.
+    """
     slots = job.nodes.count or max(
         (record.updates + int.from_bytes(record.unchosen).bit_count() for record in records), default=1
     )

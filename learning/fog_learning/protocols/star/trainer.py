@@ -1,6 +1,8 @@
-"""The trainer of a star, which trains on one node's data whenever the server asks.
+"""The trainer of synchronous federated averaging, which trains on one node's data whenever the server asks.
 
-`fog_learning.protocols.star.descriptor` describes the protocol and its ops (named tensor computations).
+A trainer is identified by its *slot*, the number of its part of the data. It holds tensors only as references (`Ref`),
+and works on them through *ops*. These are named computations that it requests with `RunOp`, and whose results come back
+with the tag of the request. `fog_learning.protocols.star.descriptor` describes the protocol and its ops.
 """
 
 from __future__ import annotations
@@ -75,7 +77,7 @@ class TrainerOps(Struct, frozen=True):
     """
 
     def personalised_model(self, shared: Ref | None, state: Ref | None, params: OpParams) -> Ref | RunOp | None:
-        """Implement `Machine.personalised_model` for a trainer with this local state."""
+        """Return a trainer's personalised model, or the op that derives it from the job's final weights `shared`."""
         return RunOp(self.derive, {"weights": shared}, (), params) if self.derive and shared is not None else state
 
 
@@ -85,7 +87,7 @@ FEDAVG_OPS: Final = TrainerOps()
 CONSUMED: Final = Handle("~consumed")
 """A placeholder for the weights of a call after the training op has taken ownership of them."""
 MAX_UNDO_ROUNDS: Final = MAX_SPOOLED_PER_TYPE
-"""How many of its latest trainings a trainer can undo. Its spool of outgoing messages keeps as many updates."""
+"""How many of its latest trainings a trainer can undo. It keeps as many sent updates for resending."""
 
 
 class UndoEntry(Struct, frozen=True, array_like=True):
@@ -99,9 +101,10 @@ class UndoEntry(Struct, frozen=True, array_like=True):
 class Trainer(TrainerWithChannel):
     """Answers the server's calls. A *call* is a request to train or evaluate the weights of one round.
 
-    The trainer is a pure state machine. It may keep a *local state* that it never sends: model blocks that are not
-    averaged, a personalised model, or the `round.state` of a Learner (user code). Ops take and return that state under
-    the name "own". None stands for an empty state.
+    The trainer is a pure state machine, whose `step` takes an event and returns commands. Its `channel` decides how
+    models and updates travel: plain, compressed, or masked for secure aggregation. It may keep a *local state* that it
+    never sends: model layers that are not averaged, a personalised model, or the `round.state` of a Learner (user
+    code). Ops take and return that state under the name "own". None stands for an empty state.
 
     Phases:
 
@@ -121,9 +124,11 @@ class Trainer(TrainerWithChannel):
     """
 
     plan: StarSettings
+    """The job's `method` section. If it names `layers`, only those are averaged."""
     slot: int
     late_policy: Literal["drop", "accept"] = field(default="drop", name="late")
     late_rounds: int = 0
+    """With `late_policy` "accept", how many rounds late an update may be and still count."""
     newest_round: int = field(default=0, name="newest")
     """The newest round that the trainer has begun."""
     branch: Branch = ""
@@ -140,6 +145,7 @@ class Trainer(TrainerWithChannel):
     ops: TrainerOps | UnsetType = UNSET
     """UNSET means the ops of federated averaging."""
     adaptation: Adaptation | UnsetType = UNSET
+    """Set if the trainer fine-tunes the final model before it evaluates it."""
     state_before: Ref | None = field(default=None, name="own")
     """The local state before round `last_trained_round`."""
     state_after: Ref | None = field(default=None, name="grown")
@@ -159,7 +165,7 @@ class Trainer(TrainerWithChannel):
 
     @property
     def keeps_local_state(self) -> bool:
-        """Whether the method gives the trainer a personalised model or blocks of one."""
+        """Whether the method gives the trainer a personalised model or layers of one."""
         return bool(self.plan.layers) or (self.ops or FEDAVG_OPS).keeps
 
     @gives_first_weights
@@ -264,6 +270,7 @@ class Trainer(TrainerWithChannel):
         # A call that still waits for its model has run nothing, so it can simply be replaced.
         if self.channel.blocked and (round_number >= self.newest_round or self.server_restarted):
             return self._begin_call(call)
+        # Under secure aggregation the update may already be waiting here, and the server only needs to be told again.
         if ready_notice := self.channel.held_update_for(call.message):
             return [Send(call.sender, ready_notice)]
         is_new_call = (
@@ -406,6 +413,7 @@ class Trainer(TrainerWithChannel):
             ]
         keep_until_round = round_number + self.late_rounds if self.late_policy == "accept" else round_number
         if self._is_repeatable and call.model == CONSUMED:
+            # With `once`, the large update is sent without being hashed or stored.
             send = Send(sender, update, latest=True, once=True)
         else:
             send = Send(sender, update, keep=keep_until_round, newest=self._next_queue_length(round_number))
@@ -413,7 +421,7 @@ class Trainer(TrainerWithChannel):
         return [*checkpoint, send, *follow_up_commands, *self.channel.metric_commands(metrics), *next_call_commands]
 
     def _next_queue_length(self, round_number: int) -> int:
-        """Record that this round's update is being sent, and return the value for its `Send.newest`."""
+        """Record that this round's update is being sent, and return how many updates may stay in the send queue."""
         previous_round, self.last_sent_round = self.last_sent_round, round_number
         return queue_length(previous_round, round_number, self.late_rounds if self.late_policy == "accept" else 0)
 
@@ -422,7 +430,7 @@ class Trainer(TrainerWithChannel):
         return update, []
 
     def _checkpoint_label(self, round_number: int) -> int:
-        """Return the label of the checkpoint that follows a round's training."""
+        """Return the number under which the checkpoint after a round's training is saved."""
         return round_number
 
     @property
@@ -468,8 +476,8 @@ class Trainer(TrainerWithChannel):
     def _on_encoded(self, sent: SentUpdate, now: float) -> list[Command]:
         """Save a checkpoint and send a compressed update.
 
-        The error-feedback residual must be on disk before the update leaves. An update that can no longer count is not
-        sent, and its values return to the residual.
+        The error-feedback residual (what compression has left out so far) must be on disk before the update leaves. An
+        update that can no longer count is not sent, and its values return to the residual.
         """
         assert self.current_call is not None
         sent.evaluation = self.evaluation_metrics

@@ -1,8 +1,10 @@
-"""A trainer's end of a star's channel, which receives models and sends updates (ADR 82).
+"""A trainer's end of a channel, the layer of federated averaging that receives models and sends updates (ADR 82).
 
 A channel is plain, compressed or secure. The trainer decides which call (the server's request for one round) it works
-on. The channel obtains that call's model, prepares the result for sending, and handles its own messages. Nothing here
-does I/O.
+on. The channel obtains that call's model, prepares the result for sending, and handles its own messages.
+
+Like the trainer's state machine, a channel does no I/O and only returns commands. It holds tensors as references
+(`Ref`), and works on them through ops, named computations whose results come back with the tag of the request.
 """
 
 from __future__ import annotations
@@ -82,7 +84,7 @@ class PlainTrainerChannel(PlainClientChannel):
     """Whether the channel needs a call's model after the training, so that the training must not overwrite it."""
 
     def receive(self, event: Event, current_call: ReceivedCall | None, layers: str, now: float) -> ReceiveResult:
-        """Handle an event before the trainer sees it."""
+        """Handle an event before the trainer sees it. `layers` names the averaged layers, or is empty for all."""
         if isinstance(event, Delivered) and isinstance(event.message, RoundCall):
             return [], [ReceivedCall(event.sender, event.message)]
         return [], [event]
@@ -119,7 +121,11 @@ class PlainTrainerChannel(PlainClientChannel):
 class CompressedTrainerChannel(CompressedClientChannel, PlainTrainerChannel):
     """The channel that reconstructs each call's model from the server's compressed changes.
 
-    It sends a CatchUpRequest if it lacks a change, or the receipt that says whether its last update counted.
+    It sends a CatchUpRequest if it lacks a change, or the receipt that says whether its last update counted. The
+    `follower` holds the reconstructed model, and the `residual` holds what compression has left out of earlier updates.
+
+    The op tagged "first" creates the initial model from the job's seed, "followed" applies the server's changes, and
+    "encoded" compresses an update.
     """
 
     keeps_model = True
@@ -238,7 +244,7 @@ class SecureTrainerChannel:
     def prepare_update(self, update: Update) -> Update:
         base, self.state.base_weights = self.state.base_weights, None
         assert base
-        # With compression, the branch already is the reference model's digest.
+        # The server checks that all trainers began from the same weights. With compression, `branch` is their digest.
         model_digest = base.digest if isinstance(base, Blob) and self.inner is _PLAIN_CHANNEL else update.branch
         self.secure_sum.hold(
             LocalUpdate(update.round, model_digest, update.examples, SummedMetrics(update.metrics, update.evaluation)),

@@ -1,7 +1,13 @@
-"""The channels through which calls and updates travel between a cluster head and its members (ADR 82).
+"""The channels through which models and updates travel inside one cluster of hierarchical averaging (ADR 82).
 
-A channel hides compression and secure aggregation from the state machines. The classes here are the plain channels, and
-their docstrings describe the interface. The other variants are in `compressed.py` and `secure.py`. None does I/O.
+The cluster's *head* aggregates. It opens a round by sending a *call*, a request with the model, to each *member*, which
+is a trainer or the head of a lower cluster. A member answers with its *input*, the update for the slots (numbered parts
+of the training data) at or below it.
+
+Head and members are state machines, from which a channel hides compression and secure aggregation. A channel does no
+I/O. It returns commands, such as ops: named computations on tensor references (`Ref`), whose results come back with the
+`tag` of the request. The classes here are the plain channels, and their docstrings describe the interface. The other
+variants are in `compressed.py` and `secure.py`.
 """
 
 from __future__ import annotations
@@ -37,7 +43,7 @@ from fog_learning.strategies.commands import accept_update_op, merge_updates_op
 ReceiveResult: TypeAlias = Call | list[Command] | None
 """What a member's channel returns for an event.
 
-It is a Call whose weights are available, the channel's own commands, or None if the machine should handle the event.
+It is a Call whose weights are available, the channel's own commands, or None if the member should handle the event.
 """
 
 
@@ -47,7 +53,7 @@ class HeadChannel(Struct):
     def send_calls(
         self, calls: Mapping[str, Call], children: Mapping[str, Child], subtrees: SubtreeIndex, latest: bool = True
     ) -> list[Command]:
-        """Return the messages that carry `calls`, which are keyed by member. `latest` is passed on to Send."""
+        """Return the messages that carry `calls`, by member. With `latest`, each replaces an undelivered one."""
         return [Send(name, call, latest=latest) for name, call in calls.items()]
 
     def add_update_op(
@@ -63,7 +69,8 @@ class HeadChannel(Struct):
     ) -> tuple[RunOp, Ref | None]:
         """Return the op that checks a member's update, and the member's model.
 
-        The model is None if the op adds the update to `running_sum`, so that the head need not keep it.
+        The model is None if the op adds the update to `running_sum`, so that the head need not keep it. The update must
+        have the tensors of the weights `template`, except for the layers in `excluded_blocks`.
         """
         run = accept_update_op(
             aggregation, (update.weights, update.examples), template, running_sum, tag, excluded_blocks
@@ -90,7 +97,7 @@ class HeadChannel(Struct):
     # -- secure aggregation: masked updates stay on their nodes until the round closes. A plain channel has none. --
 
     def masks_member(self, child: Child) -> bool:
-        """Whether this member answers a call only with Ready, and contributes its update to the masked sum."""
+        """Whether this member only reports that its update is ready, and later adds it to the masked sum."""
         return False
 
     def is_masked(self, slots: Slots) -> bool:
@@ -110,8 +117,8 @@ class HeadChannel(Struct):
     ) -> list[Command]:
         """Start collecting the sum of the masked updates of `ready_members`.
 
-        `instance` is the head's (view, incarnation), and `checkpoint_label` labels the checkpoint that will hold the
-        sum.
+        `instance` holds two numbers that rise when the head is moved or restarts. `checkpoint_label` is the number of
+        the checkpoint that will hold the sum.
         """
         return []
 
@@ -143,7 +150,11 @@ class HeadChannel(Struct):
     def waiting(
         self, is_stalled: bool, answer_count: int, empty_members: tuple[str, ...], since: float
     ) -> Waiting | None:
-        """Return what the masked sum is waiting for. `is_stalled` and `empty_members` are those of ClusterHead."""
+        """Return what the masked sum is waiting for.
+
+        `is_stalled` says that the round has no usable answers and expects no more. `empty_members` have reported that
+        they have nothing to contribute.
+        """
         return None
 
     def problem_note(self) -> str | None:
@@ -160,7 +171,7 @@ class MemberChannel(Struct):
         return True
 
     def receive(self, event: Event, member: ClusterMember, now: float) -> ReceiveResult:
-        """Inspect an event before the machine handles it."""
+        """Inspect an event before the member handles it."""
         match event:
             case Delivered(sender, Call(model=UnsetType()) as call) if member.accepts_from(sender, call):
                 return call
@@ -179,7 +190,7 @@ class MemberChannel(Struct):
         return None
 
     def on_encoded(self, call: Call, event: OpCompleted, now: float) -> SentUpdate:
-        """Return the update that the encoding op has made. The machine must save a checkpoint before it sends it."""
+        """Return the update that the encoding op has made. The member must save a checkpoint before it sends it."""
         raise TypeError("a plain channel encodes nothing")
 
     def send_input(self, call: Call, member: ClusterMember) -> list[Command]:

@@ -1,9 +1,15 @@
-"""The compressed channels of a cluster (ADR 41), which let the head and its members keep working with plain Calls.
+"""Compresses the models and updates that travel inside one cluster of hierarchical averaging (ADR 41).
 
-Only the root encodes models. Its *reference model* is the model that every node can rebuild from the encoded changes. A
-head sends each Call as a CodedClusterCall that carries the root's changes unaltered, and decodes its members' updates.
-It passes the ids of the updates up, and the root's *receipts*, which say which updates were counted, down. A member
-rebuilds the reference model and turns each CodedClusterCall back into a Call.
+The cluster's *head* opens a round by sending a Call, a request with the model, to each *member*. A member is a trainer,
+which has a slot (the number of its part of the data), or the head of a lower cluster, which has only a task id. The two
+channels here convert messages, so that the state machines of head and members keep working with plain Calls. Tensor
+work is done by ops, named computations whose results come back with the tag of the request.
+
+Only the root, the head at the top of the tree, encodes models. Its *reference model* is the model that every node can
+rebuild from the encoded changes. A head sends each Call as a CodedClusterCall that carries the root's changes
+unaltered, and decodes its members' updates. It passes the ids of the updates up, and the root's *receipts*, which say
+which updates were counted, down. A member rebuilds the reference model and turns each CodedClusterCall back into a
+Call. If it lacks a change, it sends a catch-up request.
 """
 
 from __future__ import annotations
@@ -50,7 +56,7 @@ from fog_learning.protocols.tree.subtrees import SubtreeIndex
 
 
 class Downlink(NamedTuple):
-    """The reference model for a member, the changes that led to it, and with `up: auto` the codec for its update."""
+    """A member's reference model, the changes that led to it, and its update's codec if each member has its own."""
 
     model: HeldModel
     change_log: ChangeLog
@@ -58,7 +64,7 @@ class Downlink(NamedTuple):
 
 
 class ModelSource(Protocol):
-    """Where a head's channel gets its models. The root encodes them, and an aggregator gets them from its parent."""
+    """Where a head's channel gets its models. The root encodes them, and any other head gets them from above."""
 
     def downlink(self, member: str) -> Downlink: ...
 
@@ -74,7 +80,7 @@ def sender_key(slot: int, task: str) -> str:
 class CompressedHeadChannel(HeadChannel, dict=True):
     """The head's end, which forwards the root's encoded changes and decodes the members' updates.
 
-    Each step of the machine that owns it must begin with `receive`.
+    The head must pass every event to `receive` first.
     """
 
     allowed_schemes: list[Scheme] = field(name="allowed")
@@ -88,8 +94,7 @@ class CompressedHeadChannel(HeadChannel, dict=True):
     update_ids: dict[str, dict[str, UpdateId]] = field(default_factory=dict, name="stamps")
     """The ids that came with each member's update in this round."""
     deferred_catch_ups: dict[str, int] | None = field(default=None, name="held_back")
-    """The digests in the members' catch-up requests, kept while an op rebuilds `base`. It is None at all other times.
-    """
+    """The digests in the members' catch-up requests, kept while an op rebuilds `base`. Otherwise it is None."""
 
     def receive(self, event: Event, source: ModelSource, children: Mapping[str, Child]) -> list[Command]:
         """Inspect an event before the head handles it, and answer catch-up requests.
@@ -229,6 +234,9 @@ class CompressedMemberChannel(MemberChannel):
 
     It also accepts plain calls, because a job may leave its lowest clusters uncompressed, and a trainer may move
     between the two kinds of cluster.
+
+    `client` does the coding. Its `follower` holds the rebuilt models, which the op tagged "followed" advances, and its
+    `residual` holds what compression has left out of earlier updates.
     """
 
     client: CompressedClientChannel = field(name="channel")
@@ -236,7 +244,7 @@ class CompressedMemberChannel(MemberChannel):
     call: CodedClusterCall | None = None
     """The newest call from `head`."""
     is_call_pending: bool = field(default=False, name="due")
-    """Whether `call` has yet to be handed to the machine."""
+    """Whether `call` has yet to be handed to the member."""
     is_rebuilding: bool = field(default=False, name="running")
     """Whether an op of `client` is rebuilding the model."""
     awaits_catch_up: bool = field(default=False, name="asked")
@@ -253,11 +261,12 @@ class CompressedMemberChannel(MemberChannel):
 
     def receive(self, event: Event, member: ClusterMember, now: float) -> ReceiveResult:
         match event:
-            case Restored():  # ops and requests are lost, and the head calls the new instance
+            case Restored():  # ops and requests are lost, and the head calls a restarted member again
                 self.is_rebuilding = self.awaits_catch_up = self.is_call_pending = False
                 return None
             case Delivered(sender, CodedClusterCall() as call) if member.accepts_from(sender, call):
                 self.client.record_delivery(call.model, None, now)
+                # A call's lineage rises whenever a head above this member restarts or moves.
                 if (
                     self.call is None
                     or sender != self.head

@@ -1,6 +1,12 @@
-"""The head's side of a consensus: it assigns links and iterations, measures the error, and fetches the result.
+"""Leads an average consensus, in which a cluster's members average among themselves (Hosseinalipour et al. 2020).
 
-`consensus_member.py` explains epochs, and the value y and mass m that each member holds.
+This runs in the cluster's head, which assigns links and iterations ("turns" in job files), measures the error, and
+fetches the result. Member i holds a value y_i, initially its weights times its examples, and a mass m_i, initially its
+examples, so that y_i/m_i approaches the weighted mean. An *epoch* is one run with fixed members and links (see
+`consensus_member.py`).
+
+The methods return commands and do no I/O. They request tensor work as ops, named computations whose params are in
+`RunOp.numbers` and whose results come back with the tag of the request. This op measures the error:
 
 | op     | inputs             | params          | outputs | metrics |
 |--------|--------------------|-----------------|---------|---------|
@@ -71,6 +77,7 @@ class ConsensusLeader(Struct):
     task_id: str = field(name="me")
     seed: int
     uplink: Literal["sample", "diversity"]
+    """Whether one random member sends the head the full result ("sample"), or each sends a slice ("diversity")."""
     settings: Consensus = field(name="rules")
     epoch: Epoch = ()
     epoch_count: int = field(default=0, name="epochs")
@@ -88,9 +95,13 @@ class ConsensusLeader(Struct):
     slices: dict[int, Ref] = field(default_factory=dict)
     error: float = 0.0
     error_metrics: Metrics | UnsetType = field(default=UNSET, name="measured")
-    """All metrics that `error_op` returned, kept until the round ends."""
+    """All metrics that `error_op` returned, kept until the round ends.
+
+    "norm" is the norm of the mean. With `turns: auto`, "error{i}" is member i's error and "step" is the length of the
+    mean update.
+    """
     contacts: dict[str, dict[str, float]] | UnsetType = UNSET
-    """With mobile members, the job time at which each member expects to lose contact with each of its neighbours."""
+    """With mobile members, the time at which each member expects to lose contact with each of its neighbours."""
     component_by_member: dict[str, int] | UnsetType = field(default=UNSET, name="parts")
     """The connected component of each member, if the epoch's graph has several."""
 
@@ -102,7 +113,10 @@ class ConsensusLeader(Struct):
         return make_graph(settings.graph, n, self.seed, settings.radius, settings.degree, settings.rewire)
 
     def iterations_for(self, graph: Graph) -> int:
-        """Return how many iterations the job's settings give for this graph. With `auto` it is an estimate."""
+        """Return how many iterations the job's settings give for this graph. With `auto` it is an estimate.
+
+        Unless `turns` fixes it, it is the number that reduces the disagreement to the fraction `shrink` or `tolerance`.
+        """
         if len(graph) < 2:
             return 0
         settings = self.settings
@@ -150,10 +164,10 @@ class ConsensusLeader(Struct):
 
         Args:
             examples: The example count of each ready member, sorted by name.
-            lineage: The lineage of the call, followed by that of this head's instance.
+            lineage: Numbers that rise whenever this head or one above it restarts or moves, and so order the epochs.
             round_number: The round of the cluster.
-            now: The job time.
-            share_s: The seconds that it takes to send one share to a neighbour.
+            now: The time on the job's clock, in seconds.
+            share_s: The seconds that it takes to send one value to a neighbour.
         """
         names = list(examples)
         graph = self.build_graph(len(names))
@@ -218,7 +232,8 @@ class ConsensusLeader(Struct):
     def measure_error(self, template: Ref, excluded_blocks: str) -> list[Command]:
         """Return the ops that measure the error. With `turns: auto` they also measure the length of the mean update.
 
-        That length is the distance of the mean from the weights `template`.
+        That length is the distance of the mean from `template`, the weights with which the round began.
+        `excluded_blocks` names the layers that are not averaged, and ops get it as the param "without".
         """
         error_op, base_sketch = self.error_op(), Handle("base-sketch")
         if self.settings.turns != "auto":
@@ -377,7 +392,10 @@ class ConsensusLeader(Struct):
         return len(self.slices) == len(self.slice_senders)
 
     def join_op(self, template: Ref, tag: Tag, excluded_blocks: str) -> RunOp:
-        """Return the op that assembles the slices and checks the result against the tensors of `template`."""
+        """Return the op that assembles the slices and checks the result against the tensors of `template`.
+
+        Ops get `template` as the input "like". A single slice needs only the check, which is the op "vet".
+        """
         if len(self.slices) == 1:
             return RunOp("vet", {"add": self.slices[0], "like": template}, tag, {"without": excluded_blocks})
         return RunOp(

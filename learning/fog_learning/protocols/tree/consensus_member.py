@@ -1,4 +1,6 @@
-"""One node's part in an average consensus, without I/O. `fog` uses it under a cluster head, and `gossip` without one.
+"""One node's part in an average consensus, in which nodes average their models by exchanging them with neighbours.
+
+The method `fog` uses it under a head that leads the cluster, and the method `gossip` without one.
 
 Node i has the input (w_i, n_i), which is its weights and its example count. It holds a *value* y_i, initially n_i w_i,
 and a *mass* m_i, initially n_i. Its estimate of the weighted mean is y_i / m_i. In each iteration (a "turn" in job
@@ -9,6 +11,9 @@ the sum over all nodes.
 An *epoch* fixes the members, links, mixing weights W and number of iterations. If a member or a link changes, a new
 epoch starts from the same inputs and the old values are forgotten, so that no data is lost or counted twice.
 
+The code does no I/O and returns commands. It holds tensors as references (`Ref`), and works on them through these ops,
+named computations whose results come back with the tag of the request:
+
 | op     | inputs                      | params                      | outputs     | metrics              |
 |--------|-----------------------------|-----------------------------|-------------|----------------------|
 | pair   | weights, before             | n, gain                     | value, sent |                      |
@@ -17,7 +22,9 @@ epoch starts from the same inputs and the old values are forgotten, so that no d
 | settle | value                       | m, part, of                 | weights     |                      |
 
 `pair` makes y from the input, and `mix` does one iteration. `sketch` projects y to a few numbers from which the error
-can be estimated, and `settle` returns y / m. `ops/consensus.py` describes their arguments.
+can be estimated, and `settle` returns y / m, or slice `part` out of `of` slices. `sent` is y as it travels, and `from0`
+is the first neighbour's. `kept0` is the fraction of that neighbour's pull that clipping has left, and `bad` is the
+position, from 1, of an invalid share. `ops/consensus.py` has the details.
 """
 
 from __future__ import annotations
@@ -34,11 +41,11 @@ MAX_MASS: Final = 2.0**53
 """The upper limit on the mass of any member."""
 MASS_TOLERANCE: Final = 1e-9
 ContactTimes = Annotated[dict[ShortStr, NonNegativeFloat], Meta(max_length=MAX_FLEET_ITEMS)]
-"""How many more seconds a mobile node expects each task in its range to stay there."""
+"""How many more seconds a mobile node expects each other node in its range to stay there."""
 Epoch = NonNegativeInts
 """The id of an epoch. Ids are ordered, and a later epoch replaces an earlier one.
 
-In `fog` it consists of the call's lineage, the head's view and incarnation, a counter, and the round.
+In `fog` it consists of numbers that rise when the head or one above it restarts or moves, a counter, and the round.
 """
 
 
@@ -71,7 +78,7 @@ class ConsensusState(Struct):
 
     epoch: Epoch = ()
     link_weights: dict[str, float] = field(default_factory=dict, name="links")
-    """The mixing weight W_ij of each neighbour, sorted by task id."""
+    """The mixing weight W_ij of each neighbour, sorted by the neighbour's name."""
     iterations: int = field(default=0, name="turns")
     """The number of iterations in the epoch."""
     iteration: int = field(default=0, name="turn")
@@ -94,10 +101,14 @@ class ConsensusState(Struct):
     got_invalid_share: bool = field(default=False, name="spoiled")
     """Whether a neighbour's share did not match this node's model. It is treated as if it had never arrived."""
     public_copies: PublicCopies | None = field(default=None, name="copies")
-    """The state of compression, if it is used. Every epoch must then have the same links and run to its end."""
+    """The state of compression (CHOCO-Gossip, Koloskova et al. 2019), if it is used.
+
+    Every epoch must then have the same links and run to its end.
+    """
 
     @property
     def channel(self) -> ShareChannel:
+        """Builds the ops for compressed or for plain shares."""
         return self.public_copies or PLAIN_SHARE_CHANNEL
 
     def begin_epoch(

@@ -1,4 +1,9 @@
-"""The messages between the trainers that share rows and the keeper, the task that collects and passes them on."""
+"""The messages of row sharing, in which each trainer gives a sample of its training rows to the others.
+
+Each trainer sends its sample to one participant, the keeper, which merges the samples and passes them on. A trainer is
+identified by its slot, the number of its part of the training data, and is the *owner* of the rows in its sample.
+Messages hold tensors as a `Ref`, a reference whose bytes the runtime transfers.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +43,9 @@ def plan_shared_sets(
     A receiver gets the rows of the owners that consent to it. Receivers that get the same rows share one set.
 
     Args:
+        receiver_slots: The slots that should get shared rows.
         sample_slots: The slots whose samples are available.
+        may_move: Says which owners let their rows go to which receivers.
         missing_classes_of: Returns a mask of the classes that a receiver should get, or b"" for all of them.
 
     Returns:
@@ -59,7 +66,10 @@ def plan_shared_sets(
 
 
 def set_name(receivers: Slots, owners: Slots) -> str:
-    """Return the name of the output of the op `share_rows` that holds these owners' rows for these receivers."""
+    """Return the name of the set that holds these owners' rows for these receivers.
+
+    It is "RECEIVERS.OWNERS", each a bitmap of slots in hex. `ops.share_rows` names its outputs this way.
+    """
     return f"{receivers.bits().hex()}.{owners.bits().hex()}"
 
 

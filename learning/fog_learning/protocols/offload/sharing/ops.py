@@ -1,8 +1,12 @@
-"""The ops that sample a node's rows with its consent, validate such samples, and merge them into sets for others.
+"""The tensor computations of row sharing, in which each node gives a sample of its training rows to the others.
 
-A value of shared rows holds each owner's packed rows (`fog_learning.training.packed_rows`) under names that begin with
-the owner's slot number, such as `3.x` and `3.y`. A `labels` value holds the int64 tensor `counts`, which says how many
-rows of each class a slot has.
+The public functions are ops: a state machine requests them by name, and each returns (output tensors, metrics). They
+draw a node's sample, validate received samples, and merge samples into the sets that nodes train on. A node is
+identified by its slot, the number of its part of the training data, and is the *owner* of the rows in its sample.
+
+Shared rows travel as a dict of tensors, in which `3.x` and `3.y` are the inputs and targets from slot 3 (see
+`fog_learning.training.packed_rows`). `labels` is a dict with the int64 tensor `counts`, which says how many rows of
+each class a slot has.
 """
 
 from __future__ import annotations
@@ -76,9 +80,9 @@ def check_samples(backend: TensorBackend, task: str, inputs: dict[str, Any], par
 def share_rows(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Merge the samples `slot{N}` into sets for the slots in `to` (`Slots.bits` in hex).
 
-    Each slot gets the rows of the owners that consent to it. Slots that get the same rows share one output, whose name
-    `parse_set_name` reads. If the job shares only what a node lacks, a slot gets the classes whose count in its
-    `labels{N}` is below the mean.
+    Each slot gets the rows of the owners that consent to it, according to the input `may_move`. Slots that get the same
+    rows share one output, whose name `parse_set_name` reads. If the job shares only what a node lacks, a slot gets the
+    classes whose count in its `labels{N}` is below the mean.
     """
     samples = {
         int(name.removeprefix("slot")): value for name, value in sorted(inputs.items()) if name.startswith("slot")
@@ -101,6 +105,11 @@ def share_rows(backend: TensorBackend, task: str, inputs: dict[str, Any], params
 
 
 def _sharing_settings(backend: TensorBackend) -> Any:
+    """Return the job's section `data.shared`.
+
+    Its `part` is the fraction of each node's rows to share, `most_mb` limits the size of all samples together, and `to`
+    says whether a node receives "all" classes or only those that it is "lacking".
+    """
     shared = backend.job.data.shared
     if shared is None:
         raise OpError("the job shares no rows: it does not set data.shared")
@@ -108,7 +117,7 @@ def _sharing_settings(backend: TensorBackend) -> Any:
 
 
 def _max_shared_rows(backend: TensorBackend, x: Tensor) -> int:
-    """Return the number of rows of this size that a slot may share, which is at least one."""
+    """Return how many rows like those of `x` fit in one slot's equal part of the size limit, but at least one."""
     return max(1, int(_sharing_settings(backend).most_mb * 1e6 / max(1, backend.roster_size) // max(1, x[:1].nbytes)))
 
 

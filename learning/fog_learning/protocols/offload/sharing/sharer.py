@@ -1,4 +1,10 @@
-"""The trainer's side of row sharing."""
+"""The trainer's side of row sharing, in which each trainer gives a sample of its training rows to the others.
+
+The samples pass through the keeper, a task (one participant of the job) that merges them. This code is part of the
+trainer's state machine, so it takes events and returns commands. It holds tensors only as references (`Ref`), and works
+on them through ops, the named computations that it requests with `RunOp`. An op's result comes back with the tag of its
+request: "sampled" for drawing the sample, and "looked at" for validating received rows.
+"""
 
 from __future__ import annotations
 
@@ -35,9 +41,10 @@ class SampleSharer(Struct):
     """
 
     slot: int
+    """The number of this trainer's part of the training data."""
     keeper: str = ""
     keeper_view: int = field(default=0, name="since")
-    """The view (the version of the job's task placement) in which the keeper was placed."""
+    """The version of the job's assignment of tasks to nodes in which the keeper got its node (`Peer.since`)."""
     set_number: int = field(default=0, name="number")
     """The number of the newest set accepted from this keeper, or 0 if there is none."""
     shared_rows: Ref | None = field(default=None, name="rows")

@@ -1,6 +1,7 @@
-"""Encodes an update as integers whose sum cannot overflow, so that uniform random masks hide it completely.
+"""Encodes a model update as fixed-point integers for secure aggregation, and decodes the sum of such updates.
 
-An encoded update has three arrays:
+Uniform random masks hide the integers completely, and their sum over all members (the nodes that contribute) cannot
+overflow. An encoded update has three arrays:
 
 | array   | holds                                                        | modulo       | resolution                  |
 |---------|--------------------------------------------------------------|--------------|-----------------------------|
@@ -34,7 +35,9 @@ from fog_learning.protocols.secure.metric_choice import EVALUATION_PREFIX, TRAIN
 VALUES, BUFFERS, METRICS = "values", "buffers", "metrics"
 VECTORS: Final = (VALUES, BUFFERS)
 BUFFER_BOUND, BUFFER_STEP = 2.0**34, 2.0**-28
+"""The magnitude at which the change of a buffer is clipped, and its resolution."""
 SUM_BITS, COUNT_BITS, SUM_UNIT = 352, 48, 2**96
+"""The widths of a digit that holds a sum and of one that holds a count, and the integer for 1.0 in a sum."""
 ROWS_PREFIX, MEMBERS = "n:", "members"
 COUNT_TABLES: Final = {
     "confusion": [
@@ -50,7 +53,7 @@ _TABLE_OF: Final = {name: table for table, names in COUNT_TABLES.items() for nam
 
 
 def metric_names(update: LocalUpdate) -> tuple[str, ...]:
-    """Return the names that a member announces, which are exactly the metrics to which it adds a value."""
+    """Return the names of exactly the metrics to which a member adds a value. It tells them to the aggregator."""
     return tuple(
         sorted({_TABLE_OF.get(digit, digit) for digit in _metric_digits(update) if not digit.startswith(ROWS_PREFIX)})
     )
@@ -69,6 +72,7 @@ class FixedPointEncoding:
     Args:
         template: The weights with which the round began. It is empty if the round only evaluates.
         untrained: The names of the tensors that no gradient changes.
+        scale: The number of members, their total examples, and the names of the metrics to be summed.
         bound: The magnitude at which the change of a trained weight is clipped.
     """
 
@@ -155,7 +159,10 @@ class FixedPointEncoding:
         return _metrics_from_digits(digits)
 
     def _blocks(self, encoded: Arrays) -> Iterator[tuple[str, str, slice, Array]]:
-        """Yield each block as (tensor name, name of its array in `encoded`, slice of the flat tensor, encoded block)."""
+        """Yield the tensors in runs of at most BLOCK_VALUES values.
+
+        Each item is (tensor name, name of its array in `encoded`, slice of the flat tensor, view into `encoded`).
+        """
         starts = dict.fromkeys(VECTORS, 0)
         for name, vector in self._vector_by_tensor.items():
             flat = encoded[vector][starts[vector] :][: self._template[name].size]

@@ -1,4 +1,8 @@
-"""The ops of the head, the aggregator of a secure sum. They add up masked updates and then remove the masks."""
+"""The server's side of secure aggregation (Bonawitz et al. 2017), which adds up masked updates and removes the masks.
+
+The server is called the head, and the nodes that send updates are its members, each identified by a slot number. Both
+functions are ops: the head's state machine requests them by name, and each returns (outputs, metrics).
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,8 @@ from fog_learning.strategies.fedavg import round_to_grid
 def add_masked(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Add the masked update `add` to `sum` in place, or to a new sum if `sum` is None.
 
-    The input `like` is the round's weights, and `argument` is the EncodingScale.
+    The input `like` is the weights from which the round began, and `argument` is the EncodingScale, which fixes the
+    integer encoding of the updates.
 
     Raises:
         OpError: The update does not have the shapes and dtypes of an encoded update of these weights.
@@ -32,7 +37,7 @@ def add_masked(backend: ArrayBackend, task: str, inputs: dict[str, Any], params:
     expected_layout = {name: (array.dtype, array.shape) for name, array in total.items()}
     if layout != expected_layout:
         raise OpError("its size does not fit the model")
-    total = total.own()
+    total = total.own()  # copies the arrays if they are read-only
     for name in VECTORS:
         total[name] += masked_update[name]
     add_to_big_int(total[METRICS], int.from_bytes(masked_update[METRICS].tobytes()))
@@ -42,11 +47,14 @@ def add_masked(backend: ArrayBackend, task: str, inputs: dict[str, Any], params:
 def unmask(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Remove the masks from `sum`, and decode it.
 
-    The input `argument` is (attempt, scale, groups). The output `result` holds the summed metrics. If the round's
-    weights are given as `like`, the output `weights` is those weights plus the mean change.
+    The input `argument` holds the id of this attempt at a sum, the EncodingScale, and the MaskingGroups. A group lists
+    the members that have masked with each other (`sharing_slots`), those whose update is in the sum (`counted_slots`),
+    and the Shamir shares that they have revealed. The output `result` holds the summed metrics. If the round's weights
+    are given as `like`, the output `weights` is those weights plus the mean change, rounded to multiples of 2^-32 like
+    any other mean.
     """
     attempt, scale, groups = inputs["argument"]
-    total = Arrays(inputs["sum"], frozen=True).own()
+    total = Arrays(inputs["sum"], frozen=True).own()  # a writable copy
     for group in groups:
         keys = GroupKeys(inputs["secrets"].job, attempt, str(params["model"]), group.keys)
         masks = []

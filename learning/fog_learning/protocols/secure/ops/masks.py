@@ -1,4 +1,9 @@
-"""Derives the keys and masks of one group of members in one attempt at secure aggregation."""
+"""Derives the keys and masks of one group of members in one attempt at secure aggregation (Bonawitz et al. 2017).
+
+A member is a node that sends an update, and is identified by its slot number. It adds a self mask from a secret seed,
+and a pairwise mask for each other member, which cancels in the sum. It also sends the others encrypted Shamir shares of
+its secrets, so that the masks can be removed even if it drops out. An attempt is one run of this, with new keys.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +63,10 @@ class GroupKeys:
         ]
 
     def share_keys(self, slot: int, secret: bytes, sending: bool) -> dict[int, bytes]:
-        """Return the keys for the shares that a member sends to, or receives from, each member. Each is used only once."""
+        """Return the keys that encrypt the shares which a member sends to, or receives from, each member.
+
+        Each key is used only once.
+        """
         key = X25519PrivateKey.from_private_bytes(secret)
         return {
             other: self._agree_key(key, member.share_key, f"shares of {slot if sending else other}")
@@ -66,8 +74,9 @@ class GroupKeys:
         }
 
     def apply_masks(self, masks: Sequence[Mask], encoded: Arrays) -> None:
-        """Add the masks to an encoded update, in place."""
+        """Add the masks in place to an update in integer form, both to its tensors (VECTORS) and to its METRICS."""
         streams = [(key_stream(mask.key, self._aes), mask.sign) for mask in masks]
+        # Encrypting zeros yields the key stream. `update_into` needs room for one more cipher block in its output.
         buffer = bytearray(len(_ZEROS) + 16)
         for name in VECTORS:
             for start in range(0, len(encoded[name]), BLOCK_VALUES):

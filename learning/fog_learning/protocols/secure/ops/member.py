@@ -1,10 +1,13 @@
-"""The op with which a member answers the requests of secure aggregation, and the only code that sees its secrets.
+"""A training node's side of secure aggregation (Bonawitz et al. 2017), and the only code that sees its secrets.
 
-The requests come from the *head*, the task that learns the sum. `secure.messages` describes the four steps.
+The node is a *member* of a group that masks together, and is identified by its slot number. The *head*, the server that
+learns the sum, sends four requests in each *attempt* at a sum: for public keys, for encrypted Shamir shares, for the
+masked update, and for the shares that unmask the sum (see `secure.messages`). The member's state machine passes each to
+`answer_head`, which is an op: a computation that is requested by name and returns (outputs, metrics).
 
-The secrets are stored in the task's log, which stays on this node and is never rolled back. That upholds two of the
-four crash rules of ADR 66: an answer is on disk before it is sent, and a repeated request gets the same answer or none.
-Each even entry of the log holds a MemberState, and the odd entry before it may hold the masked update.
+The secrets are stored in a TaskLog, numbered entries on this node's disk that are never rolled back. That upholds two
+rules that make crashes safe (ADR 66): an answer is on disk before it is sent, and a repeated request gets the same
+answer or none. Each even entry holds a MemberState, and the odd entry before it may hold the masked update.
 """
 
 from __future__ import annotations
@@ -52,6 +55,7 @@ from fog_learning.protocols.secure.row_share import max_row_share, row_share_ref
 from fog_learning.strategies.update_checks import require_matching_tensors
 
 ZERO_NONCE: Final = bytes(NONCE_BYTES)
+"""A fixed nonce is safe, because each key encrypts only one message."""
 LOST_REASON: Final = "it no longer has its update or its keys"
 ALREADY_UNMASKED_REASON: Final = (
     "it has already helped to unmask round {}, and a second sum could reveal an update. "
@@ -71,6 +75,7 @@ class MemberState(Struct, frozen=True):
 
     head: str = ""
     attempt: Attempt = (0, 0, 0, 0)
+    """The round, followed by three numbers that order the head's attempts."""
     last_revealed_round: int = field(default=0, name="opened")
     """The newest round for which the member has revealed shares."""
     offer: KeyOffer | None = None
@@ -80,8 +85,9 @@ class MemberState(Struct, frozen=True):
     group: tuple[MemberKeys, ...] = ()
     sealed_shares: SealedShares | None = field(default=None, name="sealed")
     held_shares: dict[int, bytes] = field(default={}, name="held")
-    """For each owner, a share of its mask key followed by a share of its seed. It is set once the update is masked."""
+    """By slot, a share of that member's mask key followed by one of its seed. It is set once the update is masked."""
     counted_slots: tuple[int, ...] = field(default=(), name="counted")
+    """The members whose updates are in the sum."""
     revealed_shares: RevealedShares | None = field(default=None, name="revealed")
 
 
@@ -191,6 +197,7 @@ def _refusal(state: MemberState, head: str, request: Request, update: LocalUpdat
     if not isinstance(request, KeyRequest):
         return lost
     if attempt[0] <= state.last_revealed_round:
+        # "opened" says that a sum of this round has already been unmasked.
         return Declined(attempt, "opened", ALREADY_UNMASKED_REASON.format(state.last_revealed_round, head))
     if head == state.head and attempt[1:] < state.attempt[1:]:
         return Declined(attempt, "failed", "it takes part in a later attempt")
@@ -206,6 +213,7 @@ def _bytes_to_sign(job: str, attempt: Attempt, keys: MemberKeys) -> bytes:
 def _with_keys(
     state: MemberState, slot: int, update: LocalUpdate, examples: ExampleSummary | None, secrets: NodeSecrets
 ) -> MemberState:
+    """Return the state with new secrets, and the offer of their public keys."""
     mask_secret, share_secret, seed = (shamir.new_secret(secrets.random_bytes) for _ in range(3))
     keys = MemberKeys(slot, public_key(mask_secret), public_key(share_secret), secrets.has_aes_instructions)
     if secrets.keys is not None:
@@ -244,6 +252,7 @@ def _check_group(own_keys: MemberKeys, request: ShareRequest, secrets: NodeSecre
 
 
 def _with_shares(state: MemberState, request: ShareRequest, secrets: NodeSecrets) -> MemberState:
+    """Return the state with Shamir shares of the mask key and the seed, each encrypted for its holder."""
     assert state.offer is not None
     _check_group(state.offer.keys, request, secrets)
     keys = GroupKeys(secrets.job, state.attempt, state.offer.model, request.group).share_keys(
@@ -261,7 +270,7 @@ def _with_shares(state: MemberState, request: ShareRequest, secrets: NodeSecrets
 
 
 def _check_row_share(state: MemberState, request: MaskRequest, examples: int, limit: float) -> None:
-    """Raise OpError if too much of the sum would come from this member.
+    """Raise OpError if this member's fraction of the training rows in the sum could exceed `limit`.
 
     Masking is the last step at which a refusal has any effect, because the others can unmask a sum without it.
     """
@@ -277,6 +286,7 @@ def _check_row_share(state: MemberState, request: MaskRequest, examples: int, li
 
 
 def _with_masked(state: MemberState, request: MaskRequest, encoded: Arrays, secrets: NodeSecrets) -> MemberState:
+    """Mask `encoded` in place, and return the state with the group's decrypted shares and without the secrets."""
     assert state.offer is not None
     slot = state.offer.keys.slot
     keys = GroupKeys(secrets.job, state.attempt, state.offer.model, state.group)
@@ -297,6 +307,10 @@ def _with_masked(state: MemberState, request: MaskRequest, encoded: Arrays, secr
 
 
 def _with_revealed(state: MemberState, request: UnmaskRequest) -> MemberState:
+    """Return the final state, whose answer reveals exactly one share for each member.
+
+    That is the share of the seed if the member is in the sum, and otherwise that of its mask key.
+    """
     assert state.offer is not None
     counted = set(request.counted_slots)
     is_valid_set = {state.offer.keys.slot} <= counted <= state.held_shares.keys()
