@@ -51,7 +51,9 @@ class Updates:
         slots: int = 0,
         buffers: Collection[str] = (),
     ) -> None:
-        self._updates, self._mean, self._count = each, mean, count or len(each)
+        self._updates = each
+        self._mean = mean
+        self._count = count or len(each)
         self.round = round
         """The round's number, counted from 1."""
         self.slots = slots or self._count
@@ -95,12 +97,10 @@ class Updates:
     def _weighted_mean(self, values: Sequence[Arrays]) -> Arrays:
         means = {}
         for name, first in values[0].items():
-            mean = (
-                sum(
-                    update.examples * value[name].astype(np.float64) for update, value in zip(self, values, strict=True)
-                )
-                / self.examples
+            weighted = (
+                update.examples * value[name].astype(np.float64) for update, value in zip(self, values, strict=True)
             )
+            mean = sum(weighted) / self.examples
             means[name] = np.asarray(mean if first.dtype.kind == "f" else np.rint(mean), first.dtype)
         return means
 

@@ -86,13 +86,13 @@ class UpdateBatches(Struct):
     def retry_individually(self, index: int) -> list[Command]:
         """Return the single-update ops of the failed batch with this index."""
         runs = self.running.pop(index, [])
-        self.running |= {int(run.tag[2]): [run] for run in runs}
+        self.running |= {_update_index(run): [run] for run in runs}
         return [*runs]
 
     def _start_batch(self) -> list[Command]:
         runs, self.pending = self.pending, []
         first = runs[0]
-        self.running[int(first.tag[2])] = runs
+        self.running[_update_index(first)] = runs
         refs = {
             "sum": first.refs["sum"],
             "like": first.refs["like"],
@@ -106,6 +106,11 @@ class UpdateBatches(Struct):
         return [RunOp("accumulate_all", refs, first.tag[:3], params, first.into)]
 
 
+def _update_index(run: RunOp) -> int:
+    """Return the index of the update from the op's tag, which is (name, round, index, …)."""
+    return int(run.tag[2])
+
+
 def accumulate_each(
     accumulate: Callable[..., tuple[Mapping[str, Any], Any]],
     total: Any,
@@ -115,7 +120,8 @@ def accumulate_each(
     """Add each update of a batch to `total`, using a backend's `accumulate` op as a function of inputs and params."""
     for i in range(int(params["updates"])):
         single_inputs = {"sum": total, "add": inputs[f"add{i}"], "like": inputs["like"]}
-        total = accumulate(single_inputs, {"n": params[f"n{i}"], "without": params["without"]})[0]["sum"]
+        outputs, _ = accumulate(single_inputs, {"n": params[f"n{i}"], "without": params["without"]})
+        total = outputs["sum"]
     return total
 
 
@@ -148,24 +154,18 @@ class ServerStrategy(Struct):
             weights: The weights with which the round began.
             slots: The numbers (slots) of the nodes whose updates are in the mean, in the order of the updates.
         """
-        individual_updates = (
-            [(mean_op.refs[f"add{i}"], float(mean_op.numbers[f"n{i}"])) for i in range(int(mean_op.numbers["updates"]))]
-            if _keeps_each_update(mean_op)
-            else []
-        )
-        step = self.step_op(
-            weights,
-            handle := Handle(f"mean{round_number}"),
-            mean_op.tag,
-            round_number,
-            len(slots),
-            examples,
-            individual_updates,
-        )
+        individual_updates = []
+        if _keeps_each_update(mean_op):
+            update_count = int(mean_op.numbers["updates"])
+            individual_updates = [
+                (mean_op.refs[f"add{i}"], float(mean_op.numbers[f"n{i}"])) for i in range(update_count)
+            ]
+        mean_handle = Handle(f"mean{round_number}")
+        step = self.step_op(weights, mean_handle, mean_op.tag, round_number, len(slots), examples, individual_updates)
         if len(individual_updates) == len(slots):
             step = replace(step, numbers={**step.numbers, **{f"slot{i}": slot for i, slot in enumerate(slots)}})
         return [
-            replace(mean_op, tag=("mean", round_number), into={"weights": handle}),
+            replace(mean_op, tag=("mean", round_number), into={"weights": mean_handle}),
             replace(step, into=mean_op.into),
         ]
 
@@ -203,12 +203,8 @@ class ServerStrategy(Struct):
             "updates": len(individual_updates),
             **{f"n{i}": n for i, (_, n) in enumerate(individual_updates)},
         }
-        return RunOp(
-            "aggregate",
-            refs | {f"add{i}": update_ref for i, (update_ref, _) in enumerate(individual_updates)},
-            tag,
-            params,
-        )
+        update_refs = {f"add{i}": update_ref for i, (update_ref, _) in enumerate(individual_updates)}
+        return RunOp("aggregate", refs | update_refs, tag, params)
 
     def apply_step_outputs(self, outputs: Mapping[str, Ref]) -> Ref:
         """Keep the new state, and return the next weights."""
@@ -274,19 +270,12 @@ def merge_updates_op(
         "without": excluded_blocks,
     }
     params |= {"updates": len(updates), **{f"n{i}": n for i, (_, n) in enumerate(updates)}}
-    return RunOp(
-        "combine",
-        {"like": reference_weights, **{f"add{i}": update_ref for i, (update_ref, _) in enumerate(updates)}},
-        tag,
-        params,
-        dict(into),
-    )
+    update_refs = {f"add{i}": update_ref for i, (update_ref, _) in enumerate(updates)}
+    return RunOp("combine", {"like": reference_weights, **update_refs}, tag, params, dict(into))
 
 
 def too_few_updates_note(aggregation: Aggregation, round_number: int) -> str:
     """Return a remark that this round had too few updates for the rule, or an empty string if `round_number` is 0."""
-    return (
-        f"round {round_number} had too few updates for {aggregation.rule}, so their median was taken"
-        if round_number
-        else ""
-    )
+    if not round_number:
+        return ""
+    return f"round {round_number} had too few updates for {aggregation.rule}, so their median was taken"

@@ -49,13 +49,12 @@ def aggregate(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: 
     A user's strategy runs in a separate process, so it works on copies, and that process has already checked the types.
     Raise OpError if what it returns does not fit the model.
     """
-    strategy, sent_weights, mean, round_number = (
-        inputs["strategy"],
-        inputs["weights"],
-        inputs["mean"],
-        int(params["round"]),
-    )
-    weights, state = model_of(sent_weights), Arrays(inputs.get("state"))
+    strategy = inputs["strategy"]
+    sent_weights = inputs["weights"]
+    mean = inputs["mean"]
+    round_number = int(params["round"])
+    weights = model_of(sent_weights)
+    state = Arrays(inputs.get("state"))
     individual_updates = [
         replace(update, weights=model_of(update.weights), extras=extras_of(update.weights))
         for update in matching_updates(inputs, params, sent_weights)
@@ -76,7 +75,9 @@ def aggregate(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: 
     sidecar = build_sidecar(
         strategy, new_weights, state, round_number + 1, always_send_config=CONFIG_TENSOR_NAME in sent_weights
     )
-    if CONFIG_TENSOR_NAME in sidecar.keys() - sent_weights.keys() or (sidecar and len(sent_weights) == len(weights)):
+    config_is_new = CONFIG_TENSOR_NAME in sidecar and CONFIG_TENSOR_NAME not in sent_weights
+    sidecar_is_new = bool(sidecar) and len(sent_weights) == len(weights)
+    if config_is_new or sidecar_is_new:
         raise OpError(
             f"the strategy's {'configure' if CONFIG_TENSOR_NAME in sidecar else 'extras'} returned values "
             "that cannot reach the nodes: only a Learner reads them, and only if round 1 has some too; "
@@ -85,10 +86,10 @@ def aggregate(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: 
     _require_matching(
         "extras", extras_of(sidecar), extras_of(sent_weights), "keep the names, shapes and dtypes of round 1"
     )
-    return {
-        "weights": Arrays({name: new_weights[name] for name in weights} | sidecar),
-        **({"state": state} if state else {}),
-    }, {}
+    outputs = {"weights": Arrays({name: new_weights[name] for name in weights} | sidecar)}
+    if state:
+        outputs["state"] = state
+    return outputs, {}
 
 
 def initial_with_sidecar(strategy: Strategy, weights: Arrays, has_cluster_rounds: bool) -> Arrays:
@@ -111,9 +112,11 @@ def build_sidecar(
 ) -> Arrays:
     """Return the sidecar of these weights for a round. With `always_send_config`, even an empty config is included."""
     extras = strategy.extras(weights, state)
-    if non_finite_name := next((name for name, array in extras.items() if not is_finite(array)), None):
+    non_finite_name = next((name for name, array in extras.items() if not is_finite(array)), None)
+    if non_finite_name:
         raise OpError(f"the strategy's extras returned NaN or infinity in {non_finite_name[:80]!r}")
-    sidecar, config = _to_sidecar_names(extras), strategy.configure(round_number, state)
+    sidecar = _to_sidecar_names(extras)
+    config = strategy.configure(round_number, state)
     if config or always_send_config:
         try:
             text = json.dumps(dict(config), separators=(",", ":"), allow_nan=False).encode()

@@ -27,7 +27,10 @@ class PrivateMean(Strategy):
     needs_each_update = True
 
     def __init__(self, clip: float, sigma: float, expected_updates: int, draw_normal: Callable[[int], Array]) -> None:
-        self.clip, self.sigma, self.expected_updates, self._draw_normal = clip, sigma, expected_updates, draw_normal
+        self.clip = clip
+        self.sigma = sigma
+        self.expected_updates = expected_updates
+        self._draw_normal = draw_normal
 
     def aggregate(self, weights: Arrays, updates: Updates, state: Arrays) -> Arrays:
         # `updates.buffers` may also answer `in` with True for the arrays that a custom strategy sends beside the
@@ -40,7 +43,8 @@ class PrivateMean(Strategy):
         }
         for update in updates:
             deltas = {name: to_float64(update.weights[name]) - array for name, array in trainable.items()}
-            if isfinite(norm := sqrt(fsum(float(np.vdot(delta, delta)) for delta in deltas.values()))):
+            norm = sqrt(fsum(float(np.vdot(delta, delta)) for delta in deltas.values()))
+            if isfinite(norm):
                 for name, delta in deltas.items():
                     total[name] += delta * (self.clip / max(self.clip, norm))
         return {

@@ -44,13 +44,8 @@ def axpy(a: float, x: Array, y: Array) -> None:
 
     If the products are exact, the result is the same with every build of numpy.
     """
-    if (
-        len(x) == len(y) >= 4096
-        and x.dtype == y.dtype == np.float64
-        and x.flags.carray
-        and y.flags.carray
-        and (daxpy := _daxpy()) is not None
-    ):
+    suits_blas = len(x) == len(y) >= 4096 and x.dtype == y.dtype == np.float64 and x.flags.carray and y.flags.carray
+    if suits_blas and (daxpy := _daxpy()) is not None:
         daxpy(len(x), a, ctypes.c_double.from_buffer(x.data), 1, ctypes.c_double.from_buffer(y.data), 1)
     else:
         np.add(y, np.multiply(x, a, out=x), out=y)
@@ -61,11 +56,14 @@ def _daxpy() -> Callable[..., None] | None:
     """Return daxpy from numpy's OpenBLAS, or None if it is missing or would use threads (in a worker it does not)."""
     try:
         library = ctypes.CDLL(import_module("numpy._core._multiarray_umath").__file__)
-        daxpy, threads = library.scipy_cblas_daxpy64_, library.scipy_openblas_get_num_threads64_()
+        daxpy = library.scipy_cblas_daxpy64_
+        threads = library.scipy_openblas_get_num_threads64_()
     except (ImportError, OSError, AttributeError):
         return None
-    int64, vector = ctypes.c_int64, ctypes.POINTER(ctypes.c_double)
-    daxpy.argtypes, daxpy.restype = (int64, ctypes.c_double, vector, int64, vector, int64), None
+    int64 = ctypes.c_int64
+    vector = ctypes.POINTER(ctypes.c_double)
+    daxpy.argtypes = (int64, ctypes.c_double, vector, int64, vector, int64)
+    daxpy.restype = None
     return daxpy if threads == 1 else None
 
 
@@ -132,10 +130,12 @@ def add_multiple(total: Array, tensor: Array, n: float, is_first: bool = False) 
 
     A fractional n would leave the grid, so its products are rounded back to it.
     """
-    totals, flat = total.reshape(-1), tensor.reshape(-1)
+    totals = total.reshape(-1)
+    flat = tensor.reshape(-1)
     is_exact = tensor.dtype == np.float32 and n == int(n) < 2**29  # a 24-bit mantissa times 29 bits fits float64
     for start in range(0, len(flat), BLOCK_VALUES):
-        sums, part = totals[start : start + BLOCK_VALUES], flat[start : start + BLOCK_VALUES]
+        sums = totals[start : start + BLOCK_VALUES]
+        part = flat[start : start + BLOCK_VALUES]
         product = sums if is_first else _scratch_block(get_ident())[: len(part)]
         product[:] = part
         record_bytes_read(part.nbytes)  # so that the pages of a memory-mapped update are released in time
@@ -154,7 +154,9 @@ def add_multiple(total: Array, tensor: Array, n: float, is_first: bool = False) 
 def round_to_grid(weights: Arrays) -> Arrays:
     """Round the float32 tensors to the grid in place, so the caller must own them. Too large a value stays as it is."""
     for tensor in weights.values():
-        for part in split_into_blocks(tensor) if tensor.dtype == np.float32 else ():
+        if tensor.dtype != np.float32:
+            continue
+        for part in split_into_blocks(tensor):
             if isfinite(np.vdot(part, part)):  # so no value is above 2^64
                 _round_grid_steps(np.multiply(part, WEIGHT_GRID, out=part))
             else:
@@ -180,8 +182,10 @@ _reusable_sum_memory: deque[memoryview] = deque(maxlen=1)
 
 def _empty_sum(template: dict[str, Array]) -> Arrays:
     """Return uninitialised float64 arrays with the template's names and shapes."""
-    *starts, size = running_sums((-(-tensor.size // 8) * 8 for tensor in template.values()), initial=0)
-    if not is_large(4 * size):
+    # Round each size up to a multiple of 8 values, which is one cache line.
+    padded_sizes = ((tensor.size + 7) // 8 * 8 for tensor in template.values())
+    *starts, size = running_sums(padded_sizes, initial=0)
+    if not is_large(4 * size):  # the model's bytes in float32
         return Arrays({name: _allocate_aligned(tensor.size).reshape(tensor.shape) for name, tensor in template.items()})
     memory = _reusable_sum_memory.pop() if _reusable_sum_memory else memoryview(b"")
     if len(memory) != 8 * size:
@@ -201,7 +205,8 @@ def _allocate_aligned(size: int) -> Array:
     if size < BLOCK_VALUES:
         return np.empty(size)
     memory = np.empty(size + 8)
-    return memory[-memory.ctypes.data % 64 // 8 :][:size]
+    bytes_to_cache_line = -memory.ctypes.data % 64
+    return memory[bytes_to_cache_line // 8 :][:size]
 
 
 def split_into_blocks(tensor: Array) -> list[Array]:
@@ -220,16 +225,19 @@ def mean(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Argum
     if total is None or not float(total[EXAMPLE_COUNT_KEY]):
         raise OpError("no update to average; the method should have kept the round open")
     n = float(total[EXAMPLE_COUNT_KEY])
-    parts = {name: tensor for name, tensor in (inputs.get("base") or {}).items() if name not in total} | total
+    numerators = {name: tensor for name, tensor in (inputs.get("base") or {}).items() if name not in total} | total
     # Packed arrays lie inside their serialised buffer, so that sending them needs no copy.
     weights = Arrays.packed(
-        {name: (backend.dtype_of(name), tensor.shape) for name, tensor in parts.items() if name != EXAMPLE_COUNT_KEY}
+        {
+            name: (backend.dtype_of(name), tensor.shape)
+            for name, tensor in numerators.items()
+            if name != EXAMPLE_COUNT_KEY
+        }
     )
     for name, result in weights.items():
-        if (
-            not _divide(parts[name], n if name in total else 1.0, result, not params.get("off_grid"))
-            and name not in backend.untrained_tensors
-        ):
+        divisor = n if name in total else 1.0
+        all_finite = _divide(numerators[name], divisor, result, use_grid=not params.get("off_grid"))
+        if not all_finite and name not in backend.untrained_tensors:
             raise OpError(f"the mean of {name} is not finite: an update holds NaN, infinity or values beyond 1e28")
     return {"weights": weights}, {"n": n, "bytes": float(weights.size_bytes)}
 
@@ -239,14 +247,13 @@ def _divide(total: Array, divisor: float, result: Array, use_grid: bool) -> bool
 
     The quotient is rounded to the result's dtype, and to the grid as well if that is float32 and `use_grid` is set.
     """
-    dtype, finite = result.dtype, True
+    dtype = result.dtype
+    finite = True
     for sums, part in zip(split_into_blocks(total), split_into_blocks(result), strict=True):
-        if (
-            use_grid
-            and dtype == np.float32
-            and is_finite(_round_grid_steps(np.divide(sums, divisor / WEIGHT_GRID, out=part)))
-        ):
-            continue
+        if use_grid and dtype == np.float32:
+            grid_steps = np.divide(sums, divisor / WEIGHT_GRID, out=part)
+            if is_finite(_round_grid_steps(grid_steps)):
+                continue
         part[:] = cast_to(sums / divisor, dtype)
         if use_grid:
             round_to_grid(Arrays({"part": part}))
@@ -256,9 +263,9 @@ def _divide(total: Array, divisor: float, result: Array, use_grid: bool) -> bool
 
 def require_same_shapes(left: dict[str, Array], right: dict[str, Array]) -> None:
     """Raise OpError unless both models have the same tensor names and shapes."""
-    missing = [name for name in left if name not in right and name != EXAMPLE_COUNT_KEY] or [
-        name for name in right if name not in left and name != EXAMPLE_COUNT_KEY
-    ]
+    missing = [name for name in left if name not in right and name != EXAMPLE_COUNT_KEY]
+    if not missing:
+        missing = [name for name in right if name not in left and name != EXAMPLE_COUNT_KEY]
     if missing:
         raise OpError(f"the two models differ: only one of them has {missing[0]!r}")
     for name, tensor in left.items():

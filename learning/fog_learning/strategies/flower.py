@@ -169,15 +169,15 @@ class Bulyan(Strategy):
     needs_each_update = True
 
     def aggregate(self, weights: Arrays, updates: Updates, state: Arrays) -> Arrays:
-        update_list, f = list(updates), self.num_malicious_nodes
+        update_list = list(updates)
+        f = self.num_malicious_nodes
         if len(update_list) < 4 * f + 3:
             return weights
 
         def around_median(block: Array) -> Array:
             with np.errstate(invalid="ignore"):
-                closest = np.argsort(abs(block - np.median(block, axis=0)), axis=0, kind="stable")[
-                    : len(update_list) - 4 * f
-                ]
+                by_distance = np.argsort(abs(block - np.median(block, axis=0)), axis=0, kind="stable")
+            closest = by_distance[: len(update_list) - 4 * f]
             return np.asarray(np.take_along_axis(block, closest, axis=0).mean(axis=0))
 
         selected = self._select(_squared_distances(weights, update_list), len(update_list) - 2 * f)
@@ -191,7 +191,8 @@ class IterativeBulyan(Bulyan):
     """The Bulyan of `flwr.server.strategy`, which ranks the remaining updates again after each choice."""
 
     def _select(self, distances: Array, count: int) -> list[int]:
-        remaining, selected = list(range(len(distances))), list[int]()
+        remaining = list(range(len(distances)))
+        selected = list[int]()
         while len(selected) < count:
             best = _krum_ranking(distances[np.ix_(remaining, remaining)], self.num_malicious_nodes)[0]
             selected.append(remaining.pop(best))
@@ -210,8 +211,8 @@ def _squared_distances(weights: Arrays, update_list: Sequence[Update]) -> Array:
     with np.errstate(all="ignore"):
         for name, old_array in weights.items():
             for span, block in _coordinate_blocks(update_list, name):
-                start = old_array.reshape(-1)[span]
-                deltas = np.where(block == start, 0.0, block - start)  # an attention mask may hold infinity
+                old_values = old_array.reshape(-1)[span]
+                deltas = np.where(block == old_values, 0.0, block - old_values)  # an attention mask may hold infinity
                 gram_matrix += deltas @ deltas.T
         squared_norms = gram_matrix.diagonal()
         distances = np.nan_to_num(
@@ -234,10 +235,8 @@ def _combine_by_coordinate(update_list: Sequence[Update], combine: Callable[[Arr
 
 def _coordinate_blocks(update_list: Sequence[Update], name: str) -> Iterator[tuple[slice, Array]]:
     """Yield (coordinates, their values in all updates) of one array."""
-    rows, step = (
-        [update.weights[name].reshape(-1) for update in update_list],
-        max(256, BLOCK_VALUES // len(update_list)),
-    )
-    for start in range(0, len(rows[0]), step):
-        span = slice(start, start + step)
-        yield span, np.array([row[span] for row in rows], np.float64)
+    flat_tensors = [update.weights[name].reshape(-1) for update in update_list]
+    block_width = max(256, BLOCK_VALUES // len(update_list))
+    for start in range(0, len(flat_tensors[0]), block_width):
+        span = slice(start, start + block_width)
+        yield span, np.array([flat[span] for flat in flat_tensors], np.float64)

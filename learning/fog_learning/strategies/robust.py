@@ -72,9 +72,8 @@ class Krum(Strategy):
     def aggregate(self, weights: base.Arrays, updates: Updates, state: base.Arrays) -> base.Arrays:
         if (f := byzantine_tolerance("krum", self.byzantine, len(updates))) is None:
             return _merge_updates(weights, updates)
-        return _merge_updates(
-            weights, updates, krum_shares(weights, updates, f, self._selection_count(len(updates), f))
-        )
+        shares = krum_shares(weights, updates, f, self._selection_count(len(updates), f))
+        return _merge_updates(weights, updates, shares)
 
     def _selection_count(self, n: int, f: int) -> int:
         return 1
@@ -104,7 +103,8 @@ def krum_shares(weights: base.Arrays, updates: Updates, f: int, selection_count:
 
     An update's score is the sum of the squared distances to its n - f - 2 nearest neighbours.
     """
-    gram_matrix, shares = np.zeros((len(updates), len(updates))), np.zeros(len(updates))
+    gram_matrix = np.zeros((len(updates), len(updates)))
+    shares = np.zeros(len(updates))
     for deltas in _delta_blocks(weights, updates):
         gram_matrix += deltas @ deltas.T
     squared_norms = gram_matrix.diagonal()
@@ -118,13 +118,14 @@ def krum_shares(weights: base.Arrays, updates: Updates, f: int, selection_count:
 
 def clipped_shares(weights: base.Arrays, updates: Updates, clip: float) -> Array:
     """Return each update's share: its fraction of the examples, scaled down where its norm is above `clip`."""
-    squared_norms, n = np.zeros(len(updates)), np.array([update.examples for update in updates])
+    squared_norms = np.zeros(len(updates))
+    examples = np.array([update.examples for update in updates])
     for deltas in _delta_blocks(weights, updates):
         squared_norms += np.einsum("uc,uc->u", deltas, deltas)
     norms = np.sqrt(squared_norms)
-    return np.asarray(
-        n / n.sum() * np.minimum(1.0, (clip or float(np.median(norms))) / np.maximum(norms, np.finfo(np.float64).tiny))
-    )
+    max_norm = clip or float(np.median(norms))
+    clip_factors = np.minimum(1.0, max_norm / np.maximum(norms, np.finfo(np.float64).tiny))
+    return np.asarray(examples / examples.sum() * clip_factors)
 
 
 def combine(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
@@ -143,7 +144,8 @@ def combine(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Ar
     reference_weights = inputs["like"].only(parse_block_names(params.get("without")), inside=False)
     if not (valid_updates := matching_updates(inputs, params, reference_weights)):
         raise OpError("no update to combine; the method should have kept the round open")
-    rule, f = str(params["rule"]), int(params["byzantine"])
+    rule = str(params["rule"])
+    f = int(params["byzantine"])
     rules: dict[str, Strategy] = {
         "each": FedAvg(),  # a user's strategy then gets each update beside this mean
         "median": Median(),
@@ -152,15 +154,11 @@ def combine(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Ar
         "multi_krum": MultiKrum(f),
         "clipped": ClippedMean(float(params.get("clip", 0))),
     }
-    weights = Arrays(
-        inputs.get("rule", rules[rule]).aggregate(
-            reference_weights, Updates(valid_updates, buffers=backend.untrained_tensors), {}
-        )
-    )
-    return {"weights": round_to_grid(weights)}, {
-        "bytes": float(weights.size_bytes),
-        "median": float(byzantine_tolerance(rule, f, len(valid_updates)) is None),
-    }
+    strategy = inputs.get("rule", rules[rule])
+    updates = Updates(valid_updates, buffers=backend.untrained_tensors)
+    weights = round_to_grid(Arrays(strategy.aggregate(reference_weights, updates, {})))
+    took_median = byzantine_tolerance(rule, f, len(valid_updates)) is None
+    return {"weights": weights}, {"bytes": float(weights.size_bytes), "median": float(took_median)}
 
 
 def matching_updates(inputs: dict[str, Any], params: Arguments, reference_weights: Arrays) -> list[Update]:
@@ -172,7 +170,8 @@ def matching_updates(inputs: dict[str, Any], params: Arguments, reference_weight
     updates = []
     for i in range(int(params.get("updates", 0))):
         with suppress(OpError):
-            require_matching_tensors(weights := inputs.get(f"add{i}") or {}, reference_weights)
+            weights = inputs.get(f"add{i}") or {}
+            require_matching_tensors(weights, reference_weights)
             updates.append(Update(weights, float(params.get(f"n{i}", 1)), slot=int(params.get(f"slot{i}", -1))))
     return updates
 
@@ -184,16 +183,18 @@ def _merge_updates(
 
     Without `shares`, return the mean after dropping `trim` values at each end. Without either, return the median.
     """
-    median_trim, weights = (len(updates) - 1) // 2, {}
+    median_trim = (len(updates) - 1) // 2
+    weights = {}
     for name, tensor in reference_weights.items():
-        flat, is_trained = np.empty(tensor.size, dtype=tensor.dtype), name not in updates.buffers
+        flat = np.empty(tensor.size, dtype=tensor.dtype)
+        is_trained = name not in updates.buffers
         for offset, block in coordinate_blocks([update.weights[name] for update in updates]):
             if shares is not None and is_trained:
-                start = to_float64(tensor.reshape(-1)[offset : offset + block.shape[1]])
-                mixed = start + shares @ (block - start)
+                reference_values = to_float64(tensor.reshape(-1)[offset : offset + block.shape[1]])
+                merged = reference_values + shares @ (block - reference_values)
             else:
-                mixed = trimmed_mean(block, trim if trim is not None and is_trained else median_trim)
-            flat[offset : offset + len(mixed)] = cast_to(mixed, tensor.dtype)
+                merged = trimmed_mean(block, trim if trim is not None and is_trained else median_trim)
+            flat[offset : offset + len(merged)] = cast_to(merged, tensor.dtype)
         weights[name] = flat.reshape(tensor.shape)
     return weights
 
@@ -209,9 +210,10 @@ def trimmed_mean(block: Array, f: int) -> Array:
 
 def coordinate_blocks(rows: Sequence[Array]) -> Iterator[tuple[int, Array]]:
     """Yield one tensor of all updates in blocks, each as its offset and an array of shape (updates, coordinates)."""
-    flat, step = [row.reshape(-1) for row in rows], max(256, BLOCK_VALUES // len(rows))
-    for offset in range(0, len(flat[0]), step):
-        block = np.stack([row[offset : offset + step] for row in flat])
+    flat = [row.reshape(-1) for row in rows]
+    block_width = max(256, BLOCK_VALUES // len(rows))
+    for offset in range(0, len(flat[0]), block_width):
+        block = np.stack([row[offset : offset + block_width] for row in flat])
         record_bytes_read(block.nbytes)  # so that the pages of memory-mapped updates are released in time
         yield offset, block if block.dtype == np.float32 else to_float64(block)
 
@@ -219,7 +221,7 @@ def coordinate_blocks(rows: Sequence[Array]) -> Iterator[tuple[int, Array]]:
 def _delta_blocks(reference_weights: base.Arrays, updates: Updates) -> Iterator[Array]:
     """Yield update - reference for the trained tensors, in float64 blocks of shape (updates, coordinates)."""
     for name, tensor in reference_weights.items():
-        for offset, block in (
-            coordinate_blocks([update.weights[name] for update in updates]) if name not in updates.buffers else ()
-        ):
+        if name in updates.buffers:
+            continue
+        for offset, block in coordinate_blocks([update.weights[name] for update in updates]):
             yield block - to_float64(tensor.reshape(-1)[offset : offset + block.shape[1]])

@@ -27,12 +27,13 @@ class _FedOpt(Strategy):
 
     def aggregate(self, weights: base.Arrays, updates: Updates, state: base.Arrays) -> base.Arrays:
         mean = updates.mean()
-        return {
-            name: mean[name].copy()
-            if name in updates.buffers
-            else self._step(name, old_array, mean[name] - old_array, state)
-            for name, old_array in weights.items()
-        }
+        new_weights = {}
+        for name, old_array in weights.items():
+            if name in updates.buffers:
+                new_weights[name] = mean[name].copy()
+            else:
+                new_weights[name] = self._step(name, old_array, mean[name] - old_array, state)
+        return new_weights
 
     @abstractmethod
     def _step(self, name: str, old_array: Array, delta: Array, state: base.Arrays) -> Array:
@@ -66,10 +67,8 @@ class FedAdam(_FedOpt):
     eps: float = 1e-3
 
     def _step(self, name: str, old_array: Array, delta: Array, state: base.Arrays) -> Array:
-        m, v = (
-            _get_or_init_moment(state, f"m/{name}", old_array, 0.0),
-            _get_or_init_moment(state, f"v/{name}", old_array, self.eps**2),
-        )
+        m = _get_or_init_moment(state, f"m/{name}", old_array, 0.0)
+        v = _get_or_init_moment(state, f"v/{name}", old_array, self.eps**2)
         m *= self.beta1
         _add_scaled(m, 1 - self.beta1, delta)
         self._update_second_moment(v, np.square(delta))
@@ -105,25 +104,23 @@ def server_opt(backend: ArrayBackend, task: str, inputs: dict[str, Any], params:
     if (optimizer_class := OPTIMIZERS.get(str(params["kind"]))) is None:
         raise OpError(f"there is no server optimiser {params['kind']!r}; known: {', '.join(OPTIMIZERS)}")
     require_same_shapes(weights, inputs["mean"])
-    state = {
-        f"{key}/{name}": tensor
-        for key in "mv"
-        if inputs.get(key) is not None
-        for name, tensor in inputs[key].own().items()
-    }
-    optimizer = optimizer_class(**{each.name: float(params[each.name]) for each in fields(optimizer_class)})
-    outputs = {
-        "weights": Arrays(
-            optimizer.aggregate(weights, Updates(mean=Update(inputs["mean"]), buffers=backend.untrained_tensors), state)
-        )
-    }
+    state = {}
+    for moment in ("m", "v"):
+        if inputs.get(moment) is not None:
+            state.update({f"{moment}/{name}": tensor for name, tensor in inputs[moment].own().items()})
+    optimizer = optimizer_class(**{field.name: float(params[field.name]) for field in fields(optimizer_class)})
+    updates = Updates(mean=Update(inputs["mean"]), buffers=backend.untrained_tensors)
+    outputs = {"weights": Arrays(optimizer.aggregate(weights, updates, state))}
     for key, tensor in state.items():
-        outputs.setdefault(key[0], Arrays())[key[2:]] = tensor
+        moment, _, name = key.partition("/")
+        outputs.setdefault(moment, Arrays())[name] = tensor
     return outputs, {}
 
 
 def _get_or_init_moment(state: base.Arrays, key: str, template: Array, initial_value: float) -> Array:
-    return state[key] if key in state else state.setdefault(key, np.full(template.shape, initial_value, template.dtype))
+    if key not in state:
+        state[key] = np.full(template.shape, initial_value, template.dtype)
+    return state[key]
 
 
 def _add_scaled(total: Array, factor: float, tensor: Array) -> Array:

@@ -55,9 +55,11 @@ def sampled_shapley(utility: Utility, player_count: int, permutations: int, rng:
     others are sampled. The orders are rotations of a random one, which spreads each player evenly over the positions.
     """
     marginal_gains: list[list[float]] = [[] for _ in range(player_count)]
-    order, rotations, empty_utility = list(range(player_count)), min(player_count, permutations), utility(frozenset())
+    order = list(range(player_count))
+    rotations = min(player_count, permutations)
+    empty_utility = utility(frozenset())
     for iteration in range(permutations):
-        if not iteration % rotations:
+        if iteration % rotations == 0:
             rng.shuffle(order)
         shift = iteration % rotations * player_count // rotations
         rotated = order[shift:] + order[:shift]
@@ -90,9 +92,12 @@ def value_updates(backend: ArrayBackend, task: str, inputs: dict[str, Any], para
     worth the score of `like`. If any value is not finite, none is reported.
     """
     evaluator = cast(_EvaluatingBackend, backend)
-    job, reference_weights = evaluator.job, inputs["like"]
-    section, metric, metrics = job.valuation, contribution_metric(job), JobMetrics.from_job(job)
-    assert section is not None
+    job = evaluator.job
+    reference_weights = inputs["like"]
+    valuation = job.valuation
+    metric = contribution_metric(job)
+    job_metrics = JobMetrics.from_job(job)
+    assert valuation is not None
     # An update's `slot` is normally its node's number. Here it records the update's index among the inputs, because
     # those that do not match the model are left out.
     updates = matching_updates(
@@ -101,7 +106,8 @@ def value_updates(backend: ArrayBackend, task: str, inputs: dict[str, Any], para
 
     @cache
     def utility(coalition: frozenset[int]) -> float:
-        update_indices, model = [updates[player].slot for player in sorted(coalition)], reference_weights
+        update_indices = [updates[player].slot for player in sorted(coalition)]
+        model = reference_weights
         if update_indices:
             refs = {
                 "like": reference_weights,
@@ -109,20 +115,20 @@ def value_updates(backend: ArrayBackend, task: str, inputs: dict[str, Any], para
             }
             counts = {f"n{position}": params[f"n{i}"] for position, i in enumerate(update_indices)}
             model = combine(backend, task, refs, {**params, **counts, "updates": len(update_indices)})[0]["weights"]
-        scores = evaluation_metrics(evaluator.run("evaluate", task, {"weights": model}, {"round": params["round"]})[1])
-        scores = metrics.for_round_record(scores) if metrics else scores
+        _, evaluation = evaluator.run("evaluate", task, {"weights": model}, {"round": params["round"]})
+        scores = evaluation_metrics(evaluation)
+        scores = job_metrics.for_round_record(scores) if job_metrics else scores
         if metric.name not in scores:
             raise OpError(f"the evaluation gives no {metric.title}; set contributions.metric to one that it gives")
         return scores[metric.name] if metric.better == "more" else -scores[metric.name]
 
-    if section.by == "leave_one_out":
+    if valuation.by == "leave_one_out":
         values = leave_one_out(utility, len(updates))
-    elif len(updates) < 2 or section.max_evaluations(len(updates)) == 1 << len(updates):
+    elif len(updates) < 2 or valuation.max_evaluations(len(updates)) == 2 ** len(updates):  # all subsets
         values = exact_shapley(utility, len(updates))
     else:
-        values = sampled_shapley(
-            utility, len(updates), section.permutations, Random(f"shapley/{job.seed}/{params['round']}")
-        )
-    return {}, {f"value{update.slot}": value for update, value in zip(updates, values, strict=True)} if all(
-        map(isfinite, values)
-    ) else {}
+        rng = Random(f"shapley/{job.seed}/{params['round']}")
+        values = sampled_shapley(utility, len(updates), valuation.permutations, rng)
+    if not all(map(isfinite, values)):
+        return {}, {}
+    return {}, {f"value{update.slot}": value for update, value in zip(updates, values, strict=True)}

@@ -56,10 +56,11 @@ def is_finite(tensor: Array) -> bool:
     in one read, without allocating a result. `np.isfinite` is needed only if that sum is not finite, or the dtype is
     not float32.
     """
-    flat, half = tensor.reshape(-1), (tensor.size + 1) // 2
+    flat = tensor.reshape(-1)
+    half = (tensor.size + 1) // 2
     if flat.nbytes > CHUNK_BYTES:
         return all(is_finite(flat[start : start + CHUNK_BYTES // 8]) for start in range(0, len(flat), CHUNK_BYTES // 8))
     record_bytes_read(flat.nbytes)  # so that the pages of a memory-mapped update are released in time
-    return (flat.dtype == np.float32 and isfinite(np.vdot(flat[:half], flat[len(flat) - half :]))) or bool(
-        np.isfinite(flat).all()
-    )
+    if flat.dtype == np.float32 and isfinite(np.vdot(flat[:half], flat[len(flat) - half :])):
+        return True
+    return bool(np.isfinite(flat).all())

@@ -30,32 +30,30 @@ def adapt(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arg
     `layers` selects stay fixed. The param `pull` is the weight of a proximal term, which adds pull/2 |w - weights|² to
     the loss.
     """
-    slot, steps = backend.slot_of(task, params), range(int(params["adapt_steps"]))
-    lr, proximal_weight = float(params.get("adapt_lr", backend.job.train.lr)), float(params.get("pull", 0.0))
+    slot = backend.slot_of(task, params)
+    steps = range(int(params["adapt_steps"]))
+    lr = float(params.get("adapt_lr", backend.job.train.lr))
+    proximal_weight = float(params.get("pull", 0.0))
     module = backend.models.training_module()
     backend.models.load(module, inputs["weights"], inputs.get("own"))
-    tensors, gradient_fn, layers = (
-        backend.models.tensors(module),
-        make_gradient_fn(backend, module, backend.rows.train(slot).y),
-        parse_block_names(params.get("layers")),
-    )
+    tensors = backend.models.tensors(module)
+    gradient_fn = make_gradient_fn(backend, module, backend.rows.train(slot).y)
+    layers = parse_block_names(params.get("layers"))
     fixed_blocks = shared_blocks(layers, tensors.state) if layers else set()
-    for step, batch in zip(
-        steps,
-        backend.batches.iter_batches(slot, steps, prod(backend.models.spec.input_shape), stream_name=ADAPTATION_STREAM),
-        strict=True,
-    ):
+    values_per_row = prod(backend.models.spec.input_shape)
+    batches = backend.batches.iter_batches(slot, steps, values_per_row, stream_name=ADAPTATION_STREAM)
+    for step, batch in zip(steps, batches, strict=True):
         backend.models.seed_module_rng(ADAPTATION_STREAM, slot, step)
         gradients = gradient_fn(*batch)[1]
         with torch.no_grad():
             for (name, parameter), gradient in zip(tensors.trainable.items(), gradients, strict=True):
-                if gradient is not None and name.split(".")[0] not in fixed_blocks:
-                    parameter.sub_(
-                        gradient + proximal_weight * (parameter - inputs["weights"][name].to(backend.device))
-                        if proximal_weight
-                        else gradient,
-                        alpha=lr,
-                    )
+                if gradient is None or name.split(".")[0] in fixed_blocks:
+                    continue
+                if proximal_weight:
+                    start = inputs["weights"][name]
+                    parameter.sub_(gradient + proximal_weight * (parameter - start.to(backend.device)), alpha=lr)
+                else:
+                    parameter.sub_(gradient, alpha=lr)
     weights = backend.models.weights_of(module)
     # Restore the fixed blocks, whose running statistics change even without a step.
     weights.update({name: tensor for name, tensor in inputs["weights"].items() if name.split(".")[0] in fixed_blocks})
@@ -64,8 +62,6 @@ def adapt(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arg
 
 def evaluate_adapted(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Adapt the model as `adapt` does, and evaluate it on the slot's held-out rows."""
-    return {}, evaluate_rows(
-        backend,
-        backend.rows.held_out(backend.slot_of(task, params)),
-        adapt(backend, task, inputs, params)[0]["weights"],
-    )
+    held_out_rows = backend.rows.held_out(backend.slot_of(task, params))
+    outputs, _ = adapt(backend, task, inputs, params)
+    return {}, evaluate_rows(backend, held_out_rows, outputs["weights"])

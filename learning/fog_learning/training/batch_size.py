@@ -46,32 +46,31 @@ def evaluation_batch_size(backend: TensorBackend) -> int:
         _largest_activation[models] = (
             _measure_activation_size(backend) if models.spec.factory else _activation_size_from_spec(models)
         )
-    budget = (
-        DEFAULT_BUDGET_BYTES
-        if job.resources.memory_mb is None
-        else int(BUDGET_MEMORY_FRACTION * job.resources.memory_mb * 1e6)
-    )
+    if job.resources.memory_mb is None:
+        budget = DEFAULT_BUDGET_BYTES
+    else:
+        budget = int(BUDGET_MEMORY_FRACTION * job.resources.memory_mb * 1e6)
     rows_that_fit = budget // (LIVE_TENSORS * _largest_activation[models] * backend.dtype.itemsize)
-    return 1 << (min(max(1, rows_that_fit), MAX_BATCH_ROWS).bit_length() - 1)
+    max_rows = min(max(1, rows_that_fit), MAX_BATCH_ROWS)
+    return 1 << (max_rows.bit_length() - 1)  # round down to a power of two
 
 
 def _activation_size_from_spec(models: Models) -> int:
     """Return the number of values per row in the largest activation of a built-in model."""
     shapes = [models.spec.input_shape]
-    for layer in (layer for block in models.spec.blocks for layer in block.layers):
-        shapes.append(layer.output(shapes[-1]))
+    for block in models.spec.blocks:
+        for layer in block.layers:
+            shapes.append(layer.output(shapes[-1]))
     return max(map(prod, shapes))
 
 
 def _measure_activation_size(backend: TensorBackend) -> int:
     """Return the number of values per row in a custom module's largest activation, measured on two rows."""
-    module, x = (
-        backend.models.module().eval(),
-        torch.zeros(2, *backend.models.spec.input_shape, dtype=backend.dtype, device=backend.device),
-    )
+    module = backend.models.module().eval()
+    x = torch.zeros(2, *backend.models.spec.input_shape, dtype=backend.dtype, device=backend.device)
     with torch.no_grad(), torch.random.fork_rng(devices=[]), _ActivationTracker(x) as tracker:
         module(x)
-    return -(-tracker.max_values // len(x))
+    return -(-tracker.max_values // len(x))  # rounded up
 
 
 class _ActivationTracker(TorchFunctionMode):
@@ -89,13 +88,14 @@ class _ActivationTracker(TorchFunctionMode):
         self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
         result = func(*args, **(kwargs or {}))
-        if any(id(each) in self._derived for each in _flatten_tensors([*args, *(kwargs or {}).values()])):
-            for each in _flatten_tensors(result):
-                self._derived[id(each)], self.max_values = each, max(self.max_values, each.numel())
+        if any(id(tensor) in self._derived for tensor in _flatten_tensors([*args, *(kwargs or {}).values()])):
+            for tensor in _flatten_tensors(result):
+                self._derived[id(tensor)] = tensor
+                self.max_values = max(self.max_values, tensor.numel())
         return result
 
 
 def _flatten_tensors(value: Any) -> list[Tensor]:
     if isinstance(value, list | tuple):
-        return [tensor for each in value for tensor in _flatten_tensors(each)]
+        return [tensor for item in value for tensor in _flatten_tensors(item)]
     return [value] if isinstance(value, Tensor) else []

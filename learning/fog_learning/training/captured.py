@@ -32,8 +32,8 @@ def write_captured(stream: BinaryIO, inputs: Sequence[Array], dtypes: Sequence[s
         y: The class index of each example.
     """
     arrays: dict[str, Any] = {
-        f"x{index}": np.array(json.dumps(each.tolist()).encode()) if each.dtype == object else each
-        for index, each in enumerate(inputs)
+        f"x{index}": np.array(json.dumps(array.tolist()).encode()) if array.dtype == object else array
+        for index, array in enumerate(inputs)
     }
     np.savez(stream, format=CAPTURED_FORMAT, y=np.array(y, np.int64), dtypes=np.array(dtypes, str), **arrays)
 
@@ -50,12 +50,16 @@ def read_captured(path: str, widen: bool = False) -> tuple[list[Array], Array]:
         with np.load(path) as file:
             if file["format"] != CAPTURED_FORMAT:
                 raise ValueError("a later release has written them")
-            stored, y = [(file[f"x{index}"], str(dtype)) for index, dtype in enumerate(file["dtypes"])], file["y"]
+            stored = [(file[f"x{index}"], str(dtype)) for index, dtype in enumerate(file["dtypes"])]
+            y = file["y"]
     except (OSError, ValueError, KeyError, EOFError, zipfile.BadZipFile) as error:
         raise ConfigError(
             f"the job's copy of the captured examples cannot be read ({error}); submit the job again"
         ) from None
-    return [
-        np.array(json.loads(x.item()), object) if x.dtype.kind == "S" else x.astype(dtype) if widen else x
-        for x, dtype in stored
-    ], y
+    inputs = []
+    for x, dtype in stored:
+        if x.dtype.kind == "S":  # strings, stored as JSON
+            inputs.append(np.array(json.loads(x.item()), object))
+        else:
+            inputs.append(x.astype(dtype) if widen else x)
+    return inputs, y

@@ -38,11 +38,9 @@ def _slot_folders(path: Path) -> list[str]:
         ]
     except OSError:
         return []
-    return (
-        sorted(names, key=lambda name: (len(name), name))
-        if all(re.fullmatch(r"slot-\d+", name) for name in names)
-        else []
-    )
+    if not all(re.fullmatch(r"slot-\d+", name) for name in names):
+        return []
+    return sorted(names, key=lambda name: (len(name), name))
 
 
 @dataclass(frozen=True)
@@ -86,17 +84,14 @@ class Context:
         path = self._find("data set", name, "datasets", self.datasets, (name,))
         self.asked.add(name)
         subfolder_names = ("central", "slot-0") if self.central else (f"slot-{self.slot}",)
-        if slot_folder := next(
-            (path / subfolder_name for subfolder_name in subfolder_names if (path / subfolder_name).is_dir()), None
-        ):
-            return slot_folder
+        for subfolder_name in subfolder_names:
+            if (path / subfolder_name).is_dir():
+                return path / subfolder_name
         if other_slot_folders := _slot_folders(path):
             consumer = "central evaluation" if self.central else f"slot {self.slot}"
-            listing = ", ".join(
-                other_slot_folders
-                if len(other_slot_folders) <= 4
-                else [*other_slot_folders[:2], "…", other_slot_folders[-1]]
-            )
+            if len(other_slot_folders) > 4:
+                other_slot_folders = [*other_slot_folders[:2], "…", other_slot_folders[-1]]
+            listing = ", ".join(other_slot_folders)
             raise ConfigError(
                 public(
                     f"data set {name} has no subfolder {subfolder_names[0]} for {consumer}: "
@@ -131,11 +126,10 @@ class Context:
         return self._find("weights", name, "weights", self.weight_files, (f"{name}.safetensors", name))
 
     def _find(self, kind: str, name: str, key: str, paths: Mapping[str, str], files: tuple[str, ...]) -> Path:
-        candidates = (
-            [Path(paths[name])]
-            if name in paths
-            else [Path(self.data_folder) / file for file in files if self.data_folder]
-        )
+        if name in paths:
+            candidates = [Path(paths[name])]
+        else:
+            candidates = [Path(self.data_folder) / file for file in files if self.data_folder]
         if found := next((path for path in map(Path.expanduser, candidates) if path.exists()), None):
             return found
         where = f" in {', '.join(map(str, candidates))}" if candidates else ""
@@ -282,11 +276,11 @@ def _as_declaration(value: Any) -> Any:
     A Learner may use the same attribute names for something else, such as its examples or its node's class indices.
     """
     if isinstance(value, dict):
-        return None if any(hasattr(each, "shape") for each in value.values()) else value
+        return None if any(hasattr(item, "shape") for item in value.values()) else value
     if (
         isinstance(value, list | tuple | np.ndarray)
         and getattr(value, "ndim", 1) == 1
-        and all(isinstance(each, str) for each in value)
+        and all(isinstance(item, str) for item in value)
     ):
         return [*map(str, value)]
     return None
@@ -300,14 +294,9 @@ def full_model(learner: Learner, weights: Arrays) -> Any:
     """
     expected_shapes = {name: tuple(np.shape(array)) for name, array in learner.initial_weights().items()}
     result_shapes = {name: array.shape for name, array in weights.items()}
-    if mismatched_name := next(
-        (
-            name
-            for name in sorted(expected_shapes.keys() | result_shapes.keys())
-            if expected_shapes.get(name) != result_shapes.get(name)
-        ),
-        None,
-    ):
+    all_names = sorted(expected_shapes.keys() | result_shapes.keys())
+    mismatched_name = next((name for name in all_names if expected_shapes.get(name) != result_shapes.get(name)), None)
+    if mismatched_name:
         raise ConfigError(
             f"the result does not fit this version of {type(learner).__name__}: "
             f"{mismatched_name} is {result_shapes.get(mismatched_name, 'missing')} in the result, "

@@ -106,7 +106,7 @@ class SupervisedLearner(Learner):
             "evaluation": evaluation or {},
         }
         job = _job_from_arguments(sections, context.seed, self.allow_models)
-        plan = plan_of(job)[1]
+        _, plan = plan_of(job)  # the settings of the method
         assert isinstance(plan, StarSettings)
         self._plan = plan
         self._unchecked_backend = TorchBackend(
@@ -158,10 +158,12 @@ class SupervisedLearner(Learner):
         return {name: array.copy() for name, array in self._unchecked_backend.initial_arrays().items()}
 
     def train(self, weights: Arrays, round: Round) -> tuple[Arrays, dict[str, float]]:
-        backend, slot = self._backend, self.context.slot
+        backend = self._backend
+        slot = self.context.slot
         steps = steps_of_round(backend, slot, round.number, self._plan.nominal_steps)
         if round.trial:  # the preflight's dry run
-            round.fraction, steps = len(steps[:DRY_RUN_STEPS]) / len(steps), steps[:DRY_RUN_STEPS]
+            round.fraction = len(steps[:DRY_RUN_STEPS]) / len(steps)
+            steps = steps[:DRY_RUN_STEPS]
         custom_loss = None if type(self).loss is SupervisedLearner.loss else self.loss
         trained, loss = train_round(
             backend,
@@ -232,11 +234,10 @@ def _job_from_arguments(sections: Mapping[str, Any], seed: int, allow_models: Se
             )
         train = {**train, "rounds": PLACEHOLDER_ROUNDS}
     job = job_from({**sections, "train": train, "name": "supervised", "seed": seed}, "learner.arguments")
-    if (key := next((key for key in ("module", "import") if key in job.model), "")) and (
-        key == "module" or not allow_models
-    ):
+    code_key = next((key for key in ("module", "import") if key in job.model), "")
+    if code_key == "module" or (code_key == "import" and not allow_models):
         raise ConfigError(
-            f"learner.arguments: model.{key}: arguments cannot name code; "
+            f"learner.arguments: model.{code_key}: arguments cannot name code; "
             "set model.import, and list it in `allow_models` of a subclass"
         )
     if key := next((key for key in sections["evaluation"] if key not in ("where", "holdout", "batch_size")), ""):
@@ -249,16 +250,16 @@ def _job_from_arguments(sections: Mapping[str, Any], seed: int, allow_models: Se
             "reconstruction` needs a job with `model:`"
         )
     catalogue_entry = find_known_dataset(job.data.name)
-    if job.data.local and (
-        job.regression or (job.data.scale == "shared" and not (catalogue_entry and catalogue_entry.scale))
-    ):
+    has_known_scale = catalogue_entry and catalogue_entry.scale
+    needs_pooled_statistics = job.regression or (job.data.scale == "shared" and not has_known_scale)
+    if job.data.local and needs_pooled_statistics:
+        if job.regression:
+            remedy = "a regression on the nodes' own rows needs a job with `model:`"
+        else:
+            remedy = "set data.scale: per_node, none, or numbers"
         raise ConfigError(
             "learner.arguments: data.local: Learners do not pool the mean and standard deviation of their data; "
-            + (
-                "a regression on the nodes' own rows needs a job with `model:`"
-                if job.regression
-                else "set data.scale: per_node, none, or numbers"
-            )
+            + remedy
         )
     return job
 
@@ -272,16 +273,17 @@ class _ScaledModel(nn.Module):
 
     def __init__(self, model: nn.Module, rows: Examples) -> None:
         super().__init__()
-        self.model, self._rows = model, replace(rows, x=rows.unscaled_inputs(slice(0)).clone(), y=rows.y[:0].clone())
+        self.model = model
+        # Keep the scale, but none of the rows.
+        self._rows = replace(rows, x=rows.unscaled_inputs(slice(0)).clone(), y=rows.y[:0].clone())
 
     def forward(self, x: Tensor) -> Tensor:
         rows = self._rows
         outputs: Tensor = self.model(((x.to(rows.shift.dtype) - rows.shift) / rows.divide).to(rows.dtype))
-        return (
-            outputs
-            if rows.target_scale is None
-            else (outputs * rows.target_scale[1] + rows.target_scale[0]).to(rows.dtype)
-        )
+        if rows.target_scale is None:
+            return outputs
+        target_shift, target_divide = rows.target_scale
+        return (outputs * target_divide + target_shift).to(rows.dtype)
 
 
 # -- training ----------------------------------------------------------------------------------
@@ -295,11 +297,10 @@ def steps_of_round(
     `source` replaces the node's rows when other nodes share theirs with it.
     """
     train = backend.job.train
-    count = (
-        local_steps
-        if train.local_epochs is UNSET
-        else train.steps_for(len((source or backend.rows).train(slot)), local_steps)
-    )
+    if train.local_epochs is UNSET:
+        count = local_steps
+    else:
+        count = train.steps_for(len((source or backend.rows).train(slot)), local_steps)
     return range((round_number - 1) * count, round_number * count)
 
 
@@ -308,12 +309,11 @@ def learning_rates(
 ) -> list[float]:
     """Return the learning rate of each step of a round. `lr` and `rounds` override the job's values."""
     train = backend.job.train
-    lr, schedule = train.lr if lr is None else lr, train.lr_schedule
-    return (
-        [lr] * len(steps)
-        if schedule is None
-        else [schedule.lr_at(lr, step, len(steps), rounds or train.rounds) for step in steps]
-    )
+    lr = train.lr if lr is None else lr
+    schedule = train.lr_schedule
+    if schedule is None:
+        return [lr] * len(steps)
+    return [schedule.lr_at(lr, step, len(steps), rounds or train.rounds) for step in steps]
 
 
 def train_round(
@@ -363,23 +363,18 @@ def train_round(
     backend.models.load(module, *weights)
     if on_loaded is not None:
         on_loaded()
-    if (
-        gradient_fn
-        or criterion
-        or (dense := _dense_fast_path(backend, module)) is None
-        or not dense.uses_recycled_buffers
-    ):
+    dense = None if gradient_fn or criterion else _dense_fast_path(backend, module)
+    if dense is None or not dense.uses_recycled_buffers:
         release_spare_buffer()  # autograd cannot reuse the freed buffer that is kept for the fast path
     if criterion is None and not backend.job.train.has_default_loss:
         criterion = make_criterion(backend, (source or backend.rows).train(slot).y)
-    with torch.inference_mode(
-        criterion is None and not samples_own_batches and _dense_fast_path(backend, module) is not None
-    ):
-        batches = (
-            repeat((torch.empty(0), torch.empty(0)), len(steps))
-            if samples_own_batches
-            else seeded_batches(backend, slot, steps, source)
-        )
+    skips_autograd = criterion is None and not samples_own_batches and _dense_fast_path(backend, module) is not None
+    with torch.inference_mode(skips_autograd):
+        batches: Iterable[tuple[Tensor, Tensor]]
+        if samples_own_batches:
+            batches = repeat((torch.empty(0), torch.empty(0)), len(steps))
+        else:
+            batches = seeded_batches(backend, slot, steps, source)
         step_lrs = learning_rates(backend, steps, lr, rounds)
         gradient_fn = gradient_fn or make_gradient_fn(backend, module, criterion=criterion)
         loss = run_optimizer_steps(
@@ -397,10 +392,9 @@ def train_round(
 
 def check_finite(backend: TensorBackend, weights: Mapping[str, arrays.Array], steps: int) -> None:
     """Raise OpError if a trainable tensor holds NaN or infinity. `steps` is only used in the error's text."""
-    if non_finite_name := next(
-        (name for name in backend.models.tensors(backend.models.module()).trainable if not is_finite(weights[name])),
-        None,
-    ):
+    trainable_names = backend.models.tensors(backend.models.module()).trainable
+    non_finite_name = next((name for name in trainable_names if not is_finite(weights[name])), None)
+    if non_finite_name:
         raise OpError(
             public(
                 f"training diverged: {non_finite_name} is not finite after {steps} steps; "
@@ -416,11 +410,9 @@ def seeded_batches(
 
     `source` replaces the node's rows. Each `stream_name` has its own row order and random numbers.
     """
-    for step, batch in zip(
-        steps,
-        backend.batches.iter_batches(slot, steps, prod(backend.models.spec.input_shape), source, stream_name),
-        strict=True,
-    ):
+    values_per_row = prod(backend.models.spec.input_shape)
+    batches = backend.batches.iter_batches(slot, steps, values_per_row, source, stream_name)
+    for step, batch in zip(steps, batches, strict=True):
         pause_if_throttled()
         backend.models.seed_module_rng(stream_name or "module", slot, step)
         yield batch
@@ -431,13 +423,12 @@ def make_criterion(backend: TensorBackend, labels: Tensor | None) -> LossFn:
 
     `labels` are those of all training rows. Only balanced class weights need them.
     """
-    train, classes = backend.job.train, backend.models.spec.classes
+    train = backend.job.train
+    classes = backend.models.spec.classes
     if train.class_weights is UNSET:
-        return (
-            partial(cross_entropy, label_smoothing=train.label_smoothing)
-            if train.label_smoothing
-            else backend.loss.mean
-        )
+        if train.label_smoothing:
+            return partial(cross_entropy, label_smoothing=train.label_smoothing)
+        return backend.loss.mean
     if train.class_weights == "balanced":
         assert labels is not None
         counts = labels.bincount(minlength=classes).double()
@@ -452,11 +443,9 @@ def make_criterion(backend: TensorBackend, labels: Tensor | None) -> LossFn:
 
 def _dense_fast_path(backend: TensorBackend, module: nn.Module) -> DenseNetwork | None:
     """Return the module's autograd-free form, or None unless it is an MLP and the loss is plain cross entropy."""
-    return (
-        backend.models.tensors(module).dense
-        if backend.loss.mean is cross_entropy and backend.job.train.has_default_loss
-        else None
-    )
+    if backend.loss.mean is cross_entropy and backend.job.train.has_default_loss:
+        return backend.models.tensors(module).dense
+    return None
 
 
 def make_gradient_fn(
@@ -468,10 +457,8 @@ def make_gradient_fn(
     """
     if criterion is None and (dense := _dense_fast_path(backend, module)) is not None:
         return dense.gradients
-    parameters, is_custom_module = (
-        list(backend.models.tensors(module).trainable.values()),
-        bool(backend.models.spec.factory),
-    )
+    parameters = list(backend.models.tensors(module).trainable.values())
+    is_custom_module = bool(backend.models.spec.factory)
     batch_loss = replace(backend.loss, mean=criterion or make_criterion(backend, labels)).batch_loss
     if backend.job.train.precision == "bfloat16":
         batch_loss = torch.autocast(backend.device.type, torch.bfloat16)(batch_loss)
@@ -515,24 +502,18 @@ def run_optimizer_steps(
     Raises:
         OpError: The mean loss is not finite.
     """
-    named_parameters, gradient_fn = (
-        backend.models.tensors(module).trainable.items(),
-        gradient_fn or make_gradient_fn(backend, module),
-    )
+    named_parameters = backend.models.tensors(module).trainable.items()
+    gradient_fn = gradient_fn or make_gradient_fn(backend, module)
     parameters = [parameter for _, parameter in named_parameters]
-    anchor = (
-        [
-            prox_center[name].to(backend.device) if prox_center else each.detach().clone()
-            for name, each in named_parameters
+    anchor = []
+    if prox_mu:
+        anchor = [
+            prox_center[name].to(backend.device) if prox_center else parameter.detach().clone()
+            for name, parameter in named_parameters
         ]
-        if prox_mu
-        else []
-    )
-    state, previous_steps, step_count = (
-        Weights() if optimizer_state is None else optimizer_state,
-        0 if optimizer_state is None else int(optimizer_state[STEP_COUNT_KEY]),
-        0,
-    )
+    state = Weights() if optimizer_state is None else optimizer_state
+    previous_steps = 0 if optimizer_state is None else int(optimizer_state[STEP_COUNT_KEY])
+    step_count = 0
     total_loss: Tensor | float = 0.0
     for (x, y), step_lr in zip(batches, lr if isinstance(lr, list) else repeat(lr), strict=False):
         step_count += 1
@@ -579,11 +560,9 @@ def evaluate_rows(backend: TensorBackend, rows: Examples, *weights: Mapping[str,
 
 def compute_metrics(backend: TensorBackend, outputs: Tensor, targets: Tensor) -> Metrics:
     """Return the metrics of the job's loss, plus the confusion matrix if the job sets `evaluation.metrics`."""
-    counts = (
-        {}
-        if backend.job.evaluation.metrics is UNSET
-        else to_op_metrics(_confusion_counts(outputs, targets), training=False)
-    )
+    counts = {}
+    if backend.job.evaluation.metrics is not UNSET:
+        counts = to_op_metrics(_confusion_counts(outputs, targets), training=False)
     return {**backend.loss.compute_metrics(outputs, targets), **counts}
 
 
@@ -600,9 +579,11 @@ def _predict(
 
     The loss uses neither class weights nor smoothing. Outputs and targets are in host memory, in the unit of the data.
     """
-    batch_size, module = evaluation_batch_size(backend), backend.models.module().eval()
+    batch_size = evaluation_batch_size(backend)
+    module = backend.models.module().eval()
     backend.models.load(module, *weights)
-    loss, outputs = 0.0, []
+    loss = 0.0
+    outputs = []
     with torch.no_grad():
         for start in range(0, len(rows), batch_size):
             x, y = rows.take(slice(start, start + batch_size))

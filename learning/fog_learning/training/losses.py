@@ -53,11 +53,9 @@ class Loss:
 
     def evaluate_batch(self, output: Tensor, x: Tensor, y: Tensor) -> tuple[float, Tensor]:
         """Return the total loss of a batch, and the outputs in the form that `compute_metrics` takes."""
-        return (
-            (float(self.total(output, x)), anomaly_scores(output, x))
-            if self.is_reconstruction
-            else (float(self.total(output, y)), output)
-        )
+        if self.is_reconstruction:
+            return float(self.total(output, x)), anomaly_scores(output, x)
+        return float(self.total(output, y)), output
 
 
 def count_correct_rows(outputs: Tensor, targets: Tensor) -> int:
@@ -82,8 +80,9 @@ def total_squared_error(outputs: Tensor, targets: Tensor) -> Tensor:
 def regression_metrics(outputs: Tensor, targets: Tensor) -> Metrics:
     """Return the mean squared error of each target, together with that target's mean and variance."""
     outputs, targets = (values.double().reshape(len(targets), -1) for values in (outputs, targets))
-    columns = ((outputs - targets).square().mean(0), targets.mean(0), targets.var(0, correction=0))
-    return regression_partial_result(*(column.tolist() for column in columns))
+    squared_errors = (outputs - targets).square().mean(0)
+    means, variances = targets.mean(0), targets.var(0, correction=0)
+    return regression_partial_result(squared_errors.tolist(), means.tolist(), variances.tolist())
 
 
 LOSSES: Final = {

@@ -97,10 +97,12 @@ def _as_classes(values: np.ndarray[Any, Any], argument_name: str) -> np.ndarray[
     values = values.ravel()
     if values.dtype.kind not in "biuf":
         raise ValueError(f"class_counts: {argument_name} hold {str(values[0])[:40]!r}; number the classes from 0")
-    if values.dtype.kind == "f" and (non_integers := values[~np.isfinite(values) | (values != np.floor(values))]).size:
-        raise ValueError(
-            f"class_counts: {argument_name} hold {non_integers[0]:g}; pass classes, not scores or probabilities"
-        )
+    if values.dtype.kind == "f":
+        non_integers = values[~np.isfinite(values) | (values != np.floor(values))]
+        if non_integers.size:
+            raise ValueError(
+                f"class_counts: {argument_name} hold {non_integers[0]:g}; pass classes, not scores or probabilities"
+            )
     if (min_class := int(values.min())) < 0:
         raise ValueError(
             f"class_counts: {argument_name} hold {min_class}; "
@@ -139,10 +141,11 @@ def to_op_metrics(metrics: object, training: bool) -> dict[str, float]:
                 raise ValueError("class_counts as metrics; only evaluate can return them")
             class_metrics[name] = _as_number(name, value)
             continue
-        if (key := _metric_key(name, value, training)) in op_metrics:
+        key = _metric_key(name, value, training)
+        if key in op_metrics:
             raise ValueError(f"two metrics that would both be shown as {key!r}; rename one")
-        optional = not isinstance(value, Count) and not (training and key == "loss")
-        op_metrics[key] = math.nan if optional and _is_undefined(value) else _as_number(name, value)
+        may_be_undefined = not isinstance(value, Count) and not (training and key == "loss")
+        op_metrics[key] = math.nan if may_be_undefined and _is_undefined(value) else _as_number(name, value)
         if len(op_metrics) > MAX_METRICS_PER_CALL:
             raise ValueError(
                 f"more than {MAX_METRICS_PER_CALL} metrics; return fewer (those of class_counts are not counted)"
@@ -190,8 +193,6 @@ def _as_number(name: str, value: Any) -> float:
         raise ValueError(f"a number beyond {MAX_METRIC_VALUE:g} as the metric {name!r}") from None
     if not abs(number) <= MAX_METRIC_VALUE:
         value_text = repr(value[:40]) if isinstance(value, str) else str(value)[:40]
-        raise ValueError(
-            f"{value_text} as the metric {name!r}; "
-            f"a metric is one finite number{f' up to {MAX_METRIC_VALUE:g}' if math.isfinite(number) else ''}"
-        )
+        limit_text = f" up to {MAX_METRIC_VALUE:g}" if math.isfinite(number) else ""
+        raise ValueError(f"{value_text} as the metric {name!r}; a metric is one finite number{limit_text}")
     return number

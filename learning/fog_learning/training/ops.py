@@ -81,24 +81,23 @@ def train(
     Returns:
         The outputs, and metrics with the slot's number of training rows, the mean loss and the number of steps.
     """
-    slot, source = backend.slot_of(task, params), SharedRows(backend, inputs["shared"]) if "shared" in inputs else None
+    slot = backend.slot_of(task, params)
+    source = SharedRows(backend, inputs["shared"]) if "shared" in inputs else None
     steps = steps_of_round(backend, slot, int(params.get("round", 1)), int(params["steps"]), source)
     if "first_step" in params:
         steps = range(int(params["first_step"]), int(params["first_step"]) + int(params["steps"]))
-    layers, excluded_blocks = parse_block_names(params.get("layers")), parse_block_names(params.get("without"))
-    lr, prox_mu, weight_overlays = (
-        float(params.get("lr", backend.job.train.lr)),
-        float(params.get("prox_mu", 0.0)),
-        (inputs.get("own"), inputs["weights"]),
-    )
+    layers = parse_block_names(params.get("layers"))
+    excluded_blocks = parse_block_names(params.get("without"))
+    lr = float(params.get("lr", backend.job.train.lr))
+    prox_mu = float(params.get("prox_mu", 0.0))
+    weight_overlays = (inputs.get("own"), inputs["weights"])
     if (mechanism := inputs.get("mechanism")) is not None:
         from fog_learning.training.private_loop import make_private_gradient_fn
 
         gradient_fn = make_private_gradient_fn(backend, slot, mechanism)
     tracks_gradients = bool(int(params.get("tracking", 0)))
-    release_inputs = (
-        inputs["weights"].clear if CONSUME_PARAM in params and not (tracks_gradients or "gain" in params) else None
-    )
+    needs_start_weights = tracks_gradients or "gain" in params
+    release_inputs = inputs["weights"].clear if CONSUME_PARAM in params and not needs_start_weights else None
     metrics: dict[str, float] = {}
     weights, loss = train_round(
         backend,
@@ -116,14 +115,11 @@ def train(
         on_first_loss=partial(metrics.__setitem__, START_LOSS) if START_LOSS in params else None,
     )
     trainable = backend.models.tensors(backend.models.module()).trainable
-    start_weights = (
-        backend.models.with_unfrozen(inputs["weights"], trainable)
-        if backend.models.omitted_names
-        else inputs["weights"]
-    )
-    metrics |= (
-        {"norm": _scale_update(weights, start_weights, trainable, float(params["gain"]))} if "gain" in params else {}
-    )
+    start_weights = inputs["weights"]
+    if backend.models.omitted_names:  # frozen tensors are not sent, but training may have unfrozen some
+        start_weights = backend.models.with_unfrozen(start_weights, trainable)
+    if "gain" in params:
+        metrics["norm"] = _scale_update(weights, start_weights, trainable, float(params["gain"]))
     # Rounding to a fixed grid, in place, makes the server's sum independent of the order of the updates.
     check_finite(backend, round_to_grid(as_arrays(weights)), len(steps))
     if tracks_gradients:
@@ -132,7 +128,8 @@ def train(
         )
     outputs = {"weights": weights}
     if layers or excluded_blocks:
-        selected_blocks, share_selected = shared_blocks(layers, weights) if layers else excluded_blocks, bool(layers)
+        selected_blocks = shared_blocks(layers, weights) if layers else excluded_blocks
+        share_selected = bool(layers)
         outputs = {
             "weights": select_blocks(weights, selected_blocks, share_selected),
             "own": select_blocks(weights, selected_blocks, not share_selected),
@@ -169,10 +166,8 @@ def try_train(backend: TensorBackend, slot: int) -> None:
     if backend.job.privacy.per_row_dp:
         from fog_learning.privacy.noise import dry_run_mechanism
 
-        inputs["mechanism"], params["lr"] = (
-            dry_run_mechanism(min(1.0, DRY_RUN_BATCH_ROWS / len(backend.rows.train(slot))), steps=1),
-            0,
-        )
+        inputs["mechanism"] = dry_run_mechanism(min(1.0, DRY_RUN_BATCH_ROWS / len(backend.rows.train(slot))), steps=1)
+        params["lr"] = 0
     backend.encode(train(backend, "", inputs, params)[0]["weights"])
 
 
@@ -185,7 +180,9 @@ def track(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arg
     factor as in `train`.
     """
     gain = float(params["gain"])
-    consensus_weights, trained, old_correction = inputs["settled"], inputs["trained"], inputs.get("correction")
+    consensus_weights = inputs["settled"]
+    trained = inputs["trained"]
+    old_correction = inputs.get("correction")
     weights = Weights(
         {name: tensor for name, tensor in consensus_weights.items() if not name.startswith(TRACKING_PREFIX)},
         frozen=True,
@@ -196,12 +193,7 @@ def track(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arg
         name: (consensus_weights[TRACKING_PREFIX + name].double() / gain - trained[TRACKING_PREFIX + name].double())
         for name in names
     }
-    return {
-        "weights": weights,
-        "correction": Weights(
-            {
-                name: correction_delta[name] + old_correction[name] if old_correction else correction_delta[name]
-                for name in names
-            }
-        ),
-    }, {}
+    correction = Weights(
+        {name: delta + old_correction[name] if old_correction else delta for name, delta in correction_delta.items()}
+    )
+    return {"weights": weights, "correction": correction}, {}

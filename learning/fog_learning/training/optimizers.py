@@ -73,18 +73,11 @@ def optimizer_step(
         if train.optimizer != "sgd":
             group_size = len(names) if sum(map(Tensor.numel, weights)) <= MAX_FUSED_VALUES else 1
             for start in range(0, len(names), group_size):
-                _adam_step(
-                    names[start : start + group_size],
-                    weights[start : start + group_size],
-                    grads[start : start + group_size],
-                    state,
-                    lr,
-                    step,
-                )
+                group = slice(start, start + group_size)
+                _adam_step(names[group], weights[group], grads[group], state, lr, step)
         else:
-            torch._foreach_add_(
-                weights, _update_momentum(names, grads, state, train.momentum) if train.momentum else grads, alpha=-lr
-            )
+            directions = _update_momentum(names, grads, state, train.momentum) if train.momentum else grads
+            torch._foreach_add_(weights, directions, alpha=-lr)
 
 
 def _clip_gradients(gradients: tuple[Tensor, ...], max_norm: float) -> tuple[Tensor, ...]:
@@ -117,7 +110,9 @@ def _adam_step(
     v: list[Tensor] = []
     for name, parameter in zip(names, weights, strict=True):
         for moments, key in ((m, f"m/{name}"), (v, f"v/{name}")):
-            moments.append(state[key] if key in state else state.setdefault(key, torch.zeros_like(parameter)))
+            if key not in state:
+                state[key] = torch.zeros_like(parameter)
+            moments.append(state[key])
     grads = tuple(gradients)
     torch._foreach_lerp_(m, grads, 1 - BETA1)
     torch._foreach_mul_(v, BETA2)

@@ -41,12 +41,11 @@ def unpack_rows(backend: TensorBackend, packed: Mapping[str, Tensor]) -> Example
 
 def validate_received_rows(backend: TensorBackend, packed: Mapping[str, Tensor]) -> None:
     """Raise OpError unless the job's model can train on the rows that another node has sent."""
-    shape, outputs = backend.models.spec.input_shape, backend.models.spec.classes
+    shape = backend.models.spec.input_shape
+    outputs = backend.models.spec.classes
     try:
         x, y, shift, divide = (packed[name] for name in ("x", "y", "shift", "divide"))
-        if x.shape[1:] != shape or not {shift.shape, divide.shape} <= {
-            (leading_size, *(1,) * (len(shape) - 1)) for leading_size in (1, shape[0])
-        }:
+        if x.shape[1:] != shape or not {shift.shape, divide.shape} <= _scale_shapes(shape):
             raise OpError(f"rows of shape {tuple(x.shape[1:])} were received, but the model takes {tuple(shape)}")
         regression = backend.job.regression
         if (
@@ -60,26 +59,33 @@ def validate_received_rows(backend: TensorBackend, packed: Mapping[str, Tensor])
         scaled = unpack_rows(backend, packed).scaled_batch(slice(None))
     except (KeyError, RuntimeError, TypeError) as error:
         raise OpError(f"invalid rows were received: {error}") from None
-    if not all(bool(torch.isfinite(each).all()) for each in scaled):
+    if not all(bool(torch.isfinite(tensor).all()) for tensor in scaled):
         raise OpError("rows were received with values that are not finite")
+
+
+def _scale_shapes(input_shape: tuple[int, ...]) -> set[tuple[int, ...]]:
+    """Return the shapes that `shift` and `divide` may have: one value, or one for each column or channel."""
+    other_axes = (1,) * (len(input_shape) - 1)
+    return {(1, *other_axes), (input_shape[0], *other_axes)}
 
 
 def rows_by_owner(rows: Weights) -> dict[int, dict[str, Tensor]]:
     """Group tensors named `SLOT.NAME` into packed rows by slot. Raises OpError for a name without a slot."""
-    parts: dict[int, dict[str, Tensor]] = {}
+    packed_by_slot: dict[int, dict[str, Tensor]] = {}
     for name, tensor in rows.items():
         slot, _, tensor_name = name.partition(".")
         if not slot.isdecimal():
             raise OpError(f"{name[:80]!r} names no slot")
-        parts.setdefault(int(slot), {})[tensor_name] = tensor
-    return parts
+        packed_by_slot.setdefault(int(slot), {})[tensor_name] = tensor
+    return packed_by_slot
 
 
 class SharedRows:
     """Gives the training loop a slot's local rows together with those that other slots have shared."""
 
     def __init__(self, backend: TensorBackend, shared: Weights) -> None:
-        self._backend, self._shared = backend, rows_by_owner(shared)
+        self._backend = backend
+        self._shared = rows_by_owner(shared)
 
     def train(self, slot: int) -> BatchSource:
         local = self._backend.rows.train(slot)
@@ -88,11 +94,10 @@ class SharedRows:
             for owner, packed in self._shared.items()
             if owner != slot
         ]
-        return (
-            _LocalAndSharedRows(local, *(torch.cat(each) for each in zip(*shared_batches, strict=True)))
-            if shared_batches
-            else local
-        )
+        if not shared_batches:
+            return local
+        x, y = (torch.cat(tensors) for tensors in zip(*shared_batches, strict=True))
+        return _LocalAndSharedRows(local, x, y)
 
 
 class _LocalAndSharedRows:
@@ -100,7 +105,9 @@ class _LocalAndSharedRows:
 
     def __init__(self, local: Examples, x: Tensor, y: Tensor) -> None:
         """`x` and `y` are the other slots' rows, already scaled and in host memory."""
-        self._local, self._x, self._y = local, x, y
+        self._local = local
+        self._x = x
+        self._y = y
 
     def __len__(self) -> int:
         return len(self._local) + len(self._y)
@@ -115,8 +122,6 @@ class _LocalAndSharedRows:
         shared_index = index[is_shared] - len(self._local)
         x, y = local_x.new_empty(len(index), *local_x.shape[1:]), local_y.new_empty(len(index), *local_y.shape[1:])
         x[~is_shared], y[~is_shared] = local_x, local_y
-        x[is_shared], y[is_shared] = (
-            self._x[shared_index],
-            self._y[shared_index].reshape(len(shared_index), *local_y.shape[1:]),
-        )
+        x[is_shared] = self._x[shared_index]
+        y[is_shared] = self._y[shared_index].reshape(len(shared_index), *local_y.shape[1:])
         return x.to(self._local.device), y.to(self._local.device)

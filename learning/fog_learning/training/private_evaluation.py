@@ -27,13 +27,15 @@ def count_correct(backend: TensorBackend, rows: Examples, *weights: Mapping[str,
     `backend` holds the job's model. A user's own module gets one row at a time, and its state is restored after each,
     because it may let one row affect the others. The built-in layers do not.
     """
-    module, is_custom_module = backend.models.module().eval(), bool(backend.models.spec.factory)
+    module = backend.models.module().eval()
+    is_custom_module = bool(backend.models.spec.factory)
     batch_size = 1 if is_custom_module else evaluation_batch_size(backend)
     backend.models.load(module, *weights)
     correct = 0
     if is_custom_module:
         seed_from_secret(os.urandom(32))  # with a public seed, one row would shift the random numbers of all later ones
-    with torch.no_grad(), isolate_rows(module) if is_custom_module else nullcontext(lambda: None) as restore_state:
+    row_isolation = isolate_rows(module) if is_custom_module else nullcontext(lambda: None)
+    with torch.no_grad(), row_isolation as restore_state:
         for start in range(0, len(rows), batch_size):
             x, y = rows.take(slice(start, start + batch_size))
             correct += count_correct_rows(module(x).reshape(len(y), -1), y)

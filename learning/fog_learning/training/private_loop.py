@@ -22,30 +22,30 @@ def make_private_gradient_fn(backend: TensorBackend, slot: int, mechanism: DpSgd
     It trains the model in `backend` on the rows of `slot`, the node's numbered part of the data. `mechanism` holds the
     settings of DP-SGD and a secret key, which here also seeds the augmentation of images.
     """
-    job, module, rows = backend.job, backend.models.training_module(), backend.rows.train(slot)
+    job = backend.job
+    module = backend.models.training_module()
+    rows = backend.rows.train(slot)
     rng = np.random.default_rng(list(sha256(mechanism.key.encode()).digest()))
-    class_weights = (
-        torch.tensor(job.train.class_weights).to(backend.device, backend.dtype)
-        if isinstance(job.train.class_weights, tuple)
-        else None
-    )
-    seeds: Array | None = None
+    class_weights = None
+    if isinstance(job.train.class_weights, tuple):
+        class_weights = torch.tensor(job.train.class_weights).to(backend.device, backend.dtype)
+    augmentation_seeds: Array | None = None
 
-    def losses(batch: Array) -> Tensor:
-        x, y = rows.take(torch.from_numpy(batch), None if seeds is None else seeds[batch])
+    def row_losses(batch: Array) -> Tensor:
+        x, y = rows.take(torch.from_numpy(batch), None if augmentation_seeds is None else augmentation_seeds[batch])
         if job.regression:
             return (module(x).reshape(len(x), -1) - y.reshape(len(x), -1)).square().mean(1)
         return cross_entropy(
             module(x), y, class_weights, reduction="none", label_smoothing=job.train.label_smoothing or 0.0
         )
 
-    step_gradients = noisy_gradients(module, losses, len(rows), mechanism, separable=True)
+    step_gradients = noisy_gradients(module, row_losses, len(rows), mechanism, separable=True)
 
     def compute_gradients(x: Tensor, y: Tensor) -> tuple[Tensor, Gradients]:
-        nonlocal seeds
+        nonlocal augmentation_seeds
         pause_if_throttled()
         if job.data.image and job.data.image.augment:
-            seeds = rng.integers(2**31, size=len(rows))
+            augmentation_seeds = rng.integers(2**31, size=len(rows))
         return torch.zeros(()), [*next(step_gradients)]
 
     return compute_gradients

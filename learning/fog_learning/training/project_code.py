@@ -26,10 +26,12 @@ def import_project_callable(key: str, reference: object, folder: str) -> Any:
     ):
         raise ConfigError(
             public(
-                f'learner.arguments.{key}: expected "module:function" with a module in the project folder, got {text[:80]!r}'
+                f'learner.arguments.{key}: expected "module:function" with a module in the project folder, '
+                f"got {text[:80]!r}"
             )
         )
     module, _, name = text.partition(":")
-    if not callable(code := getattr(import_module(module), name, None)):
+    code = getattr(import_module(module), name, None)
+    if not callable(code):
         raise ConfigError(public(f"learner.arguments.{key}: module {module} defines no class or function {name}"))
     return code

@@ -40,14 +40,15 @@ class ImportRngState:
     """
 
     def __init__(self) -> None:
-        self._states = random.getstate(), np.random.get_state()
+        self._python_state = random.getstate()
+        self._numpy_state = np.random.get_state()
         self._torch_seed: int | None = None
 
     @contextmanager
     def replay(self) -> Iterator[None]:
         """Wrap one import."""
-        random.setstate(self._states[0])
-        np.random.set_state(self._states[1])
+        random.setstate(self._python_state)
+        np.random.set_state(self._numpy_state)
         if self._torch_seed is not None:
             sys.modules["torch"].manual_seed(self._torch_seed)
         yield
@@ -65,9 +66,8 @@ def seed_all(seed: int) -> None:
 
 def seed_from_secret(secret: bytes) -> None:
     """Seed the same generators as `seed_all` from a full secret. A 32-bit seed could be found by brute force."""
-    random_words, numpy_words, torch_words = np.frombuffer(
-        hashlib.shake_256(secret).digest(3 * 4 * MT_WORDS), "<u4"
-    ).reshape(3, MT_WORDS)
+    expanded_secret = hashlib.shake_256(secret).digest(3 * 4 * MT_WORDS)  # three states of 4-byte words
+    random_words, numpy_words, torch_words = np.frombuffer(expanded_secret, "<u4").reshape(3, MT_WORDS)
     random.seed(random_words.tobytes())
     np.random.seed(numpy_words)
     if (torch := sys.modules.get("torch")) is not None:

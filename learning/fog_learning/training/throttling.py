@@ -25,13 +25,15 @@ class TrainingThrottle:
     def set_duty_cycle(self, duty_cycle: float) -> None:
         """Change the duty cycle, and wake a training that is paused. Any thread may call this."""
         with self._changed:
-            self.duty_cycle, self._working_since = duty_cycle, time.monotonic()
+            self.duty_cycle = duty_cycle
+            self._working_since = time.monotonic()
             self._changed.notify_all()
 
     @contextlib.contextmanager
     def activate(self) -> Iterator[None]:
         """Throttle the training that this thread runs inside the block."""
-        token, self._working_since = _ACTIVE_THROTTLE.set(self), time.monotonic()
+        token = _ACTIVE_THROTTLE.set(self)
+        self._working_since = time.monotonic()
         try:
             pause_if_throttled()
             yield
@@ -43,11 +45,11 @@ class TrainingThrottle:
     def pause(self) -> float:
         """Wait in proportion to the work since the last pause, or until the duty cycle changes. Return the seconds."""
         with self._changed:
-            started_at, duty_cycle = time.monotonic(), self.duty_cycle
-            self._changed.wait_for(
-                lambda: self.duty_cycle != duty_cycle,
-                (started_at - self._working_since) * (1 / duty_cycle - 1) if duty_cycle else None,
-            )
+            started_at = time.monotonic()
+            duty_cycle = self.duty_cycle
+            worked_s = started_at - self._working_since
+            timeout_s = worked_s * (1 / duty_cycle - 1) if duty_cycle else None
+            self._changed.wait_for(lambda: self.duty_cycle != duty_cycle, timeout_s)
             self._working_since = time.monotonic()
             self.paused_s += self._working_since - started_at
             return self._working_since - started_at
@@ -57,9 +59,13 @@ _ACTIVE_THROTTLE: ContextVar[TrainingThrottle | None] = ContextVar("pacer", defa
 
 
 def is_throttled() -> bool:
-    return (throttle := _ACTIVE_THROTTLE.get()) is not None and throttle.duty_cycle < 1
+    throttle = _ACTIVE_THROTTLE.get()
+    return throttle is not None and throttle.duty_cycle < 1
 
 
 def pause_if_throttled() -> float:
     """Pause if this thread's training is throttled, and return the seconds waited."""
-    return throttle.pause() if (throttle := _ACTIVE_THROTTLE.get()) is not None and throttle.duty_cycle < 1 else 0.0
+    throttle = _ACTIVE_THROTTLE.get()
+    if throttle is not None and throttle.duty_cycle < 1:
+        return throttle.pause()
+    return 0.0

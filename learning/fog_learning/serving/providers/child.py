@@ -30,7 +30,9 @@ def serve(open_session: Callable[[bytes, str, int], Any]) -> None:
     `open_session` takes the file's bytes, the provider and the thread count, and returns an object with the `run`
     method of an InferenceSession.
     """
-    sock, provider, threads = socket.socket(fileno=int(sys.argv[1])), sys.argv[2], int(sys.argv[3])
+    sock = socket.socket(fileno=int(sys.argv[1]))
+    provider = sys.argv[2]
+    threads = int(sys.argv[3])
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a core dump would hold inputs
     with suppress(OSError), open("/proc/self/oom_score_adj", "w") as file:
         file.write("1000")  # the OOM killer takes this process first, and the worker carries on
@@ -40,16 +42,16 @@ def serve(open_session: Callable[[bytes, str, int], Any]) -> None:
             command, groups = pipe.receive(sock)
         except (EOFError, OSError):
             os._exit(0)
-        outputs, error_text = [], ""
+        outputs = []
+        error_text = ""
         try:
             if command["do"] == "load":
                 sessions[command["graph"]] = open_session(groups.pop("arrays")["content"].tobytes(), provider, threads)
             elif command["do"] == "run":
                 outputs = sessions[command["graph"]].run(command["outputs"], groups["arrays"])
             else:
-                sessions = {
-                    graph_id: session for graph_id, session in sessions.items() if graph_id not in command["graphs"]
-                }
+                dropped_ids = command["graphs"]
+                sessions = {graph_id: session for graph_id, session in sessions.items() if graph_id not in dropped_ids}
         except Exception as error:
             # `trial` is False for a real request. Its error text could quote private inputs, so only the type is sent.
             error_text = clean_error_message(str(error)) if command.get("trial", True) else ""

@@ -47,11 +47,9 @@ def candidate_providers(configured: Sequence[str] | None, built: Collection[str]
     `configured` is the list in the agent's configuration. If it is None, all accelerators that the runtime was `built`
     with are tried.
     """
-    return (
-        [name for name in ACCELERATORS if name in built]
-        if configured is None
-        else [name for name in configured if name in ACCELERATORS]
-    )
+    if configured is None:
+        return [name for name in ACCELERATORS if name in built]
+    return [name for name in configured if name in ACCELERATORS]
 
 
 class ProviderSelector:
@@ -73,13 +71,12 @@ class ProviderSelector:
 
     def accelerate(self, cpu_graph: Runnable, source: GraphSource) -> Runnable:
         """Return a graph that answers on the CPU at once, and moves to a provider later."""
-        if (
-            not self.usable or source.export.signature.has_strings
-        ):  # the pipe to a provider's process carries numbers only
+        # The pipe to a provider's process carries only numeric arrays.
+        if not self.usable or source.export.signature.has_strings:
             return cpu_graph
         graph = AcceleratedGraph(cpu_graph, source, self.usable, self._enqueue)
         with self._changed:
-            self._graphs = [*(each for each in self._graphs if each() is not None), weakref.ref(graph)]
+            self._graphs = [*(ref for ref in self._graphs if ref() is not None), weakref.ref(graph)]
         self._enqueue(graph)
         return graph
 
@@ -91,7 +88,7 @@ class ProviderSelector:
 
     def state(self, version: int = 0) -> ProviderState:
         """Return the providers in use and any failures, for a version's graphs, or for all if it has none."""
-        graphs = [graph for each in self._graphs if (graph := each()) is not None]
+        graphs = [graph for ref in self._graphs if (graph := ref()) is not None]
         for graph in graphs:
             graph.check_process()
         graphs = [graph for graph in graphs if version in graph.versions] or graphs
@@ -103,9 +100,8 @@ class ProviderSelector:
             *(f"{name}: {reason}" for name, reason in failures.items()),
             *(f"{name}: loading" for name in loading),
         ]
-        return ProviderState(
-            tuple(name for name in (*ACCELERATORS, "cpu") if name in names), printable("; ".join(notes), 990)
-        )
+        providers_in_use = tuple(name for name in (*ACCELERATORS, "cpu") if name in names)
+        return ProviderState(providers_in_use, printable("; ".join(notes), 990))
 
     def wait_until_idle(self) -> None:
         """Wait until no provider is being tried."""
@@ -150,7 +146,10 @@ class AcceleratedGraph:
         providers: Sequence[str],
         enqueue: Callable[[AcceleratedGraph], None],
     ) -> None:
-        self._cpu_graph, self._source, self._providers, self._enqueue = cpu_graph, source, providers, enqueue
+        self._cpu_graph = cpu_graph
+        self._source = source
+        self._providers = providers
+        self._enqueue = enqueue
         self.versions: set[int] = set()
         """The versions of the model that use this graph."""
         self.failures: dict[str, str] = {}
@@ -168,13 +167,16 @@ class AcceleratedGraph:
     @property
     def next_candidate(self) -> str:
         """The next provider to try, or an empty string if one is chosen or none is left."""
-        return "" if self._chosen else next((name for name in self._providers if name not in self.failures), "")
+        if self._chosen:
+            return ""
+        return next((name for name in self._providers if name not in self.failures), "")
 
     def choose_provider(self, new_remote_graph: Callable[[str], RemoteGraph]) -> None:
         """Try the providers that are left, until one passes. That may take minutes."""
         while name := self.next_candidate:
             try:
-                reason = self._load_and_compare(remote := new_remote_graph(name))
+                remote = new_remote_graph(name)
+                reason = self._load_and_compare(remote)
             except Exception as error:
                 reason = str(error) or type(error).__name__
             if reason:
@@ -185,7 +187,10 @@ class AcceleratedGraph:
 
     def check_process(self) -> None:
         """Fall back to the CPU if the provider's process has ended between requests."""
-        if (chosen := self._chosen) is not None and (reason := chosen[1].process.exit_reason):
+        if (chosen := self._chosen) is None:
+            return
+        _, remote = chosen
+        if reason := remote.process.exit_reason:
             self._fall_back_to_cpu(chosen, reason)
 
     def options(self) -> Terminable:
@@ -195,11 +200,15 @@ class AcceleratedGraph:
     def run(self, outputs: list[str], feed: Feed, options: Terminable | None = None) -> Outputs:
         if (chosen := self._chosen) is None:
             return self._cpu_graph.run(outputs, feed, options)
-        deadline, reason = time.monotonic() + self._timeout_s, None
+        deadline = time.monotonic() + self._timeout_s
+        reason = None
+        _, remote = chosen
+
+        def is_awaited() -> bool:
+            return time.monotonic() < deadline and not (options is not None and options.terminate)
+
         try:
-            arrays = chosen[1].run(
-                outputs, feed, lambda: time.monotonic() < deadline and not (options is not None and options.terminate)
-            )
+            arrays = remote.run(outputs, feed, is_awaited)
         except ProviderError as error:
             arrays, reason = None, f"it failed on a request: {error}"
         if arrays is not None and _all_finite(arrays):
@@ -231,7 +240,8 @@ class AcceleratedGraph:
         with self._lock:
             if self._chosen is not chosen:
                 return
-            self._record_failure(chosen[0], reason)
+            name, _ = chosen
+            self._record_failure(name, reason)
             self._chosen = None
         self._enqueue(self)
 

@@ -42,15 +42,13 @@ def find_disagreement(
             expected = run_on_cpu(feed | extra_inputs)
         except Exception:  # made-up values need not suit a model
             continue
-        if problem := _describe_difference(
-            expected, run_on_provider(feed | extra_inputs), TOLERANCE[export.precision], max_magnitudes
-        ):
+        actual = run_on_provider(feed | extra_inputs)
+        if problem := _describe_difference(expected, actual, TOLERANCE[export.precision], max_magnitudes):
             return problem
-    return (
-        None
-        if max_magnitudes
-        else "its answers cannot be compared with the CPU's, because the model refuses the made-up inputs"
-    )
+        del actual  # free it before the next run
+    if not max_magnitudes:
+        return "its answers cannot be compared with the CPU's, because the model refuses the made-up inputs"
+    return None
 
 
 def _test_inputs(signature: Signature, max_batch: int) -> Iterator[Feed]:
@@ -60,18 +58,19 @@ def _test_inputs(signature: Signature, max_batch: int) -> Iterator[Feed]:
     model takes batches at all, and `signature.trial_length` is a length that it accepts for its other dynamic axes.
     """
     rng = np.random.default_rng(0)
-    for rows, max_value in (
-        (max_batch if signature.batches else 1, 1.0),
-        (1, 1.0),
-        (min(2, max_batch) if signature.batches else 1, 255.0),
-    ):
+    largest_batch = max_batch if signature.batches else 1
+    for rows, max_value in ((largest_batch, 1.0), (1, 1.0), (min(2, largest_batch), 255.0)):
         feed = {}
         for spec in signature.inputs:
-            shape, dtype = spec.concrete_shape(rows, signature.trial_length), np.dtype(DTYPES[spec.datatype])
+            shape = spec.concrete_shape(rows, signature.trial_length)
+            dtype = np.dtype(DTYPES[spec.datatype])
             # 0 and 1 are valid as indices and masks, and positive floats also for a logarithm or a division.
-            values = (
-                rng.uniform(0.01, max_value, shape) if dtype.kind == "f" else rng.integers(int(rows == 1), 2, shape)
-            )
+            values: NDArray[Any]
+            if dtype.kind == "f":
+                values = rng.uniform(0.01, max_value, shape)
+            else:
+                min_value = 1 if rows == 1 else 0
+                values = rng.integers(min_value, 2, shape)
             feed[spec.name] = values.astype(dtype)
         yield feed
 
@@ -84,16 +83,18 @@ def _describe_difference(
     `max_magnitudes` holds each output's largest value over all runs so far, and is updated here. Errors are measured
     against it, since a single value may be near 0 by chance.
     """
-    if [(each.dtype, each.shape) for each in expected] != [(each.dtype, each.shape) for each in actual]:
+    if [(array.dtype, array.shape) for array in expected] != [(array.dtype, array.shape) for array in actual]:
         return "its outputs have other types or shapes than the CPU's"
     for index, output in enumerate(expected):
         finite = np.isfinite(output)
-        cpu_values, provider_values = output[finite].astype(np.float64), actual[index][finite].astype(np.float64)
+        cpu_values = output[finite].astype(np.float64)
+        provider_values = actual[index][finite].astype(np.float64)
         scale = max_magnitudes[index] = max(max_magnitudes.get(index, 1e-6), float(np.abs(cpu_values).max(initial=0.0)))
         if not np.isfinite(provider_values).all():
             return "it gives NaN or infinity where the CPU does not"
         allowed = tolerance if output.dtype.kind == "f" else 0.0
-        if (error := float(np.abs(provider_values - cpu_values).max(initial=0.0)) / scale) > allowed:
+        error = float(np.abs(provider_values - cpu_values).max(initial=0.0)) / scale
+        if error > allowed:
             return (
                 f"its answers differ from the CPU's by {100 * error:.2g} % of the largest value, "
                 f"and {100 * allowed:g} % are allowed"

@@ -59,7 +59,9 @@ class ProviderProcess:
     def __init__(
         self, provider: str, limits: ProviderLimits, module: str = "fog_learning.serving.providers.child"
     ) -> None:
-        self._provider, self._limits, self._module = provider, limits, module
+        self._provider = provider
+        self._limits = limits
+        self._module = module
         self.exit_reason: str | None = None
         """Why the process has ended, or None while it runs."""
         self._socket, self._child_socket = socket.socketpair()
@@ -75,7 +77,8 @@ class ProviderProcess:
         self._last_graph_id = 0
         self._live_graph_ids: set[int] = set()
         self._dropped_graph_ids: list[int] = []
-        self._hung_up, self._ended = threading.Event(), threading.Event()
+        self._hung_up = threading.Event()
+        self._ended = threading.Event()
 
     def new_graph(self) -> RemoteGraph | None:
         """Return a handle into which one graph can be loaded, or None if the process has ended."""
@@ -84,9 +87,8 @@ class ProviderProcess:
                 return None
             self._last_graph_id += 1
             self._live_graph_ids.add(self._last_graph_id)
-            weakref.finalize(
-                graph := RemoteGraph(self, self._last_graph_id), self._dropped_graph_ids.append, self._last_graph_id
-            )
+            graph = RemoteGraph(self, self._last_graph_id)
+            weakref.finalize(graph, self._dropped_graph_ids.append, self._last_graph_id)
             if self._last_graph_id == 1:
                 threading.Thread(target=self._supervise, name=self._provider, daemon=True).start()
         return graph
@@ -107,7 +109,8 @@ class ProviderProcess:
         self._is_busy_for_long = is_awaited is None
         self._send(command, arrays, self._limits.load_s if self._is_busy_for_long else self._limits.run_s)
         if is_awaited is not None:
-            (poller := poll()).register(self._socket, POLLIN)
+            poller = poll()
+            poller.register(self._socket, POLLIN)
             while not poller.poll(1000 * POLL_S):
                 if not is_awaited():
                     self._is_busy_for_long = True
@@ -131,7 +134,8 @@ class ProviderProcess:
             self._ended.wait()
             raise ProviderError(self.exit_reason) from None
         finally:
-            self._reply_deadline, self._is_busy_for_long = (inf, 0.0), False
+            self._reply_deadline = (inf, 0.0)
+            self._is_busy_for_long = False
             self._command_lock.release()
         if values["error"]:
             raise ProviderError(values["error"])
@@ -146,7 +150,8 @@ class ProviderProcess:
 
         This runs on its own thread. The kernel kills the process if this thread, its parent, dies.
         """
-        fd, limits = self._child_socket.fileno(), self._limits
+        fd = self._child_socket.fileno()
+        limits = self._limits
         command = die_with_parent.command_tied_to_parent(
             sys.executable, "-m", self._module, str(fd), self._provider, str(limits.threads)
         )
@@ -175,18 +180,22 @@ class ProviderProcess:
 
     def _reason_to_end(self, process: subprocess.Popen[bytes]) -> str | None:
         """Return why the process must end, or None. Also tell it to free the graphs that were garbage-collected."""
-        (deadline, limit_s), max_bytes = self._reply_deadline, self._limits.memory_bytes
+        deadline, limit_s = self._reply_deadline
+        max_bytes = self._limits.memory_bytes
         if (code := process.poll()) is not None:
-            return f"its process ended: {signal.strsignal(-code) if code < 0 else f'exit code {code}'}"
+            cause = signal.strsignal(-code) if code < 0 else f"exit code {code}"
+            return f"its process ended: {cause}"
         if self._hung_up.is_set():
             return "its process has closed the connection"
         if time.monotonic() > deadline:
             return f"it did not answer within {limit_s:g} s"
-        if max_bytes and (used_bytes := resident_bytes(process.pid) + resident_bytes(os.getpid())) > max_bytes:
-            return (
-                f"it and the worker used {used_bytes // 1_000_000} MB, "
-                f"and this node's workers may use {max_bytes // 1_000_000} MB (memory_mb)"
-            )
+        if max_bytes:
+            used_bytes = resident_bytes(process.pid) + resident_bytes(os.getpid())
+            if used_bytes > max_bytes:
+                return (
+                    f"it and the worker used {used_bytes // 1_000_000} MB, "
+                    f"and this node's workers may use {max_bytes // 1_000_000} MB (memory_mb)"
+                )
         if self._dropped_graph_ids and self._command_lock.acquire(blocking=False):
             dropped = [self._dropped_graph_ids.pop() for _ in range(len(self._dropped_graph_ids))]
             self._live_graph_ids.difference_update(dropped)
@@ -199,13 +208,14 @@ class RemoteGraph:
     """A graph in a provider's process. The process frees it once this object is garbage-collected."""
 
     def __init__(self, process: ProviderProcess, graph_id: int) -> None:
-        self.process, self._graph_id = process, graph_id
+        self.process = process
+        self._graph_id = graph_id
 
     def load(self, content: bytes) -> None:
         self.process.execute({"do": "load", "graph": self._graph_id}, {"content": np.frombuffer(content, np.uint8)})
 
     def run(self, outputs: list[str], feed: Feed, is_awaited: Callable[[], bool] | None = None) -> Outputs | None:
         """Run the graph through `execute`. Without `is_awaited` this is a test run, whose errors may quote inputs."""
-        return self.process.execute(
-            {"do": "run", "graph": self._graph_id, "outputs": outputs, "trial": is_awaited is None}, feed, is_awaited
-        )
+        is_test_run = is_awaited is None
+        command = {"do": "run", "graph": self._graph_id, "outputs": outputs, "trial": is_test_run}
+        return self.process.execute(command, feed, is_awaited)

@@ -29,7 +29,8 @@ def provider_session(content: bytes, provider: str, threads: int) -> Any:
     Raises OpError if the runtime has silently fallen back to the CPU. The runtime's own errors propagate.
     """
     os.environ["NVIDIA_TF32_OVERRIDE"] = "0"  # TensorRT's provider has no option for it
-    options, name = session_options(threads), RUNTIME_NAMES[provider]
+    options = session_options(threads)
+    name = RUNTIME_NAMES[provider]
     options.add_session_config_entry("session.record_ep_graph_assignment_info", "1")
     if provider == "openvino":  # it optimises the graph itself, and does not know all of the runtime's fused operators
         options.graph_optimization_level = onnxruntime.GraphOptimizationLevel.ORT_DISABLE_ALL
@@ -45,7 +46,7 @@ def provider_session(content: bytes, provider: str, threads: int) -> Any:
         if name not in session.get_providers():
             raise OpError(log.read().strip() or "ONNX Runtime could not start it, and gave no reason")
     get_assignments = getattr(session, "get_provider_graph_assignment_info", None)  # ONNX Runtime 1.24 and later
-    if get_assignments is not None and all(part.ep_name != name for part in get_assignments()):
+    if get_assignments is not None and all(subgraph.ep_name != name for subgraph in get_assignments()):
         raise OpError("it supports none of the model's operators")
     return session
 
@@ -53,16 +54,14 @@ def provider_session(content: bytes, provider: str, threads: int) -> Any:
 def _provider_chain(provider: str, threads: int) -> list[tuple[str, dict[str, str]]]:
     """Return the providers with their options. An unsupported operator falls to the next one, and last to the CPU."""
     if provider == "openvino":
-        has_gpu = any(
-            device.startswith("GPU") for device in onnxruntime.capi._pybind_state.get_available_openvino_device_ids()
-        )
+        devices = onnxruntime.capi._pybind_state.get_available_openvino_device_ids()
+        has_gpu = any(device.startswith("GPU") for device in devices)
         # OpenVINO's defaults are FP16 on a GPU and BF16 on newer processors, and a thread on each core.
         full_precision = {"EXECUTION_MODE_HINT": "ACCURACY", "INFERENCE_PRECISION_HINT": "f32"}
-        config = (
-            {"GPU": full_precision | {"COMPILATION_NUM_THREADS": str(threads)}}
-            if has_gpu
-            else {"CPU": full_precision | {"ENABLE_CPU_PINNING": "NO"}}
-        )
+        if has_gpu:
+            config = {"GPU": full_precision | {"COMPILATION_NUM_THREADS": str(threads)}}
+        else:
+            config = {"CPU": full_precision | {"ENABLE_CPU_PINNING": "NO"}}
         options = {
             "device_type": "GPU" if has_gpu else "CPU",
             "precision": "FP32",
@@ -72,4 +71,6 @@ def _provider_chain(provider: str, threads: int) -> list[tuple[str, dict[str, st
         return [(RUNTIME_NAMES[provider], options)]
     # cuDNN's default search benchmarks all algorithms again for each batch size.
     cuda = RUNTIME_NAMES["cuda"], {"use_tf32": "0", "cudnn_conv_algo_search": "HEURISTIC"}
-    return [cuda] if provider == "cuda" else [(RUNTIME_NAMES[provider], {"trt_fp16_enable": "False"}), cuda]
+    if provider == "cuda":
+        return [cuda]
+    return [(RUNTIME_NAMES[provider], {"trt_fp16_enable": "False"}), cuda]

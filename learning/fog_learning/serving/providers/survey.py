@@ -29,16 +29,17 @@ _EXPORT: Final = Export("float32", StoredFile("0" * 64, len(MATMUL_MODEL)), Sign
 
 
 def survey_providers(configured: Sequence[str] | None) -> dict[str, str]:
-    problems, built = {}, built_providers()
+    problems = {}
+    built = built_providers()
     for name in candidate_providers(configured, built):
-        providers = ProviderSelector(
+        selector = ProviderSelector(
             [name], built, lambda provider: ProviderProcess(provider, ProviderLimits(load_s=120.0))
         )
-        graph = providers.accelerate(
+        graph = selector.accelerate(
             CpuGraph(runtime_session(MATMUL_MODEL)), GraphSource(lambda: MATMUL_MODEL, _EXPORT, 1, {})
         )
-        providers.wait_until_idle()
-        problems[name] = providers.state().note.removeprefix(f"{name}: ")
+        selector.wait_until_idle()
+        problems[name] = selector.state().note.removeprefix(f"{name}: ")
         del graph  # the selector holds it only weakly, so it had to be referenced until here
     return problems
 

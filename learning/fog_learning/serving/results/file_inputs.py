@@ -36,8 +36,8 @@ _DEFAULT_SHAPES: Final = {"image": (-1, -1, -1, -1), "sound": (-1, -1)}
 def enable_file_inputs(module: torch.nn.Module, learner: Learner) -> None:
     """Let the module take a list of paths or file contents, if the Learner declares an `image` or a `sound`."""
     for kind in _DEFAULT_SHAPES:
-        if (keys := getattr(learner, kind, None)) is not None:
-            module._foglearn_files = _FileReader(kind, keys, _input_spec(learner, kind))
+        if (declaration := getattr(learner, kind, None)) is not None:
+            module._foglearn_files = _FileReader(kind, declaration, _input_spec(learner, kind))
             module.register_forward_pre_hook(_read_files)
 
 
@@ -56,13 +56,12 @@ def _input_spec(learner: Learner, kind: str) -> TensorSpec:
     """
     with suppress(Exception):
         example = learner.example_input()
-        (only_input,) = (
-            example.values()
-            if isinstance(example, Mapping)
-            else example
-            if isinstance(example, tuple | list)
-            else [example]
-        )
+        if isinstance(example, Mapping):
+            (only_input,) = example.values()
+        elif isinstance(example, tuple | list):
+            (only_input,) = example
+        else:
+            only_input = example
         tensor = torch.as_tensor(only_input)
         return TensorSpec("input", _DATATYPES.get(tensor.dtype, "FP32"), (-1, *tensor.shape[1:]))
     return TensorSpec("input", "FP32", _DEFAULT_SHAPES[kind])
@@ -74,17 +73,19 @@ class _FileReader:
     The declaration is validated only when files are passed, so that a wrong one does not stop a result from loading.
     """
 
-    def __init__(self, kind: str, keys: Any, spec: TensorSpec) -> None:
-        self._kind, self._keys, self._spec = kind, keys, spec
+    def __init__(self, kind: str, declaration: Any, spec: TensorSpec) -> None:
+        self._kind = kind
+        self._keys = declaration
+        self._spec = spec
 
     def read(self, module: torch.nn.Module, inputs: tuple[Any, ...]) -> tuple[Any, ...]:
         files = inputs[0] if len(inputs) == 1 and isinstance(inputs[0], list | tuple) else inputs
-        if not files or not all(isinstance(each, str | bytes | os.PathLike) for each in files):
+        if not files or not all(isinstance(file, str | bytes | os.PathLike) for file in files):
             return inputs
         try:
             declared, spec = declared_input(self._kind, to_json_value(self._keys), (self._spec,))
             field: dict[str, Any] = {"declared_image" if isinstance(declared, DeclaredImage) else "sound": declared}
-            sources = [each if isinstance(each, bytes) else Path(each).expanduser() for each in files]
+            sources = [file if isinstance(file, bytes) else Path(file).expanduser() for file in files]
             rows = torch.from_numpy(file_rows(sources, Signature((spec,), (), **field)))
         except ConfigError as error:
             raise ValueError(str(error)) from None  # as the loaded models of other jobs do

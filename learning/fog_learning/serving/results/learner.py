@@ -77,7 +77,7 @@ def load_learner(
             "add it, or pass project=FOLDER"
         )
     with open_learner(path, card, section, project, allow_models, datasets, weights) as learner:
-        description = describe(learner, arrays)[1]
+        _, description = describe(learner, arrays)
         if not description["has_module"]:
             return arrays
         # The base is the frozen weights that the result leaves out. They must be the same here as in the job.
@@ -106,14 +106,19 @@ def open_learner(
     client of the Flower framework, in `flower`. `reference` is whichever is set. See `fog_learning.load` for the
     errors.
     """
-    path_maps = (
-        {name: str(Path(location).expanduser().absolute()) for name, location in (each or {}).items()}
-        for each in (datasets, weights)
+    data_folder = environ.get("FOGLEARN_DATA", "")
+    if data_folder:
+        data_folder = _absolute_path(data_folder)
+    context = _LocalContext(
+        slot=0,
+        slots=1,
+        seed=card.seed or 0,
+        device="cpu",
+        central=False,
+        datasets={name: _absolute_path(location) for name, location in (datasets or {}).items()},
+        weight_files={name: _absolute_path(location) for name, location in (weights or {}).items()},
+        data_folder=data_folder,
     )
-    data_folder = (configured_folder := environ.get("FOGLEARN_DATA", "")) and str(
-        Path(configured_folder).expanduser().absolute()
-    )
-    context = _LocalContext(0, 1, card.seed or 0, "cpu", False, next(path_maps), next(path_maps), data_folder)
     folder = None if project is None else Path(project).expanduser().resolve()
     with ExitStack() as stack:
         stack.enter_context(_preserve_random_state())
@@ -124,14 +129,15 @@ def open_learner(
         stack.callback(setattr, sys, "argv", sys.argv)
         sys.argv = [section.reference]
         try:
-            learner = build_learner(
-                _flower_factory(section, folder) if section.flower else _import_factory(section.factory, folder),
-                context,
-                section.arguments,
-            )
+            factory = _flower_factory(section, folder) if section.flower else _import_factory(section.factory, folder)
+            learner = build_learner(factory, context, section.arguments)
         except InterfaceViolation as error:
             raise ConfigError(f"{path}: {error}") from None
         yield learner
+
+
+def _absolute_path(location: str | Path) -> str:
+    return str(Path(location).expanduser().absolute())
 
 
 def _flower_factory(section: LearnerSection, project: Path | None) -> Callable[..., Any]:
@@ -173,13 +179,15 @@ def _check_origin(top_package: str, project: Path) -> None:
         spec = importlib.util.find_spec(top_package)
     except ValueError:  # it is imported, and has no spec
         spec = None
-    locations = (
-        [] if spec is None else list(spec.submodule_search_locations or [str(spec.origin) if spec.has_location else ""])
-    )
+    if spec is None:
+        locations = []
+    else:
+        locations = list(spec.submodule_search_locations or [str(spec.origin) if spec.has_location else ""])
     if not locations or not all(location and Path(location).parent.resolve() == project for location in locations):
+        origin = locations[0] if locations and locations[0] else "built in"
         raise ConfigError(
             f"project: this process has another module named {top_package} "
-            f"({(locations and locations[0]) or 'built in'}) than the one in {project}; "
+            f"({origin}) than the one in {project}; "
             "load the result in a new process"
         )
 
@@ -211,12 +219,13 @@ def _import_factory(reference: str, project: Path | None) -> Callable[..., Any]:
 @contextmanager
 def _preserve_random_state() -> Iterator[None]:
     """Restore the caller's global random generators afterwards, because building a Learner seeds them."""
-    python_state, numpy_state, torch = random.getstate(), np.random.get_state(), sys.modules.get("torch")
+    python_state = random.getstate()
+    numpy_state = np.random.get_state()
+    torch = sys.modules.get("torch")
     with ExitStack() as stack:
         stack.callback(random.setstate, python_state)
         stack.callback(np.random.set_state, numpy_state)
         if torch is not None:
-            stack.enter_context(
-                torch.random.fork_rng(devices=range(torch.cuda.device_count()) if torch.cuda.is_initialized() else [])
-            )
+            gpus = range(torch.cuda.device_count()) if torch.cuda.is_initialized() else []
+            stack.enter_context(torch.random.fork_rng(devices=gpus))
         yield

@@ -70,7 +70,8 @@ class Scaling(nn.Module):
 
     def __init__(self, inputs: Inputs, dtype: torch.dtype) -> None:
         super().__init__()
-        self.shape, self.dtype = inputs.shape, dtype
+        self.shape = inputs.shape
+        self.dtype = dtype
         broadcast_shape = (-1, *(1,) * (len(inputs.shape) - 1))
         for name, values in (("shift", inputs.shift), ("divide", inputs.divide)):
             self.register_buffer(name, torch.tensor(values, dtype=torch.float64).reshape(broadcast_shape))
@@ -91,7 +92,8 @@ class SourceScaling(nn.Module):
 
     def __init__(self, card: ModelCard, shape: Shape, sources: Mapping[str, Inputs], dtype: torch.dtype) -> None:
         super().__init__()
-        self.shape, self.names = shape, tuple(sources)
+        self.shape = shape
+        self.names = tuple(sources)
         self.alike = not any(source.data for source in card.sources.values())
         """Whether all sources read the same data set."""
         self.channels = {name: list(source.channels) for name, source in card.sources.items()}
@@ -113,13 +115,11 @@ class SourceScaling(nn.Module):
             rows = {name: rows[:, channels] if channels else rows for name, channels in self.channels.items()}
         if unknown := [name for name in rows if name not in self.names]:
             raise ValueError(f"the model has no source {unknown[0]!r}; it has {', '.join(self.names)}")
-        if len({len(part) for part in rows.values()}) != 1:
-            row_counts = ", ".join(f"{name}: {len(part)}" for name, part in rows.items())
-            raise ValueError(
-                f"the sources need the same number of rows ({row_counts})"
-                if rows
-                else f"give the input of at least one source: {', '.join(self.names)}"
-            )
+        if not rows:
+            raise ValueError(f"give the input of at least one source: {', '.join(self.names)}")
+        if len({len(source_rows) for source_rows in rows.values()}) != 1:
+            row_counts = ", ".join(f"{name}: {len(source_rows)}" for name, source_rows in rows.items())
+            raise ValueError(f"the sources need the same number of rows ({row_counts})")
         return {slot: self.each[slot](rows[name]) for slot, name in enumerate(self.names) if name in rows}
 
 
@@ -144,7 +144,8 @@ class LoadedModel(nn.Module):
         self, model: nn.Module, card: ModelCard, inputs: Inputs, sources: Mapping[str, Inputs], dtype: torch.dtype
     ) -> None:
         super().__init__()
-        self.model, self.card = model, card
+        self.model = model
+        self.card = card
         self.scaling = SourceScaling(card, inputs.shape, sources, dtype) if sources else Scaling(inputs, dtype)
         self.shape = inputs.shape
         self.features = inputs.features
@@ -155,7 +156,8 @@ class LoadedModel(nn.Module):
         """The inputs of each source by name. Empty if the model has no sources."""
         self.classes = class_names(card, inputs)
         """Names of the classes, in the order of the outputs; () for a regression."""
-        self.image, self.text = inputs.image or None, inputs.text or None
+        self.image = inputs.image or None
+        self.text = inputs.text or None
         """How image files or texts become rows; None for a model that takes none."""
         self.tokenizer: TextTokenizer | None = None
         self.threshold: float | None = None
@@ -171,10 +173,10 @@ class LoadedModel(nn.Module):
                 their numbers of rows, or a column or value does not fit.
         """
         if (self.image or self.text) and not self.sources and not isinstance(rows, Tensor):
-            rows = rows[self.text.column] if self.text and self.text.column in getattr(rows, "keys", list)() else rows  # type: ignore[call-overload]
-            rows = self._encode_examples([rows] if isinstance(rows, str | bytes | Path) else list(rows)).to(
-                self.target_shift.device
-            )
+            if self.text and hasattr(rows, "keys") and self.text.column in rows.keys():  # noqa: SIM118
+                rows = rows[self.text.column]  # type: ignore[call-overload]
+            examples = [rows] if isinstance(rows, str | bytes | Path) else list(rows)
+            rows = self._encode_examples(examples).to(self.target_shift.device)
         if not (self.sources or isinstance(rows, Tensor)):
             if not (self.features and len(self.shape) == 1 and hasattr(rows, "keys")):
                 raise ValueError("the model has no sources; give it a tensor of rows")
@@ -194,19 +196,20 @@ class LoadedModel(nn.Module):
         return outputs.reshape(len(outputs), len(self.target_shift)) * self.target_divide + self.target_shift
 
     def _encode_examples(self, examples: list[Any]) -> Tensor:
-        if self.tokenizer is not None and all(isinstance(each, str) for each in examples):
+        if self.tokenizer is not None and all(isinstance(example, str) for example in examples):
             return torch.from_numpy(self.tokenizer(examples))
-        if self.image is None or not all(isinstance(each, str | bytes | Path) for each in examples):
+        if self.image is None or not all(isinstance(example, str | bytes | Path) for example in examples):
             raise ValueError(
                 "the model takes a tensor of rows, "
                 f"or a list of {'paths or contents of image files' if self.image else 'texts'}"
             )
         rows = torch.empty(len(examples), *self.image.shape, dtype=torch.uint8)
-        for index, each in enumerate(examples):
+        for index, example in enumerate(examples):
             try:
-                rows[index] = torch.tensor(decode_image(each if isinstance(each, bytes) else Path(each), self.image))
+                file = example if isinstance(example, bytes) else Path(example)
+                rows[index] = torch.tensor(decode_image(file, self.image))
             except BadImage as error:
-                raise ValueError(f"image {index + 1 if isinstance(each, bytes) else each} {error}") from None
+                raise ValueError(f"image {index + 1 if isinstance(example, bytes) else example} {error}") from None
         return rows
 
     def is_anomaly(self, scores: Tensor) -> Tensor:
@@ -263,7 +266,8 @@ def load(
             imported here.
         Refused: The module is not allowed.
     """
-    path, personalised_path = str(path), personalised_model_path(Path(path), node) if Path(path).name else Path(path)
+    personalised_path = personalised_model_path(Path(path), node) if Path(path).name else Path(path)
+    path = str(path)
     try:
         if Path(path).is_file() and Path(path).stat().st_size > MAX_UNCHECKED_BYTES:
             content: Buffer = map_result_file(Path(path))
@@ -286,7 +290,8 @@ def load(
     except WireError as error:
         raise ConfigError(f"{path} is not the result of a job: {error}") from None
     dtype = _dtype(weights)
-    sources, threshold = source_inputs(path, card, inputs, node), None
+    sources = source_inputs(path, card, inputs, node)
+    threshold = None
     if sources:
         module = build_joint_module(path, card, sources, weights, dtype, allow_models)
     else:
@@ -295,34 +300,28 @@ def load(
         check_no_missing_blocks(path, card, spec, weights)
         threshold = anomaly_threshold(path, card, spec)
         weights = with_frozen_base(path, card, spec, weights, allow_models, files or {})
-        module, inputs = (
-            build_checked_module(path, spec, weights, dtype, allow_models),
-            node_inputs(path, card, inputs, node),
-        )
+        module = build_checked_module(path, spec, weights, dtype, allow_models)
+        inputs = node_inputs(path, card, inputs, node)
     module.load_state_dict(weights)
     model = LoadedModel(module, card, inputs, sources, dtype).eval()
     model.threshold = threshold
     if model.text and (section := pretrained_of(card.model)) is not None:
-        model.tokenizer = TextTokenizer(
-            read_description(find_base(section, files or {}), section.source).tokenizer, section.max_tokens
-        )
+        description = read_description(find_base(section, files or {}), section.source)
+        model.tokenizer = TextTokenizer(description.tokenizer, section.max_tokens)
     return model
 
 
 def _require_personalised_file(file: Path, node: str) -> Path:
     """Return the file of the node's personalised model, or raise ConfigError if there is none."""
     if not (node and file.is_file()):
-        available = ", ".join(sorted(each.stem for each in file.parent.glob("*.safetensors"))[:20])
-        problem = (
-            f"{node} has no model in {file.parent}"
-            if node
-            else "each node of the job has a personalised model: name the node"
-        )
-        raise ConfigError(
-            f"{problem}; there are: {available}"
-            if available
-            else f"{problem}; there are none, and {MODELS_ON_NODES_HINT}"
-        )
+        available = ", ".join(sorted(other.stem for other in file.parent.glob("*.safetensors"))[:20])
+        if node:
+            problem = f"{node} has no model in {file.parent}"
+        else:
+            problem = "each node of the job has a personalised model: name the node"
+        if available:
+            raise ConfigError(f"{problem}; there are: {available}")
+        raise ConfigError(f"{problem}; there are none, and {MODELS_ON_NODES_HINT}")
     return file
 
 
@@ -415,13 +414,12 @@ def build_joint_module(
     allow_models: Collection[str],
 ) -> nn.Module:
     """Build and check the module that joins the branches of several sources. `sources` comes from `source_inputs`."""
-    spec = joint_spec(
-        path,
-        card,
-        sources,
-        weights,
-        lambda each: with_block_outline(each, _build_if_allowed(path, each, dtype, allow_models)),
-    )
+
+    def add_block_outline(model_spec: ModelSpec) -> ModelSpec:
+        """Build a custom module, to record its blocks (consecutive parts) in its spec."""
+        return with_block_outline(model_spec, _build_if_allowed(path, model_spec, dtype, allow_models))
+
+    spec = joint_spec(path, card, sources, weights, add_block_outline)
     module = build_joint_network(spec, dtype)
     if spec.full_model.factory:
         check_shapes(

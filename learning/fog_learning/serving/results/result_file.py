@@ -86,12 +86,9 @@ def read_result_card(path: Path, content: tensors.Buffer, supplied: SuppliedDeta
         ConfigError: The file is not a result, lacks a detail that was not supplied, or already has one that was.
     """
     card = stored_card(str(path), content) or _card_from_sidecar(path, content)
-    if (
-        card is not None
-        and card.inputs is not None
-        and (card.version1 is msgspec.UNSET or supplied == SuppliedDetails())
-    ):
-        if supplied != SuppliedDetails():
+    has_supplied_details = supplied != SuppliedDetails()
+    if card is not None and card.inputs is not None and (card.version1 is msgspec.UNSET or not has_supplied_details):
+        if has_supplied_details:
             raise ConfigError(
                 f"{path} describes its model and its scale itself; leave out --trained-on, --scale and --model"
             )
@@ -118,7 +115,9 @@ def read_learner_card(path: Path, supplied: SuppliedDetails = SuppliedDetails())
     except OSError:
         return None
     card = stored_card(str(path), content) or _card_from_sidecar(path, content)
-    return None if card is None or card.learner is msgspec.UNSET else read_result_card(path, content, supplied)
+    if card is None or card.learner is msgspec.UNSET:
+        return None
+    return read_result_card(path, content, supplied)
 
 
 def assumptions(card: ModelCard) -> list[str]:
@@ -165,11 +164,8 @@ def _card_from_sidecar(path: Path, content: tensors.Buffer) -> ModelCard | None:
     except (OSError, msgspec.MsgspecError, UnicodeError, RecursionError):
         return None
     check_model(result_json.spec.model)
-    outputs = (
-        card.outputs
-        if (card := model_card_v1.infer_card_from_shapes(result_json.job, tensor_shapes(content)))
-        else None
-    )
+    inferred_card = model_card_v1.infer_card_from_shapes(result_json.job, tensor_shapes(content))
+    outputs = inferred_card.outputs if inferred_card else None
     return model_card_v1.job_card(
         result_json.job,
         result_json.spec.model,
@@ -180,12 +176,14 @@ def _card_from_sidecar(path: Path, content: tensors.Buffer) -> ModelCard | None:
 
 def _complete_card(path: str, card: ModelCard, shapes: Mapping[str, Shape], supplied: SuppliedDetails) -> ModelCard:
     """Fill in the inputs, the number of outputs and the class names from what the user has supplied."""
-    data, outputs = card.version1 or Version1Data(), card.model.get("classes") or card.outputs
+    data = card.version1 or Version1Data()
+    outputs = card.model.get("classes") or card.outputs
     if supplied.trained_on and supplied.scale is not None:
         raise ConfigError("--trained-on and --scale both give the scale; leave one out")
     if supplied.trained_on:
         name, inputs, classes = _resolve_trained_on(supplied.trained_on, data.name)
-        data, outputs = replace(data, name=name), outputs or classes
+        data = replace(data, name=name)
+        outputs = outputs or classes
     elif supplied.scale is not None:
         known_dataset = find_known_dataset(data.name)
         shape = card.model.get("input_shape") or (
@@ -204,7 +202,8 @@ def _complete_card(path: str, card: ModelCard, shapes: Mapping[str, Shape], supp
     if outputs is None:
         raise ConfigError(f"{path} does not store the number of its classes; add it to --model, as in classes: 10")
     names = inputs.classes or tuple(map(normalise_label, data.classes))
-    names += tuple(map(str, range(len(names), outputs if names else 0)))
+    if names:  # the remaining classes are named by their numbers
+        names += tuple(map(str, range(len(names), outputs)))
     if len(names) > outputs:
         raise ConfigError(
             f"--trained-on: the data set has {len(names)} classes, the model of {path} {outputs}; "
@@ -220,7 +219,8 @@ def _resolve_trained_on(text: str, stored_name: str) -> tuple[str, Inputs, int]:
     """
     name, equals, location = text.partition("=")
     if not (equals and is_id(name)):
-        name, location = (text, "") if model_card_v1.default_inputs(text) else (stored_name, text)
+        is_known_name = bool(model_card_v1.default_inputs(text))
+        name, location = (text, "") if is_known_name else (stored_name, text)
     if not name:
         raise ConfigError(
             f"--trained-on {text}: expected a known data set such as digits or mnist, "
@@ -228,7 +228,8 @@ def _resolve_trained_on(text: str, stored_name: str) -> tuple[str, Inputs, int]:
         )
     if stored_name and name != stored_name:
         raise ConfigError(f"--trained-on {text}: the job's data set was {stored_name}, not {name}")
-    known_dataset, inputs = find_known_dataset(name), None if location else model_card_v1.default_inputs(name)
+    known_dataset = find_known_dataset(name)
+    inputs = None if location else model_card_v1.default_inputs(name)
     if known_dataset is not None and inputs is not None:
         return name, inputs, known_dataset.classes
     if not location:
@@ -248,7 +249,7 @@ def _inputs_from_scale(scale: str | Mapping[str, Any], shape: Shape) -> Inputs:
             "a data set is named by --trained-on"
         )
     given_scale = config.convert(
-        {key: each.tolist() if hasattr(each, "tolist") else each for key, each in scale.items()},
+        {key: values.tolist() if hasattr(values, "tolist") else values for key, values in scale.items()},
         FixedScale,
         key="scale",
     )

@@ -42,7 +42,8 @@ class SessionBackend(BackendDefaults, ABC):
         `ProviderLimits`. `slots`, `roster_size` and the other `options` matter only to backends that train, and are
         ignored.
         """
-        self._threads, self._simulated = job.resources.threads, simulated
+        self._threads = job.resources.threads
+        self._simulated = simulated
         limits = ProviderLimits(self._threads, memory_bytes)
         self.providers = ProviderSelector(
             providers, self.built_providers(), lambda provider: ProviderProcess(provider, limits)

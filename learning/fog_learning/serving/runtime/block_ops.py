@@ -55,32 +55,36 @@ def fuse_blocks(files: Sequence[bytes]) -> bytes:
     """
     fields: dict[bytes, None] = {}  # a weight that two blocks share is kept once
     for index, file in enumerate(files):
-        dropped_fields = (INPUTS_FIELD,) * (index > 0) + (OUTPUTS_FIELD,) * (index < len(files) - 1)
+        # The merged graph has the inputs of the first block and the outputs of the last.
+        dropped_fields = []
+        if index > 0:
+            dropped_fields.append(INPUTS_FIELD)
+        if index < len(files) - 1:
+            dropped_fields.append(OUTPUTS_FIELD)
         (graph,) = (value for field_number, value, _ in _protobuf_fields(file) if field_number == GRAPH_FIELD)
         fields |= {
             raw_field: None
             for field_number, _, raw_field in _protobuf_fields(graph)
             if field_number not in dropped_fields
         }
-    graph, others = (
-        b"".join(fields),
-        [raw_field for field_number, _, raw_field in _protobuf_fields(files[0]) if field_number != GRAPH_FIELD],
-    )
-    return b"".join(
-        [*others, _encode_varint(GRAPH_FIELD << 3 | WIRE_LENGTH_DELIMITED), _encode_varint(len(graph)), graph]
-    )
+    graph = b"".join(fields)
+    other_fields = [raw_field for number, _, raw_field in _protobuf_fields(files[0]) if number != GRAPH_FIELD]
+    graph_key = _encode_varint(GRAPH_FIELD << 3 | WIRE_LENGTH_DELIMITED)
+    return b"".join([*other_fields, graph_key, _encode_varint(len(graph)), graph])
 
 
 def _protobuf_fields(message: bytes) -> Iterator[tuple[int, bytes, bytes]]:
     """Yield the number, the payload and the raw bytes of each field in a protobuf message."""
     end = 0
-    while (start := end) < len(message):
+    while end < len(message):
+        start = end
         key, offset = _read_varint(message, start)
-        if key & 7 not in (WIRE_VARINT, WIRE_LENGTH_DELIMITED):
-            raise ValueError(f"field {key >> 3} has the wire type {key & 7}")
+        field_number, wire_type = key >> 3, key & 7
+        if wire_type not in (WIRE_VARINT, WIRE_LENGTH_DELIMITED):
+            raise ValueError(f"field {field_number} has the wire type {wire_type}")
         value, offset = _read_varint(message, offset)
-        end = offset + (value if key & 7 == WIRE_LENGTH_DELIMITED else 0)
-        yield key >> 3, message[offset:end], message[start:end]
+        end = offset + (value if wire_type == WIRE_LENGTH_DELIMITED else 0)
+        yield field_number, message[offset:end], message[start:end]
 
 
 def _read_varint(message: bytes, offset: int) -> tuple[int, int]:
@@ -103,8 +107,10 @@ def load_blocks(backend: SessionBackend, task: str, inputs: Mapping[str, Any], p
     the graphs of large blocks that they have in common.
     """
     release: Release = inputs["argument"]
-    blocks, error_prefix = range(int(params["first"]), int(params["end"])), ""
-    store, max_batch = inputs["files"], int(params["max_batch"])
+    blocks = range(int(params["first"]), int(params["end"]))
+    error_prefix = ""
+    store = inputs["files"]
+    max_batch = int(params["max_batch"])
 
     def new_graph(content: bytes, export: Export, read: Callable[[], bytes]) -> Runnable:
         is_first_block = export.signature.inputs[0] == release.export.signature.inputs[0]
@@ -116,7 +122,8 @@ def load_blocks(backend: SessionBackend, task: str, inputs: Mapping[str, Any], p
     def open_graph(export: Export) -> Runnable:
         nonlocal error_prefix
         error_prefix = ""
-        content = (read := partial(load_file, store, export.whole))()
+        read = partial(load_file, store, export.whole)
+        content = read()
         error_prefix = "a block does not load: "
         graph = backend.graphs.get((export.whole, export.signature))
         graph = graph or backend.graphs.setdefault((export.whole, export.signature), new_graph(content, export, read))
@@ -163,27 +170,33 @@ def advance(backend: SessionBackend, task: str, inputs: Mapping[str, Any], param
     groups = [[unpack_rows(rows, session.input_spec, codec) for rows in group] for group in inputs["argument"]]
     parts = [rows for group in groups for rows in group]
     output = _advance_batch(session, parts, session.begin_batch(int(params["batch"])))
-    activations = codec if session.blocks.stop else None
-    byte_inputs = to_uint8_if_lossless(parts[0]) is not None if params.get("look") else None
-    results, row, finished_count = [], 0, 0
+    output_codec = codec if session.blocks.stop else None
+    inputs_fit_uint8 = to_uint8_if_lossless(parts[0]) is not None if params.get("look") else None
+    results = []
+    first_row = 0
+    finished_count = 0
     for group in groups:
-        statuses = output.statuses[row : row + sum(map(len, group))].tobytes()
-        pending_count, first_pending = statuses.count(ROW_PENDING), row - finished_count
-        scores = output.scores[finished_count : (finished_count := finished_count + len(statuses) - pending_count)]
+        statuses = output.statuses[first_row : first_row + sum(map(len, group))].tobytes()
+        pending_count = statuses.count(ROW_PENDING)
+        first_pending = first_row - finished_count
+        first_finished = finished_count
+        finished_count += len(statuses) - pending_count
+        scores = output.scores[first_finished:finished_count]
         results.append(
             AdvanceResult(
                 RowOutcomes(statuses, scores.tobytes()),
-                pack_rows(output.pending_rows[first_pending : first_pending + pending_count], activations),
-                byte_inputs,
+                pack_rows(output.pending_rows[first_pending : first_pending + pending_count], output_codec),
+                inputs_fit_uint8,
             )
         )
-        row += len(statuses)
+        first_row += len(statuses)
     return {"result": results}, {}
 
 
 def _advance_batch(session: SegmentSession, parts: Sequence[Rows], options: Terminable) -> SegmentOutput:
     """Run the parts as one batch, or else one by one. The rows of a part that fails get an error status."""
-    rows, status = parts[0] if len(parts) == 1 else np.concatenate(parts), ROW_FAILED
+    rows = parts[0] if len(parts) == 1 else np.concatenate(parts)
+    status = ROW_FAILED
     if session.blocks.start == 0 and values_problem(session.signature, session.signature.inputs[0].name, rows):
         status = ROW_NOT_FINITE
     else:

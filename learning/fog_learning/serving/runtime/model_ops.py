@@ -47,14 +47,12 @@ def load(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params: 
     The result is an error message, or an empty string on success.
     """
     release: Release = inputs["argument"]
-    error_prefix, source = (
-        "",
-        GraphSource(
-            partial(load_file, inputs["files"], release.export.whole),
-            release.export,
-            int(params["max_batch"]),
-            scale_feed(release),
-        ),
+    error_prefix = ""
+    source = GraphSource(
+        partial(load_file, inputs["files"], release.export.whole),
+        release.export,
+        int(params["max_batch"]),
+        scale_feed(release),
     )
     backend.opened_versions.append(release.version)
     try:
@@ -63,13 +61,14 @@ def load(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params: 
         graph = backend.open(content, release.export, int(params["run_bytes"]))
         del content
         text = release.export.signature.text
-        tokenizer = (
-            TextTokenizer(graph.metadata("tokenizer"), text.max_tokens) if text and hasattr(graph, "metadata") else None
-        )
+        tokenizer = None
+        if text and hasattr(graph, "metadata"):
+            tokenizer = TextTokenizer(graph.metadata("tokenizer"), text.max_tokens)
         graph = backend.providers.register_version(backend.providers.accelerate(graph, source), release.version)
         error_prefix = "the self-test failed: "
         session = ModelSession(graph, release, source.max_batch)
-        session.tokenizer, backend.sessions[release.version] = tokenizer, session
+        session.tokenizer = tokenizer
+        backend.sessions[release.version] = session
     except Exception as error:
         return {"result": error_prefix + describe_load_error(error)}, {}
     return {"session": session, "result": ""}, {}
@@ -97,7 +96,8 @@ def run_requests(
     session: ModelSession, requests: Sequence[InferTensors], options: Terminable
 ) -> list[InferTensors | InferRefusal]:
     """Return the outputs or the refusal for each request. The requests must already have been validated."""
-    feeds, refusals = [], {}
+    feeds = []
+    refusals = {}
     for index, request in enumerate(requests):
         try:
             feeds.append(session.make_feed(request, options))
@@ -114,9 +114,10 @@ def _run_batched(session: ModelSession, feeds: list[Feed], options: Terminable) 
     if len(feeds) > 1:
         with suppress(Exception):
             batch_feed = {name: np.concatenate([feed[name] for feed in feeds]) for name in feeds[0]}
-            outputs, name = session.run(batch_feed, options), session.signature.inputs[0].name
+            outputs = session.run(batch_feed, options)
+            first_input = session.signature.inputs[0].name
             if not _feed_problem(session.signature, batch_feed):
-                row_ranges = pairwise(accumulate((len(feed[name]) for feed in feeds), initial=0))
+                row_ranges = pairwise(accumulate((len(feed[first_input]) for feed in feeds), initial=0))
                 return [
                     _output_tensors(session.signature, [output[first:end] for output in outputs])
                     for first, end in row_ranges
@@ -152,10 +153,8 @@ def _run_single(session: ModelSession, feed: Feed, options: Terminable) -> Infer
     try:
         result: InferTensors | InferRefusal = _output_tensors(session.signature, session.run(feed, options))
     except Exception as error:
-        result = InferRefusal(
-            "failed",
-            f"the model failed on this request: {error if isinstance(error, BadRun) else type(error).__name__}",
-        )
+        cause = str(error) if isinstance(error, BadRun) else type(error).__name__
+        result = InferRefusal("failed", f"the model failed on this request: {cause}")
     if problem := _feed_problem(session.signature, feed):
         return InferRefusal("bad_input", problem)
     return result
@@ -183,25 +182,27 @@ def shadow(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params
     """
     request: ShadowRequest = inputs["argument"]
     active, standby = inputs["active"], inputs["standby"]
-    order = -1 if request.standby_first else 1
+    order = -1 if request.standby_first else 1  # a slice step, between (active, standby) and the order of the runs
     sessions = (active, standby)[::order]
     first_runs = [_try_first_output(session, request) for session in sessions]
     (old, _), (new, _) = first_runs[::order]
     if old is None or new is None:
-        return {
-            "result": ShadowResult(float(old is new), None if old is None else 0.0, None if new is None else 0.0)
-        }, {}
-    timing_pairs: list[list[float]] = []
-    while len(timing_pairs) < 2 or (
-        len(timing_pairs) < MAX_TIMED_PAIRS and sum(map(sum, timing_pairs)) < TIMING_BUDGET_S
-    ):
-        timing_pairs.append(
-            [session.seconds(feed) for session, (_, feed) in zip(sessions, first_runs, strict=True)][::order]
+        both_failed = old is None and new is None
+        result = ShadowResult(
+            agreed=1.0 if both_failed else 0.0,
+            active_s=None if old is None else 0.0,
+            standby_s=None if new is None else 0.0,
         )
+        return {"result": result}, {}
+    timing_pairs: list[list[float]] = []
+    while len(timing_pairs) < MAX_TIMED_PAIRS:
+        if len(timing_pairs) >= 2 and sum(map(sum, timing_pairs)) >= TIMING_BUDGET_S:
+            break
+        seconds = [session.seconds(feed) for session, (_, feed) in zip(sessions, first_runs, strict=True)]
+        timing_pairs.append(seconds[::order])
     active_s, standby_s = map(min, zip(*timing_pairs, strict=True))
-    return {
-        "result": ShadowResult(_agreement(request, old, new, active.signature, standby.signature), active_s, standby_s)
-    }, {}
+    agreement = _agreement(request, old, new, active.signature, standby.signature)
+    return {"result": ShadowResult(agreement, active_s, standby_s)}, {}
 
 
 def _try_first_output(session: ModelSession, request: ShadowRequest) -> tuple[NDArray[Any] | None, Feed]:
@@ -210,12 +211,15 @@ def _try_first_output(session: ModelSession, request: ShadowRequest) -> tuple[ND
     The output is None if the version refuses the request, fails, or gives NaN.
     """
     with suppress(Exception):
-        if not (
-            request_problem(InferRequest(request.inputs), session.signature)
-            or _feed_problem(session.signature, feed := session.make_feed(request.inputs))
-        ):
-            output = session.run(feed)[0]
-            return None if has_nan(output) else output if output.ndim > 1 else output.reshape(-1, 1), feed
+        if request_problem(InferRequest(request.inputs), session.signature):
+            return None, {}
+        feed = session.make_feed(request.inputs)
+        if _feed_problem(session.signature, feed):
+            return None, {}
+        output = session.run(feed)[0]
+        if has_nan(output):
+            return None, feed
+        return (output if output.ndim > 1 else output.reshape(-1, 1)), feed
     return None, {}
 
 
@@ -226,24 +230,14 @@ def _agreement(
     if not (old.size and new.size) or (len(old), old.shape[2:]) != (len(new), new.shape[2:]):
         return float(old.shape == new.shape)
     is_numeric = object not in (old.dtype, new.dtype)
-    if (
-        is_numeric
-        and request.agree_by != "value"
-        and (request.agree_by == "class" or old_signature.classes or new_signature.classes)
-        and old.shape[1] > 1
-    ):
+    old_names, new_names = old_signature.classes, new_signature.classes
+    compares_classes = request.agree_by != "value" and (request.agree_by == "class" or old_names or new_names)
+    if is_numeric and compares_classes and old.shape[1] > 1:
         old_classes, new_classes = old.argmax(axis=1), new.argmax(axis=1)
-        if old_signature.classes != new_signature.classes and (
-            len(old_signature.classes),
-            len(new_signature.classes),
-        ) == (
-            old.shape[1],
-            new.shape[1],
-        ):
-            old_classes, new_classes = (
-                np.array(old_signature.classes, object)[old_classes],
-                np.array(new_signature.classes, object)[new_classes],
-            )
+        all_classes_named = len(old_names) == old.shape[1] and len(new_names) == new.shape[1]
+        if old_names != new_names and all_classes_named:
+            old_classes = np.array(old_names, object)[old_classes]
+            new_classes = np.array(new_names, object)[new_classes]
         return float(np.mean(old_classes == new_classes))
     if old.shape != new.shape:
         return 0.0

@@ -34,14 +34,14 @@ class OnnxBackend(SessionBackend):
         If requests decide how much memory a run takes, the session may use `run_bytes` more than its estimate.
         `export.whole` is the stored file, whose size stands in for the FLOPs if those are unknown.
         """
-        options = session_options(
-            self._threads, export.memory_bytes + run_bytes if has_varying_cost(export.signature) else 0
-        )
+        memory_limit = export.memory_bytes + run_bytes if has_varying_cost(export.signature) else 0
+        options = session_options(self._threads, memory_limit)
         if export.memory and export.memory.row_bytes > MEM_PATTERN_MAX_ROW_BYTES:
             options.enable_mem_pattern = False
         session = runtime_session(content, options=options)
         shapes = {
-            each.name: [size if isinstance(size, int) else -1 for size in each.shape] for each in session.get_inputs()
+            graph_input.name: [size if isinstance(size, int) else -1 for size in graph_input.shape]
+            for graph_input in session.get_inputs()
         }
         for spec in export.signature.inputs:
             if spec.name not in shapes:
@@ -50,4 +50,5 @@ class OnnxBackend(SessionBackend):
                 raise OpError(
                     f"its input {spec.name!r} has shape {shapes[spec.name]}, the signature says {list(spec.shape)}"
                 )
-        return CpuGraph(session, (export.flops or export.whole.size_bytes) / NOMINAL_FLOPS if self._simulated else None)
+        simulated_seconds = (export.flops or export.whole.size_bytes) / NOMINAL_FLOPS if self._simulated else None
+        return CpuGraph(session, simulated_seconds)

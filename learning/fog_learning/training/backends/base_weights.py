@@ -47,7 +47,7 @@ def encode_full_model(
 ) -> bytearray | memoryview:
     """Encode a weights file with everything that a node without torch needs to know about the model."""
     names_by_key = {UNTRAINED_METADATA_KEY: untrained, **({FROZEN_METADATA_KEY: frozen} if frozen else {})}
-    return arrays.encode({key: msgspec.json.encode(sorted(each)).decode() for key, each in names_by_key.items()})
+    return arrays.encode({key: msgspec.json.encode(sorted(names)).decode() for key, names in names_by_key.items()})
 
 
 def candidate_paths(name: str, paths: Mapping[str, str], env: Mapping[str, str]) -> list[Path]:
@@ -75,16 +75,18 @@ def load_weights(name: str, paths: Mapping[str, str], env: Mapping[str, str]) ->
     candidates = candidate_paths(name, paths, env)
     file = next((path for path in candidates if path.is_file()), None)
     if file is None:
-        explanation = (
-            f"not found: no file {', '.join(map(str, candidates))}"
-            if candidates
-            else "not found: neither weights: in the agent's configuration nor $FOGLEARN_DATA gives its location"
-        )
+        if candidates:
+            explanation = f"not found: no file {', '.join(map(str, candidates))}"
+        else:
+            explanation = (
+                "not found: neither weights: in the agent's configuration nor $FOGLEARN_DATA gives its location"
+            )
         raise ConfigError(f"model.weights {name} {explanation}; put the same file on every node of the job")
     try:
         check_size(file, MAX_BLOB_BYTES)
         with file.open("rb") as stream:
-            tensors.unpack(content := map_file(stream))
+            content = map_file(stream)
+            tensors.unpack(content)  # only to validate it
         # The registry's files are named by their digest and never change. Any other could change while it is mapped.
         if not re.fullmatch("[0-9a-f]{64}", file.name):
             content = memoryview(file.read_bytes())

@@ -28,7 +28,9 @@ class Batches:
     """
 
     def __init__(self, job: JobFile, device: Device, rows: NodeRows) -> None:
-        self._job, self._device, self._rows = job, device, rows
+        self._job = job
+        self._device = device
+        self._rows = rows
         self._augments = bool(job.data.image and job.data.image.augment)
         self._rng = stream("batches")
         """Reseeded by `stream` for each use, which is cheaper than creating a generator."""
@@ -57,10 +59,8 @@ class Batches:
         if self._augments:
             yield from (self.batch_at(slot, step, source, stream_name) for step in steps)
             return
-        row_count, steps_per_fetch = (
-            len(rows),
-            max(1, MAX_VALUES_PER_FETCH // (self._job.train.batch_size * values_per_row)),
-        )
+        row_count = len(rows)
+        steps_per_fetch = max(1, MAX_VALUES_PER_FETCH // (self._job.train.batch_size * values_per_row))
         if steps and row_count <= self._job.train.batch_size:
             x, y = self.batch_at(slot, steps[0], source)
             yield from ((x.clone(), y) for _ in steps)  # a module may write to its input
@@ -113,9 +113,8 @@ class Batches:
     ) -> tuple[Tensor, Tensor]:
         if not (self._augments and isinstance(rows, Examples)):
             return rows.take(torch.from_numpy(index))
-        seeds = stream("augment" + stream_name, self._job.seed, slot, step, reuse=self._rng).randint(
-            2**31, size=len(index)
-        )
+        rng = stream("augment" + stream_name, self._job.seed, slot, step, reuse=self._rng)
+        seeds = rng.randint(2**31, size=len(index))
         return rows.take(torch.from_numpy(index), seeds)
 
     def _batch_indices(self, slot: int, step: int, row_count: int, stream_name: str = "") -> Index:
@@ -129,24 +128,25 @@ class Batches:
             return np.arange(row_count, dtype=np.int64)
         if not self._job.retrain or (captured := self._rows.main.captured) is None:
             return self._shuffled_indices(slot, step, row_count, size, stream_name)
-        old_count, captured_count = row_count - len(captured.train_y), len(captured.train_y)
+        captured_count = len(captured.train_y)
+        old_count = row_count - captured_count
         captured_in_batch = min(
             captured_count, max(1, size - old_count, round(size * (1 - self._job.retrain.old_rows)))
         )
-        return np.concatenate(
-            [
-                self._shuffled_indices(slot, step, old_count, size - captured_in_batch, stream_name),
-                old_count
-                + self._shuffled_indices(slot, step, captured_count, captured_in_batch, stream_name + "captured"),
-            ]
+        old_indices = self._shuffled_indices(slot, step, old_count, size - captured_in_batch, stream_name)
+        captured_indices = self._shuffled_indices(
+            slot, step, captured_count, captured_in_batch, stream_name + "captured"
         )
+        return np.concatenate([old_indices, old_count + captured_indices])
 
     def _shuffled_indices(self, slot: int, step: int, row_count: int, size: int, stream_name: str) -> Index:
-        position, index_parts = step * size, [np.empty(0, np.int64)]
+        position = step * size
+        index_parts = [np.empty(0, np.int64)]
         while size:
             epoch, offset = divmod(position, row_count)
             index_parts.append(self._epoch_permutation(slot, epoch, row_count, stream_name)[offset : offset + size])
-            position, size = position + len(index_parts[-1]), size - len(index_parts[-1])
+            position += len(index_parts[-1])
+            size -= len(index_parts[-1])
         return np.concatenate(index_parts)
 
     def _epoch_permutation(self, slot: int, epoch: int, row_count: int, stream_name: str) -> Index:
@@ -157,7 +157,6 @@ class Batches:
                 for cached_epoch, permutation in permutations.items()
                 if cached_epoch == epoch - 1
             }
-            permutations[epoch] = stream(
-                "batches" + stream_name, self._job.seed, slot, epoch, reuse=self._rng
-            ).permutation(row_count)
+            rng = stream("batches" + stream_name, self._job.seed, slot, epoch, reuse=self._rng)
+            permutations[epoch] = rng.permutation(row_count)
         return permutations[epoch]

@@ -37,21 +37,30 @@ def captured_dataset(job: JobFile, path: str, inputs: Inputs, weight_files: Mapp
     arrays, y = read_captured(path)
     if not len(y):
         return None
-    x, columns, section = arrays[0], tuple[InputColumn, ...](), pretrained_of(job.model)
-    shape = (sum(each.shape[1] for each in arrays), *x.shape[2:]) if inputs.columns and x.ndim > 1 else x.shape[1:]
-    if shape != (expected_shape := () if inputs.text else section.raw_shape if section else inputs.raw_shape):
+    x = arrays[0]
+    columns = tuple[InputColumn, ...]()
+    pretrained = pretrained_of(job.model)
+    shape = (sum(array.shape[1] for array in arrays), *x.shape[2:]) if inputs.columns and x.ndim > 1 else x.shape[1:]
+    expected_shape: tuple[int, ...]
+    if inputs.text:
+        expected_shape = ()
+    elif pretrained:
+        expected_shape = pretrained.raw_shape
+    else:
+        expected_shape = inputs.raw_shape
+    if shape != expected_shape:
         raise DataError(
             public(
                 f"the captured examples have shape {shape}, and the version takes {expected_shape}; "
                 "retrain the version that is served"
             )
         )
-    if section is not None and inputs.text:
-        x = TextTokenizer(
-            read_description(find_base(section, weight_files), section.source).tokenizer, section.max_tokens
-        )(x.tolist())
+    if pretrained is not None and inputs.text:
+        description = read_description(find_base(pretrained, weight_files), pretrained.source)
+        x = TextTokenizer(description.tokenizer, pretrained.max_tokens)(x.tolist())
     elif inputs.columns:
-        x, columns = _to_raw_rows(inputs.columns, arrays), inputs.columns
+        x = _to_raw_rows(inputs.columns, arrays)
+        columns = inputs.columns
     return Dataset(
         job.data.name,
         x,
@@ -76,14 +85,15 @@ def _to_raw_rows(columns: Sequence[InputColumn], arrays: Sequence[Array]) -> Arr
     A column of the kind `word` is categorical, and each string becomes its index in `column.words`. An unknown category
     counts as missing (NaN), as in serving.
     """
-    columns_by_is_word, parts = {each.dtype == object: iter(np.moveaxis(each, 1, 0)) for each in arrays}, []
+    columns_by_is_word = {array.dtype == object: iter(np.moveaxis(array, 1, 0)) for array in arrays}
+    numeric_columns = []
     for column in columns:
-        values, word_indices = (
-            next(columns_by_is_word[column.kind == "word"]),
-            {word: index for index, word in enumerate(column.words)},
-        )
-        parts.append(np.array([word_indices.get(word, np.nan) for word in values]) if column.kind == "word" else values)
-    return np.stack(parts, 1).astype(np.float64)
+        values = next(columns_by_is_word[column.kind == "word"])
+        word_indices = {word: index for index, word in enumerate(column.words)}
+        if column.kind == "word":
+            values = np.array([word_indices.get(word, np.nan) for word in values])
+        numeric_columns.append(values)
+    return np.stack(numeric_columns, 1).astype(np.float64)
 
 
 def read_captured_only(dataset: Dataset | None, *_: Any) -> Dataset:
@@ -107,7 +117,7 @@ def read_matching_version(inputs: Inputs, read: Callable[[Data], Dataset], data:
     ):
         if actual != expected:
             actual_text, expected_text = (
-                format_names([*map(str, each)]) or "without names" for each in (actual, expected)
+                format_names([*map(str, values)]) or "without names" for values in (actual, expected)
             )
             # The second text is the one to show where the names must not be revealed.
             raise DataError(

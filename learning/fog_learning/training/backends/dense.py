@@ -54,26 +54,25 @@ class DenseNetwork:
     """Linear layers with ReLUs between them. It shares the memory of `parameters`: each layer's weight and bias."""
 
     def __init__(self, parameters: Sequence[Tensor]) -> None:
-        detached = [each.detach() for each in parameters]
+        detached = [tensor.detach() for tensor in parameters]
         self._layers = [(weight, weight.t(), bias) for weight, bias in zip(detached[::2], detached[1::2], strict=True)]
-        self.uses_recycled_buffers = any(each.is_cpu and each.nbytes >= MMAP_THRESHOLD_BYTES for each in detached)
+        self.uses_recycled_buffers = any(tensor.is_cpu and tensor.nbytes >= MMAP_THRESHOLD_BYTES for tensor in detached)
         """Whether some gradient is so large that its memory is reused from step to step (`allocate_recycled`)."""
         self._one = detached[0].new_ones(())
         self._kernels = _kernels()
 
     @classmethod
     def from_module(cls, module: nn.Module) -> DenseNetwork | None:
-        """Wrap the module of a built-in model. Return None if it has other kinds of layers, or if torch lacks a kernel."""
+        """Wrap the module of a built-in model. Return None if it has other layers, or if torch lacks a kernel."""
         try:
             _kernels()
         except AttributeError:
             return None
-        layers = [each for each in module.modules() if type(each) not in (nn.Sequential, nn.Flatten)]
-        return (
-            cls([*module.parameters()])
-            if [*map(type, layers)] == [nn.Linear, nn.ReLU] * (len(layers) // 2) + [nn.Linear]
-            else None
-        )
+        layers = [layer for layer in module.modules() if type(layer) not in (nn.Sequential, nn.Flatten)]
+        expected_types = [nn.Linear, nn.ReLU] * (len(layers) // 2) + [nn.Linear]
+        if [*map(type, layers)] != expected_types:
+            return None
+        return cls([*module.parameters()])
 
     def forward(self, x: Tensor) -> tuple[Tensor, list[Tensor]]:
         """Return the output (B, classes) for x (B, *input_shape), and the input of each layer."""
@@ -110,12 +109,11 @@ class DenseNetwork:
         gradients: list[Tensor | None] = []
         for weight, _, _ in reversed(self._layers):
             x = inputs.pop()
-            gradients += (
-                grad_output.sum(0),
-                torch.mm(grad_output.t(), x, out=_allocate_gradient(weight))
-                if self.uses_recycled_buffers
-                else grad_output.t().mm(x),
-            )
+            gradients.append(grad_output.sum(0))  # of the bias, and next of the weight
+            if self.uses_recycled_buffers:
+                gradients.append(torch.mm(grad_output.t(), x, out=_allocate_gradient(weight)))
+            else:
+                gradients.append(grad_output.t().mm(x))
             if inputs:
                 grad_output = self._kernels.relu_backward(grad_output.mm(weight), x, 0)
         return gradients[::-1]

@@ -25,9 +25,8 @@ class Device:
     def torch_device(self) -> torch.device:
         """The device, opened when it is first asked for."""
         if self._torch_device is None:
-            self._torch_device = torch.device(
-                "cuda" if self._requested == "cuda" or uses_gpu(torch, self._requested) else "cpu"
-            )
+            on_gpu = self._requested == "cuda" or uses_gpu(torch, self._requested)
+            self._torch_device = torch.device("cuda" if on_gpu else "cpu")
             if self._torch_device.type == "cuda":
                 # Without this setting, cuBLAS may sum in another order each time.
                 os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")

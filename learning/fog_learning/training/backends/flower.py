@@ -26,13 +26,16 @@ class FlowerServer:
     """
 
     def __init__(self, job: JobFile, warn: Callable[[str], None]) -> None:
-        self._job, self._warn = job, warn
+        self._job = job
+        self._warn = warn
         self._server_side: ServerAppInfo | None = None
 
     @property
     def strategy(self) -> FlowerStrategy | UnsetType:
         """The app's strategy, as this node reports it to the coordinator."""
-        return UNSET if self._server_side is None else self._server_side.built_in_strategy or FlowerStrategy("FedAvg")
+        if self._server_side is None:
+            return UNSET
+        return self._server_side.built_in_strategy or FlowerStrategy("FedAvg")
 
     def read_from_app(
         self, call: Callable[..., tuple[dict[str, Any], Any]], node_count: int, job_started: bool
@@ -59,5 +62,7 @@ class FlowerServer:
 
     def report_warnings(self, job_started: bool) -> None:
         """Warn about ignored settings. Once the job has started, the coordinator cannot add the app's strategy."""
-        for text in server_warnings(self._job, self._server_side, job_started) if self._server_side is not None else ():
+        if self._server_side is None:
+            return
+        for text in server_warnings(self._job, self._server_side, job_started):
             self._warn(public(text))

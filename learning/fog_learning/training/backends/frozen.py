@@ -40,7 +40,8 @@ class FrozenBase:
     ) -> None:
         self.names = frozenset(names)
         self.omittable_names = self.names if omit_from_messages else frozenset()
-        self.initial_weights, self.may_change = initial_weights, may_change
+        self.initial_weights = initial_weights
+        self.may_change = may_change
         self._sent_blocks = {_block_of(name) for name in initial_weights if name not in self.names}
         hasher = blake3()
         for name in sorted(self.names):
@@ -72,7 +73,10 @@ class FrozenBase:
 
     def complete(self, content: Buffer) -> bytearray | memoryview | None:
         """Add the base to encoded weights, and return the encoded full model. Return None if nothing is missing."""
-        if not self.omittable_names or self.omittable_names <= (arrays := Arrays.decode(content)).keys():
+        if not self.omittable_names:
+            return None
+        arrays = Arrays.decode(content)
+        if self.omittable_names <= arrays.keys():
             return None
         return Arrays(
             {name: tensor for name, tensor in self.initial_weights.items() if name in self.names or name in arrays}
@@ -119,6 +123,6 @@ def frozen_base(job: JobFile, initial_weights: Arrays, names: Collection[str]) -
 
 def drop_tensors(arrays: Arrays, names: Collection[str]) -> Arrays:
     """Return the arrays whose names are not in `names`, without copying them."""
-    return (
-        Arrays({name: array for name, array in arrays.items() if name not in names}, arrays.frozen) if names else arrays
-    )
+    if not names:
+        return arrays
+    return Arrays({name: array for name, array in arrays.items() if name not in names}, arrays.frozen)

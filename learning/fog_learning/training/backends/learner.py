@@ -116,7 +116,9 @@ class LearnerBackend(BackendDefaults):
         memory_bytes: int = 0,
     ) -> None:
         assert job.learner is not UNSET
-        self.job, self._learner_section, self._method = job, job.learner, method_of(job)
+        self.job = job
+        self._learner_section = job.learner
+        self._method = method_of(job)
         self._process_options: dict[str, Any] = {
             "project": project,
             "allow_models": allow_models,
@@ -124,8 +126,12 @@ class LearnerBackend(BackendDefaults):
             "weights": weights,
             "env": env,
         }
-        self._slots, self._roster_size, self._dry_run, self._on_unfit = dict(slots), roster_size, trial, on_unfit
-        self._try_export, self._memory_bytes = try_export, memory_bytes
+        self._slots = dict(slots)
+        self._roster_size = roster_size
+        self._dry_run = trial
+        self._on_unfit = on_unfit
+        self._try_export = try_export
+        self._memory_bytes = memory_bytes
         # Central evaluation runs at the root (the top server), or else in a role that exists for it (`rates`).
         evaluators = (
             {self._method.root} if job.evaluation.at_root else {role.name for role in self._method.roles if role.rates}
@@ -168,7 +174,8 @@ class LearnerBackend(BackendDefaults):
         return NodeSpeed()
 
     def assign(self, slots: Mapping[str, int], roster_size: int, inputs: Inputs | None = None) -> None:
-        self._slots, self._roster_size = dict(slots), roster_size
+        self._slots = dict(slots)
+        self._roster_size = roster_size
         if self._shared_weights is None and inputs is not None and inputs.shared is not UNSET:
             self._shared_weights = inputs.shared
         if inputs is not None:
@@ -183,18 +190,17 @@ class LearnerBackend(BackendDefaults):
         # their own in each round.
         if "first" in inputs or (op_spec.strategy and op != "aggregate" and "strategy" in inputs):
             backend_copy = copy(self)
-            backend_copy._initial_weights = initial_weights = (
-                self._check_initial_weights(self._model_tensors(inputs["first"]))
-                if "first" in inputs
-                else self.initial_arrays()
-            )
+            if "first" in inputs:
+                initial_weights = self._check_initial_weights(self._model_tensors(inputs["first"]))
+            else:
+                initial_weights = self.initial_arrays()
+            backend_copy._initial_weights = initial_weights
             if "strategy" in inputs:
                 backend_copy._initial_weights = initial_with_sidecar(
-                    inputs["strategy"], initial_weights, bool(params.get("repeated"))
+                    inputs["strategy"], initial_weights, has_cluster_rounds=bool(params.get("repeated"))
                 )
-            return run_numpy_op(
-                backend_copy, op_spec, task, {name: value for name, value in inputs.items() if name != "first"}, params
-            )
+            other_inputs = {name: value for name, value in inputs.items() if name != "first"}
+            return run_numpy_op(backend_copy, op_spec, task, other_inputs, params)
         if op_spec.engine == "plain":  # numpy
             return run_numpy_op(self, op_spec, task, inputs, params)
         if op == "evaluate":
@@ -207,9 +213,8 @@ class LearnerBackend(BackendDefaults):
         if op != "train":
             raise OpError(f"a Learner cannot run the op {op}")
         if not self._learner_section.flower and not self.count_rows(slot):
-            return {"weights": Arrays({name: array.copy() for name, array in inputs["weights"].items()})}, {
-                "examples": 0.0
-            }
+            unchanged_weights = Arrays({name: array.copy() for name, array in inputs["weights"].items()})
+            return {"weights": unchanged_weights}, {"examples": 0.0}
         reply, outputs = self._train(
             inputs["weights"],
             inputs.get("own") or Arrays(),
@@ -220,11 +225,9 @@ class LearnerBackend(BackendDefaults):
         examples = reply["examples"] if "examples" in reply else self.count_rows(slot)
         if examples and not self.job.privacy.dp and self._is_unchanged(outputs["weights"], inputs["weights"]):
             self._warn(UNCHANGED_WEIGHTS_WARNING, slot)
-        norm_metric = (
-            {"norm": self._scale_update(outputs["weights"], inputs["weights"], float(params["gain"]))}
-            if "gain" in params
-            else {}
-        )
+        norm_metric = {}
+        if "gain" in params:
+            norm_metric["norm"] = self._scale_update(outputs["weights"], inputs["weights"], float(params["gain"]))
         if self._rounds_to_grid:
             round_to_grid(outputs["weights"])
         return outputs, {
@@ -248,7 +251,9 @@ class LearnerBackend(BackendDefaults):
         """Return the job's result without the strategy's extra arrays, or None if it has none."""
         if self.job.strategy is UNSET:
             return None
-        return None if len(model := model_of(weights := Arrays.decode(content))) == len(weights) else model.encode()
+        weights = Arrays.decode(content)
+        model = model_of(weights)
+        return None if len(model) == len(weights) else model.encode()
 
     # -- PrivateBackend --------------------------------------------------------------------
 
@@ -269,7 +274,9 @@ class LearnerBackend(BackendDefaults):
 
     @property
     def untrained_tensors(self) -> frozenset[str]:
-        return (frozenset if self.job.strategy is UNSET else UntrainedNames)(self.shared.buffers)
+        if self.job.strategy is UNSET:
+            return frozenset(self.shared.buffers)
+        return UntrainedNames(self.shared.buffers)
 
     def initial_arrays(self) -> Arrays:
         if self._initial_weights is None:
@@ -282,7 +289,8 @@ class LearnerBackend(BackendDefaults):
         if self.job.strategy is not UNSET and name.startswith(SIDECAR_PREFIX):
             return sidecar_dtype(name)
         dtypes = self.shared.dtypes
-        return ARRAY_TYPES[dtypes.get(name, "F64" if not name and "F64" in dtypes.values() else "F32")]
+        default = "F64" if not name and "F64" in dtypes.values() else "F32"
+        return ARRAY_TYPES[dtypes.get(name, default)]
 
     def count_rows(self, slot: int) -> int:
         if slot not in self._examples_by_slot:
@@ -333,7 +341,8 @@ class LearnerBackend(BackendDefaults):
 
     def _warn(self, text: str, slot: int = 0) -> None:
         """Replace `warnings` instead of changing it, because the worker reads it on another thread."""
-        if sum(slot in slots for slots in self.warnings.values()) < MAX_WARNINGS:
+        warning_count = sum(1 for slots in self.warnings.values() if slot in slots)
+        if warning_count < MAX_WARNINGS:
             self.warnings = self.warnings | {text: {slot, *self.warnings.get(text, ())}}
 
     def _drop_undefined_metrics(self, metrics: Mapping[str, float], slot: int) -> dict[str, float]:
@@ -379,7 +388,8 @@ class LearnerBackend(BackendDefaults):
             if self.job.retrain:
                 initial_weights = self._load_retrained_weights(self.job.retrain.model, initial_weights)
             self._shared_weights = _describe_shared_weights(initial_weights, reply["buffers"])
-            self._initial_weights, self.layout = Arrays(initial_weights, frozen=True), self._shared_weights.layout
+            self._initial_weights = Arrays(initial_weights, frozen=True)
+            self.layout = self._shared_weights.layout
             self.weights = short_digest(reply["base"])  # identifies the frozen weights, on which all nodes must agree
 
     def _load_retrained_weights(self, version: str, initial_weights: Arrays) -> Arrays:
@@ -406,7 +416,8 @@ class LearnerBackend(BackendDefaults):
                     )
                 )
         except FogError as error:
-            self._initial_weights, self._shared_weights = None, agreed_shared_weights
+            self._initial_weights = None
+            self._shared_weights = agreed_shared_weights
             self._on_unfit(problem_of(error))
             raise
 
@@ -429,9 +440,11 @@ class LearnerBackend(BackendDefaults):
         mechanism: object = None,
     ) -> tuple[dict[str, Any], dict[str, Arrays]]:
         """Return the process's reply and the op's outputs. An interrupted dry run has no outputs."""
-        model, input_groups = self._model_tensors(weights), {"weights": self._in_initial_order(weights), "state": state}
+        model = self._model_tensors(weights)
+        input_groups = {"weights": self._in_initial_order(weights), "state": state}
         sidecar = Arrays({name: array for name, array in weights.items() if name not in model})
-        input_groups |= {"extras": extras_of(sidecar)} if sidecar else {}
+        if sidecar:
+            input_groups["extras"] = extras_of(sidecar)
         reply, groups = self._call(
             "train",
             input_groups,
@@ -446,17 +459,19 @@ class LearnerBackend(BackendDefaults):
         try:
             require_matching_tensors(groups["weights"], model)
         except OpError as error:
-            hint = (
-                "the training has diverged"
-                if "NaN" in str(error)
-                else "keep the names, shapes and dtypes of initial_weights"
-            )
-            hint += f". {GROWING_MODELS_HINT}" if _has_grown(groups["weights"], model) else ""
+            if "NaN" in str(error):
+                hint = "the training has diverged"
+            else:
+                hint = "keep the names, shapes and dtypes of initial_weights"
+            if _has_grown(groups["weights"], model):
+                hint += f". {GROWING_MODELS_HINT}"
             raise OpError(public(f"train returned weights in which {error}; {hint}")) from None
         if not dry_run_timeout_s:
             sidecar = build_returned_sidecar(sidecar, groups.get("extras", {}))
         outputs = {"weights": Arrays(groups["weights"] | sidecar)}
-        return reply, outputs | ({"own": Arrays(groups["state"])} if groups["state"] else {})
+        if groups["state"]:
+            outputs["own"] = Arrays(groups["state"])
+        return reply, outputs
 
     def _evaluate(
         self,
@@ -503,7 +518,8 @@ class LearnerBackend(BackendDefaults):
     # -- preflight -------------------------------------------------------------------------
 
     def _run_preflight(self) -> None:
-        slots, state_bytes = sorted(set(self._slots.values())), 0
+        slots = sorted(set(self._slots.values()))
+        state_bytes = 0
         self._describe_all(slots)
         # A Flower client has not reported its example count yet.
         training_slots = [slot for slot in slots if self._examples_by_slot.get(slot, 1)]
@@ -550,7 +566,7 @@ class LearnerBackend(BackendDefaults):
             try:
                 self._build_and_describe(slot)
             except FogError:
-                if index or self._can_describe(slots[1:2]):
+                if index > 0 or self._can_describe(slots[1:2]):
                     self.unfit_slot = slot
                 raise
 
@@ -565,7 +581,8 @@ class LearnerBackend(BackendDefaults):
     def _exclude_empty_slot(self, slot: int, all_slots_empty: bool) -> None:
         """Warn that the job trains without a slot that has no examples, or raise OpError if it cannot."""
         job = self.job
-        if conflicting_key := "privacy.dp" if job.privacy.dp else "rounds: async" if job.rounds is not None else None:
+        if job.privacy.dp or job.rounds is not None:
+            conflicting_key = "privacy.dp" if job.privacy.dp else "rounds: async"
             self.unfit_slot = None if all_slots_empty else slot
             raise OpError(
                 public(
@@ -582,9 +599,14 @@ class LearnerBackend(BackendDefaults):
         scratch.
         """
         references = self._learner_section.weight_references
-        opened = {*self._opened_weight_names, *self._call("opened_weights")[0]["names"]} if references else ()
-        for reference in (each for each in references if local_name(each) not in opened):
+        if not references:
+            return
+        reply, _ = self._call("opened_weights")
+        opened = {*self._opened_weight_names, *reply["names"]}
+        for reference in references:
             name = local_name(reference)
+            if name in opened:
+                continue
             text = f"learner.weights: the Learner has not opened {reference} with context.weights({name!r})"
             if self._is_result_of_this_learner(name):
                 raise OpError(
@@ -610,7 +632,8 @@ class LearnerBackend(BackendDefaults):
         The strategy runs elsewhere, so its config and extras are missing here. A KeyError is therefore tolerated in a
         job that has one.
         """
-        mechanism, fraction = None, 1.0
+        mechanism = None
+        fraction = 1.0
         if self.job.privacy.per_row_dp:
             from fog_learning.privacy.noise import dry_run_mechanism
 
@@ -653,11 +676,9 @@ class LearnerBackend(BackendDefaults):
     def _dry_run_evaluation(self, op: str, slot: int, central: bool) -> None:
         reply = self._evaluate(self.initial_arrays(), slot, central, DRY_RUN_TIMEOUT_S)
         self.dry_run_seconds[op] = reply["seconds"]
-        if (
-            "numbers" in reply
-            and not self.job.evaluates_privately
-            and (missing := missing_metrics(self.job, _nan_to_zero(reply["numbers"])))
-        ):
+        if "numbers" not in reply or self.job.evaluates_privately:
+            return
+        if missing := missing_metrics(self.job, _nan_to_zero(reply["numbers"])):
             raise OpError(public("; ".join(missing)))
 
 
@@ -679,9 +700,10 @@ def _layout_digest(arrays: Arrays) -> str:
 
 
 def _require_finite(arrays: Arrays, buffers: Collection[str], description: str) -> None:
-    if non_finite_name := next(
+    non_finite_name = next(
         (name for name, array in arrays.items() if name not in buffers and not is_finite(array)), None
-    ):
+    )
+    if non_finite_name:
         raise OpError(public(f"{description}: {non_finite_name[:80]!r} holds NaN or infinity"))
 
 

@@ -7,7 +7,7 @@ and a slot is one node's numbered part of it. With `data.views`, each slot inste
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Final
+from typing import Final, Literal
 
 from msgspec import UNSET
 
@@ -42,9 +42,11 @@ def job_dataset(
     Raises:
         DataError: This node does not have the data set.
     """
-    dataset, exit_settings = full_dataset(job, read_dataset, paths, env, data), parse_exit_keys(job.model)
+    dataset = full_dataset(job, read_dataset, paths, env, data)
+    exit_settings = parse_exit_keys(job.model)
     if exit_settings.exits:
-        dataset = dataset.select_training_rows(split_exit_holdout(dataset, exit_settings.exit_holdout)[0])
+        training_indices, _ = split_exit_holdout(dataset, exit_settings.exit_holdout)
+        dataset = dataset.select_training_rows(training_indices)
     if data.public is not UNSET and data.public.name is not None:
         dataset = with_public_dataset(dataset, data.public.name, data.public.rows, paths, env, job.seed)
     elif data.public is not UNSET:
@@ -56,7 +58,16 @@ def full_dataset(
     job: JobFile, read_dataset: ReadDataset, paths: Mapping[str, str], env: Mapping[str, str], data: Data
 ) -> Dataset:
     """Load the data set that a `data` section names, with all of its rows."""
-    columns = LoadOptions(
+    missing: Literal["refuse", "drop", "keep"]
+    if data.missing in (UNSET, "refuse"):
+        missing = "refuse"
+    elif data.missing == "drop":
+        missing = "drop"
+    else:
+        missing = "keep"
+    # Files that are rewritten during the job cannot be read lazily.
+    is_live = data.arrive is not None and data.arrive.rate == "live"
+    options = LoadOptions(
         data.label,
         tuple(data.features),
         tuple(data.ignore),
@@ -66,16 +77,14 @@ def full_dataset(
         labelled=not job.finds_anomalies,
         format=data.format or TableFormat(),
         windows=data.windows.windowing if data.windows else None,
-        missing="refuse" if data.missing in (UNSET, "refuse") else "drop" if data.missing == "drop" else "keep",
+        missing=missing,
         kinds=tuple((data.kinds or {}).items()),
         image=(data.name == job.data.name and data.image) or ImageSection(),
         input_shape=() if data.views else tuple(job.model.get("input_shape") or ()),
-        read_mode="whole"
-        if data.arrive is not None and data.arrive.rate == "live"
-        else "lazy",  # such files are rewritten during the job
+        read_mode="whole" if is_live else "lazy",
         private=bool(job.privacy.dp),
     )
-    dataset = read_dataset(data.name, paths, env, columns)
+    dataset = read_dataset(data.name, paths, env, options)
     if job.privacy.dp and data.local and not job.regression:
         dataset = with_declared_classes(dataset, job.privacy.dp.classes)
     return dataset if data.local else dataset.with_row_ids()
@@ -99,11 +108,9 @@ def model_spec(
 
 def encoded_spec(job: JobFile, raw_spec: ModelSpec, inputs: Inputs | None) -> ModelSpec:
     """Return the model's spec for a table's encoded columns (one-hot, say), which may be wider than the raw row."""
-    return (
-        resolve_model(with_encoded_input_shape(job.model, inputs), None, raw_spec.classes)
-        if encoding_changes_shape(inputs)
-        else raw_spec
-    )
+    if not encoding_changes_shape(inputs):
+        return raw_spec
+    return resolve_model(with_encoded_input_shape(job.model, inputs), None, raw_spec.classes)
 
 
 def method_problems(job: JobFile, model: str, tensor_names: Iterable[str], blocks: tuple[str, ...] = ()) -> list[str]:
@@ -113,6 +120,5 @@ def method_problems(job: JobFile, model: str, tensor_names: Iterable[str], block
     model's consecutive parts, and is passed on to ModelFacts.
     """
     method, plan = plan_of(job)
-    return method.preflight(
-        ModelFacts(model, tuple(dict.fromkeys(tensor.split(".")[0] for tensor in tensor_names)), blocks), plan
-    )
+    weighted_blocks = tuple(dict.fromkeys(tensor.split(".")[0] for tensor in tensor_names))
+    return method.preflight(ModelFacts(model, weighted_blocks, blocks), plan)
