@@ -51,7 +51,8 @@ def migrate(config: CoordinatorConfig, state: Path) -> dict[str, int]:
         try:
             ResultFolder(state / "results").link_all_into_store()
             files.refresh()
-            files.push(digests := list(filter(is_digest, files.names())))
+            digests = list(filter(is_digest, files.names()))
+            files.push(digests)
         except OSError as error:
             raise ConfigError(describe_store_error(store, error)) from None
         if files.damaged:

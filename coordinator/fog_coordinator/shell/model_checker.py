@@ -60,9 +60,12 @@ class ModelChecker:
 
         `shared_files` syncs the local files with a store that several coordinators share, if there is one.
         """
-        self._files, self._scratch = FolderFileStore.in_state_dir(state_dir), state_dir / "check"
+        self._files = FolderFileStore.in_state_dir(state_dir)
+        self._scratch = state_dir / "check"
         self._shared_files = shared_files
-        self._on_done, self._command, self._timeout_s = on_done, command, timeout_s
+        self._on_done = on_done
+        self._command = command
+        self._timeout_s = timeout_s
         self._checks: queue.SimpleQueue[CheckModel] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run_checks, name="checker", daemon=True)
 
@@ -75,10 +78,8 @@ class ModelChecker:
         """Run one check and wait for its outcome. Errors are returned in the outcome, not raised."""
         try:
             if self._shared_files is not None:
-                self._shared_files.pull(
-                    file.digest
-                    for file in (check.source, *(files_of(check.claimed_export) if check.claimed_export else ()))
-                )
+                claimed_files = files_of(check.claimed_export) if check.claimed_export else ()
+                self._shared_files.pull(file.digest for file in (check.source, *claimed_files))
             if not self._is_intact(check):
                 reason = (
                     f"files/{check.source.digest} in the coordinator's state folder is missing or damaged: "
@@ -110,7 +111,8 @@ class ModelChecker:
 
     def _run_checks(self) -> None:
         while True:
-            outcome = self.run(check := self._checks.get())
+            check = self._checks.get()
+            outcome = self.run(check)
             log.info(
                 "model checked model=%s file=%s verdict=%s why=%s",
                 check.name,
@@ -125,7 +127,9 @@ class ModelChecker:
 
         Damaged weights would give an export that loads but answers wrongly.
         """
-        hasher, source, chunk_bytes = blake3(), check.source, 1 << 20
+        hasher = blake3()
+        source = check.source
+        chunk_bytes = 1 << 20
         if self._files.size(source.digest) != source.size_bytes:
             return False
         for offset in range(0, source.size_bytes, chunk_bytes):
@@ -158,7 +162,8 @@ class ModelChecker:
         return child.returncode
 
     def _parse_outcome(self, check: CheckModel, exit_code: int) -> CheckOutcome:
-        output, card_json = self._read_scratch_file("output"), self._read_scratch_file("card-out")
+        output = self._read_scratch_file("output")
+        card_json = self._read_scratch_file("card-out")
         card = msgspec.json.decode(card_json, type=ModelCard) if card_json else None
         if exit_code == 0:
             return CheckOutcome(check, "sound", msgspec.json.decode(output, type=Export), card)

@@ -67,7 +67,9 @@ def open_store(config: StoreConfig, fleet: str) -> ObjectStore:
             "store.url: expected s3://BUCKET[/PREFIX] or the absolute path of a folder, "
             f"got {without_password(config.url)!r}"
         )
-    return S3Store(config, url[1], f"{(url[2] or '').strip('/')}/{fleet}".lstrip("/"))
+    bucket = url[1]
+    prefix = (url[2] or "").strip("/")
+    return S3Store(config, bucket, f"{prefix}/{fleet}".lstrip("/"))
 
 
 def describe_store_error(store: ObjectStore, error: OSError) -> str:
@@ -79,13 +81,16 @@ def describe_store_error(store: ObjectStore, error: OSError) -> str:
 
 def download(store: ObjectStore, digest: str, size_bytes: int, folder: FolderFileStore) -> bool:
     """Copy a file into the folder. Return False if its bytes do not match its digest. I/O failures raise OSError."""
-    temp_name, hasher = f"{digest}.{os.urandom(4).hex()}", blake3()
+    temp_name = f"{digest}.{os.urandom(4).hex()}"
+    hasher = blake3()
     try:
         folder.append(temp_name, b"")
         for offset in range(0, size_bytes, CHUNK_BYTES):
-            hasher.update(chunk := store.read(digest, offset, min(CHUNK_BYTES, size_bytes - offset)))
+            chunk = store.read(digest, offset, min(CHUNK_BYTES, size_bytes - offset))
+            hasher.update(chunk)
             folder.append(temp_name, chunk)
-        if intact := hasher.hexdigest() == digest:
+        intact = hasher.hexdigest() == digest
+        if intact:
             folder.rename(temp_name, digest)
         return intact
     finally:
@@ -96,7 +101,8 @@ class FolderStore:
     """An ObjectStore in a shared folder, with a subfolder for each fleet."""
 
     def __init__(self, root: Path, fleet: str) -> None:
-        self.name, self._files = str(root), FolderFileStore(root / fleet)
+        self.name = str(root)
+        self._files = FolderFileStore(root / fleet)
 
     def sizes(self) -> dict[str, int]:
         self._make_folder()
@@ -132,7 +138,8 @@ class FolderStore:
         if not (folder := self._files.folder).is_dir():
             folder.mkdir(exist_ok=True)
             with contextlib.suppress(PermissionError):
-                folder.chmod((parent := folder.parent.stat()).st_mode)
+                parent = folder.parent.stat()
+                folder.chmod(parent.st_mode)
                 os.chown(folder, parent.st_uid, parent.st_gid)
 
 
@@ -150,31 +157,33 @@ class S3Store:
         if config.tls_ca:
             read_certificate_der(config.tls_ca, "store.tls_ca")
             client_options["root_certificate"] = read_credential(config.tls_ca, "store.tls_ca")
+
+        def make_client(timeouts: dict[str, str]) -> obstore.store.S3Store:
+            return obstore.store.S3Store(
+                bucket,
+                prefix=prefix,
+                endpoint=config.endpoint,
+                region=config.region,
+                access_key_id=config.access_key.strip(),
+                secret_access_key=config.secret_key.strip(),
+                client_options=client_options | timeouts,
+                retry_config={"max_retries": 1, "retry_timeout": timedelta(seconds=1)},
+            )
+
         try:
             with _as_os_error():
-                self._short_timeout_client, self._upload_client = (
-                    obstore.store.S3Store(
-                        bucket,
-                        prefix=prefix,
-                        endpoint=config.endpoint,
-                        region=config.region,
-                        access_key_id=config.access_key.strip(),
-                        secret_access_key=config.secret_key.strip(),
-                        client_options=client_options | timeouts,
-                        retry_config={"max_retries": 1, "retry_timeout": timedelta(seconds=1)},
-                    )
-                    for timeouts in ({"read_timeout": "3s"}, {"timeout": "120s"})
-                )
+                self._short_timeout_client = make_client({"read_timeout": "3s"})
+                self._upload_client = make_client({"timeout": "120s"})
         except OSError as error:
             raise ConfigError(describe_store_error(self, error)) from None
 
     def sizes(self) -> dict[str, int]:
         with _as_os_error():
             return {
-                each["path"]: each["size"]
+                file["path"]: file["size"]
                 for page in self._short_timeout_client.list(chunk_size=1000)
-                for each in page
-                if is_digest(each["path"])
+                for file in page
+                if is_digest(file["path"])
             }
 
     def read(self, digest: str, offset: int, length: int) -> bytes:
@@ -201,7 +210,8 @@ def _check_s3_config(config: StoreConfig) -> None:
     url = re.fullmatch(r"https?://([\w.:\[\]-]+)(/[\w./-]*)?", config.endpoint, re.ASCII)
     try:
         host = parse_endpoint(url[1] if url else "", 0)[0]
-        if ":" in host or host.rpartition(".")[2].isdecimal():
+        looks_like_ip_address = ":" in host or host.rpartition(".")[2].isdecimal()
+        if looks_like_ip_address:
             ipaddress.ip_address(urlsplit(config.endpoint).hostname or "")
     except ValueError:
         raise ConfigError(

@@ -56,31 +56,37 @@ def topic_permissions(fleet: str, kind: str) -> dict[str, str]:
         node/NODE/presence               whether a node is connected
     """
     username = "{username}"
-    write_patterns, read_patterns = [f"(d2d|to)/+/+/{username}/+"], [rf"(d2d|to|\*)/+/{username}/(#|+/+)"]
+    write_patterns = [f"(d2d|to)/+/+/{username}/+"]
+    read_patterns = [rf"(d2d|to|\*)/+/{username}/(#|+/+)"]
     if kind == "device":
         write_patterns = [f"(d2d|to)/+/(?!{COORDINATOR}/)+/{username}/+"]
     elif kind == "operator":
         write_patterns += [f"ctl/{username}/+"]
     else:
         write_patterns += [f"cast/+/+/{username}/+", f"node/{username}/presence"]
-        read_patterns += [
-            "cast/+/+/+/+",
-            *(["node/+/presence", "ctl/+/+"] if kind == "coordinator" else [f"node/{username}/presence"]),
-        ]
-    return _permissions(
-        *(
-            [f"{topics.PREFIX}/{fleet}/({'|'.join(rules)})".replace("+", "[^.#]+")]
-            for rules in (write_patterns, read_patterns)
-        )
-    )
+        read_patterns += ["cast/+/+/+/+"]
+        if kind == "coordinator":
+            read_patterns += ["node/+/presence", "ctl/+/+"]
+        else:
+            read_patterns += [f"node/{username}/presence"]
+
+    def fleet_regex(patterns: list[str]) -> str:
+        return f"{topics.PREFIX}/{fleet}/({'|'.join(patterns)})".replace("+", "[^.#]+")
+
+    return _permissions([fleet_regex(write_patterns)], [fleet_regex(read_patterns)])
 
 
 def _permissions(write_patterns: Iterable[str], read_patterns: Iterable[str]) -> dict[str, str]:
     """Join the patterns into RabbitMQ's permissions. Without patterns, nothing matches."""
-    write, read = (
-        rf"^({'|'.join(patterns) or '(?!)'})\z".replace("/", r"\.") for patterns in (write_patterns, read_patterns)
-    )
-    return {"exchange": "amq.topic", "write": write, "read": read}
+
+    def routing_key_regex(patterns: Iterable[str]) -> str:
+        return rf"^({'|'.join(patterns) or '(?!)'})\z".replace("/", r"\.")
+
+    return {
+        "exchange": "amq.topic",
+        "write": routing_key_regex(write_patterns),
+        "read": routing_key_regex(read_patterns),
+    }
 
 
 class _User(msgspec.Struct):
@@ -97,7 +103,10 @@ class RabbitMQUsers:
         self, broker: BrokerConfig, config: RabbitMQConfig, fleet: str, is_leader: Callable[[], bool] = lambda: True
     ) -> None:
         """Set up the client. `is_leader` is asked before every call, as a standby coordinator must change nothing."""
-        self._endpoints, self._config, self._fleet, self._is_leader = deque(broker.endpoints), config, fleet, is_leader
+        self._endpoints = deque(broker.endpoints)
+        self._config = config
+        self._fleet = fleet
+        self._is_leader = is_leader
         self._users: dict[str, _User] = {}
         self._batches: queue.SimpleQueue[tuple[ChangeUsers, Callable[[UserListing], None]]] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run_batches, name="broker users", daemon=True)
@@ -112,27 +121,22 @@ class RabbitMQUsers:
         """Perform a batch at the first RabbitMQ node that answers. Errors are returned in the listing, not raised."""
         reason = None
         for _ in range(len(self._endpoints)):
-            broker, port = self._endpoints[0], self._config.port
+            broker = self._endpoints[0]
+            port = self._config.port
             try:
                 with contextlib.closing(
                     http.client.HTTPSConnection(broker.host, port, timeout=TIMEOUT_S, context=tls_context(broker))
                 ) as api:
                     errors = [error for change in batch.changes if (error := self._apply_change(api, change))]
-                    self._users = {
-                        user.name: user
-                        for user in msgspec.json.decode(self._request(api, "GET", "users"), type=list[_User])
-                    }
-                return UserListing(
-                    batch.batch,
-                    {name: self._marker_of(user) for name, user in self._users.items()},
-                    "; ".join(errors[:3]) or None,
-                )
+                    users = msgspec.json.decode(self._request(api, "GET", "users"), type=list[_User])
+                    self._users = {user.name: user for user in users}
+                markers = {name: self._marker_of(user) for name, user in self._users.items()}
+                return UserListing(batch.batch, markers, "; ".join(errors[:3]) or None)
             except (OSError, http.client.HTTPException, msgspec.DecodeError, FogError) as error:
-                detail = (
-                    str(error)
-                    if isinstance(error, FogError)
-                    else certificate_refusal(error, broker) or f"cannot be reached: {error}"
-                )
+                if isinstance(error, FogError):
+                    detail = str(error)
+                else:
+                    detail = certificate_refusal(error, broker) or f"cannot be reached: {error}"
                 reason = f"RabbitMQ's management API at {broker.host}:{port} {detail}"
                 if isinstance(error, Refused):
                     break
@@ -156,23 +160,19 @@ class RabbitMQUsers:
         A blocked user keeps its marker whatever its password.
         """
         marker = " ".join(user.tags).replace("_", " ")
-        return (
-            marker
-            if marker == BLOCKED_MARKER
-            or self._config.password_hashes.get(user.name, user.password_hash) == user.password_hash
-            else "?"
-        )
+        if marker == BLOCKED_MARKER:
+            return marker
+        configured_hash = self._config.password_hashes.get(user.name, user.password_hash)
+        return marker if configured_hash == user.password_hash else "?"
 
     def _apply_change(self, api: http.client.HTTPSConnection, change: UserChange) -> str | None:
         """Change one user and return None, or return the reason why it is left alone.
 
         The marker is written last, so that an interrupted change is repeated.
         """
-        name, temporary_user, old_user = (
-            quote(change.user, safe=""),
-            change.temporary_user,
-            self._users.get(change.user, _User("")),
-        )
+        name = quote(change.user, safe="")
+        temporary_user = change.temporary_user
+        old_user = self._users.get(change.user, _User(""))
         if any(not tag.startswith("foglearn") for tag in old_user.tags):
             return f"RabbitMQ's user {change.user!r} has the tag {old_user.tags[0]!r}, so it is not one of the fleet's"
         login = {
@@ -182,18 +182,15 @@ class RabbitMQUsers:
         if change.user in self._config.password_hashes:
             login = {"password_hash": self._config.password_hashes[change.user]}
         if temporary_user is not None:
-            login, rights = (
-                {"password": temporary_user.password},
-                _permissions(
-                    map(re.escape, temporary_user.publish_topics), map(re.escape, temporary_user.subscribe_topics)
-                ),
+            login = {"password": temporary_user.password}
+            rights = _permissions(
+                map(re.escape, temporary_user.publish_topics), map(re.escape, temporary_user.subscribe_topics)
             )
+        elif change.marker in ("", BLOCKED_MARKER):
+            rights = _permissions((), ())
         else:
-            rights = (
-                _permissions((), ())
-                if change.marker in ("", BLOCKED_MARKER)
-                else topic_permissions(self._fleet, change.marker.removeprefix(MEMBER_PREFIX))
-            )
+            rights = topic_permissions(self._fleet, change.marker.removeprefix(MEMBER_PREFIX))
+        # %2F is RabbitMQ's default virtual host, "/".
         if not old_user.name:
             self._request(api, "PUT", f"users/{name}", {**login, "tags": ""})
         self._request(api, "PUT", f"topic-permissions/%2F/{name}", rights)

@@ -45,11 +45,13 @@ def restore(file: Path, state: Path, config: Path | None) -> Manifest:
     try:
         with gzip.open(file) as stream, tarfile.open(fileobj=stream, mode="r|") as archive, ExitStack() as stack:
             manifest = _read_manifest(file, archive)
-            folders = {"state": state} | ({"config": config} if config is not None and manifest.config else {})
+            folders = {"state": state}
+            if config is not None and manifest.config:
+                folders["config"] = config
             staging_folders = {}
-            for part, folder in folders.items():
+            for section, folder in folders.items():
                 folder.mkdir(parents=True, exist_ok=True)
-                staging_folders[part] = Path(
+                staging_folders[section] = Path(
                     stack.enter_context(tempfile.TemporaryDirectory(prefix=".restore-", dir=folder))
                 )
             _unpack(archive, staging_folders)
@@ -61,7 +63,9 @@ def restore(file: Path, state: Path, config: Path | None) -> Manifest:
             if os.geteuid() == 0:
                 for path in staging_folders["state"].rglob("*"):
                     os.lchown(path, state.stat().st_uid, state.stat().st_gid)
-            moves = [move for part, folder in folders.items() for move in _plan_moves(staging_folders[part], folder)]
+            moves = [
+                move for section, folder in folders.items() for move in _plan_moves(staging_folders[section], folder)
+            ]
             # The journal goes last, so that an interrupted restore can be repeated.
             for source, target in sorted(moves, key=lambda move: move[1].name == JOURNAL_FILE):
                 source.rename(target)
@@ -111,12 +115,12 @@ def _unpack(archive: tarfile.TarFile, staging_folders: dict[str, Path]) -> None:
     """
     files: dict[str, Path] = {}
     while (member := archive.next()) is not None:
-        part, *subpath = member.name.split("/")
-        if part not in ("state", "config") or not subpath or {"", ".", ".."} & {*subpath}:
+        section, *subpath = member.name.split("/")
+        if section not in ("state", "config") or not subpath or {"", ".", ".."} & {*subpath}:
             raise tarfile.ReadError(f"it has the member {member.name[:80]!r}")
-        if part not in staging_folders:
+        if section not in staging_folders:
             continue
-        path = staging_folders[part].joinpath(*subpath)
+        path = staging_folders[section].joinpath(*subpath)
         path.parent.mkdir(parents=True, exist_ok=True)
         if member.issym() and "/" not in member.linkname and member.linkname != "..":
             path.symlink_to(member.linkname)

@@ -152,20 +152,22 @@ class Service:
         `make_core` builds a new core from the journal's tables. `start_model_check` starts a check whose outcome
         arrives in the inbox. `offset_s` returns the wall clock's time minus `clock`.
         """
-        self._fleet, self._serves_metrics = fleet, serves_metrics
-        self._core, self._journal, self._results, self._bus, self._inbox, self._clock = (
-            core,
-            journal,
-            results,
-            bus,
-            inbox,
-            clock,
-        )
-        self._rabbitmq_users, core.term = rabbitmq_users, LeaderTerm(journal.term)
+        self._fleet = fleet
+        self._serves_metrics = serves_metrics
+        self._core = core
+        self._journal = journal
+        self._results = results
+        self._bus = bus
+        self._inbox = inbox
+        self._clock = clock
+        self._rabbitmq_users = rabbitmq_users
+        core.term = LeaderTerm(journal.term)
         self._incarnation = incarnation(clock(), journal.start_count)
         self._spill_folder = SpillFolder(results.folder, sync_writes=True)
         self._exchange = Exchange(fleet, core, self._incarnation, self._send, self._spill_folder)
-        self._make_core, self._start_model_check, self._offset_s = make_core, start_model_check, offset_s
+        self._make_core = make_core
+        self._start_model_check = start_model_check
+        self._offset_s = offset_s
         self._faults = FaultTracker()
         self._last_connected_event = Connected()
         self._pending_effects: deque[Effect] = deque()
@@ -227,11 +229,8 @@ class Service:
             must_commit_now = bool(self._pending_effects) and not isinstance(
                 self._pending_effects[-1], SendToNode | JournalRecord
             )
-            item = (
-                None
-                if must_commit_now or self._core_faulted or self._stopped or now >= started_at + BATCH_S
-                else self._inbox.next(0.0)
-            )
+            ends_batch = must_commit_now or self._core_faulted or self._stopped or now >= started_at + BATCH_S
+            item = None if ends_batch else self._inbox.next(0.0)
         self._run_timers(now)
         self._commit_and_perform(now)
 
@@ -267,7 +266,8 @@ class Service:
             self._commit_and_perform(now)  # send pending replies before the core is replaced
             self._retry_failed_writes(now)
         if not self._core.disk_status.problem and (disk_problem := self._spill_folder.problem):
-            self._core.disk_status, self._retry_at = DiskStatus(f"the coordinator has {disk_problem}"), now + RETRY_S
+            self._core.disk_status = DiskStatus(f"the coordinator has {disk_problem}")
+            self._retry_at = now + RETRY_S
         if now >= self._next_persist_at:
             self._persist_counters(now)
         self._watchdog.notify_if_due(now)
@@ -276,7 +276,8 @@ class Service:
         """Try again to store the unsaved results, or to leave read-only mode."""
         self._retry_at = None
         if not self._journal_problem:
-            unsaved, self._unsaved_results, self._core.disk_status = self._unsaved_results, [], DiskStatus()
+            unsaved, self._unsaved_results = self._unsaved_results, []
+            self._core.disk_status = DiskStatus()
             for received in unsaved:
                 self._call_guarded(partial(self._exchange.on_result, now, received))
             self._collect_effects(now)
@@ -318,24 +319,31 @@ class Service:
         `problem` is the reason why the journal cannot be written; with it the new core is read-only. A fault that an
         operator's request caused is returned to that operator. Any other counts against its sender or its job.
         """
-        old_core, readable = self._core, True
+        old_core = self._core
+        readable = True
         try:
             tables = self._journal.load(allow_cached=bool(problem))
         except JournalError as error:
-            tables, problem, readable = {}, problem or str(error), False
+            tables = {}
+            problem = problem or str(error)
+            readable = False
         self._core = core = self._make_core(tables)
-        core.refused_senders, core.term, self._unshared_results = old_core.refused_senders, old_core.term, {}
+        core.refused_senders = old_core.refused_senders
+        core.term = old_core.term
+        self._unshared_results = {}
         self._incarnation += 1
-        self._exchange = (ReadOnlyExchange if problem else Exchange)(
-            self._fleet, core, self._incarnation, self._send, self._spill_folder
-        )
-        self._exporter, self._unsaved_results, self._core_faulted = MetricsExporter(core), [], False
-        self._journal_problem, self._retry_at = problem, self._clock() + RETRY_S if problem else None
+        exchange_class = ReadOnlyExchange if problem else Exchange
+        self._exchange = exchange_class(self._fleet, core, self._incarnation, self._send, self._spill_folder)
+        self._exporter = MetricsExporter(core)
+        self._unsaved_results = []
+        self._core_faulted = False
+        self._journal_problem = problem
+        self._retry_at = self._clock() + RETRY_S if problem else None
         if problem:
             core.disk_status = DiskStatus(
                 f"{problem}; until then jobs keep running, but the coordinator records and changes nothing",
-                False,
-                readable,
+                writable=False,
+                readable=readable,
             )
             log.error("%s", core.disk_status.problem)
         self._notify_status()
@@ -362,7 +370,8 @@ class Service:
             case Connected(_, denied_filters):
                 log.info("connected")
                 self._log_denied_subscriptions(denied_filters)
-                self._connected, self._last_connected_event = True, item
+                self._connected = True
+                self._last_connected_event = item
                 self._notify_status()
                 self._call_guarded(lambda: self._exchange.on_bus(now, item))
             case SubscriptionDenied(denied_filters):
@@ -375,10 +384,8 @@ class Service:
                 self._uncommitted_message = item
                 self._traffic_bytes["received"] += len(payload)
                 try:
-                    self._call_guarded(
-                        lambda: self._exchange.on_bus(now, item),
-                        "" if topic == RESPONSE_TOPIC else topics.parse(topic).sender,
-                    )
+                    sender = "" if topic == RESPONSE_TOPIC else topics.parse(topic).sender
+                    self._call_guarded(lambda: self._exchange.on_bus(now, item), sender)
                 except WireError as error:
                     self._reject(error.reason, topic, error)
             case CheckOutcome() if not self._journal_problem:  # otherwise the next core starts the check again
@@ -387,9 +394,9 @@ class Service:
                 self._call_guarded(lambda: self._core.on_broker_users(now, item))
             case StoreSynced() if (shared_store := self._core.files.shared_store) is not None:
                 for job, (received, digests) in list(self._unshared_results.items()):
-                    if all(map(shared_store.is_shared, digests)) or any(
-                        self._core.files.store.size(digest) is None for digest in digests
-                    ):
+                    all_shared = all(map(shared_store.is_shared, digests))
+                    # If a file has vanished meanwhile, handling the result again stores it again.
+                    if all_shared or any(self._core.files.store.size(digest) is None for digest in digests):
                         del self._unshared_results[job]
                         self._call_guarded(partial(self._exchange.on_result, now, received))
             case StopRequested():
@@ -410,11 +417,10 @@ class Service:
     def _persist_counters(self, now: float) -> None:
         self._next_persist_at = now + (SCRAPED_PERSIST_INTERVAL_S if self._serves_metrics else PERSIST_INTERVAL_S)
         if not self._journal_problem:
-            self._call_guarded(
-                partial(self._core.persist_some_counters, now)
-                if self._serves_metrics and not self._stopped
-                else self._core.persist_counters
-            )
+            if self._serves_metrics and not self._stopped:
+                self._call_guarded(partial(self._core.persist_some_counters, now))
+            else:
+                self._call_guarded(self._core.persist_counters)
             self._commit_and_perform(now)
 
     def _scrape(self, now: float, with_samples: bool) -> ScrapeResult:
@@ -423,12 +429,10 @@ class Service:
         if not with_samples:
             return ScrapeResult({}, problems)
         try:
-            return ScrapeResult(
-                self._exporter.collect(
-                    now, connected=self._connected, rejected=self.rejected, traffic=self._traffic_bytes
-                ),
-                problems,
+            samples = self._exporter.collect(
+                now, connected=self._connected, rejected=self.rejected, traffic=self._traffic_bytes
             )
+            return ScrapeResult(samples, problems)
         except Exception as error:  # a failed scrape must not end the service
             log.exception("the metrics cannot be collected")
             return ScrapeResult({}, problems, f"the metrics cannot be collected: {type(error).__name__}: {error}")
@@ -450,10 +454,8 @@ class Service:
         If the commit fails, the effects are dropped and the core is replaced by a read-only one.
         """
         self._collect_effects(now)
-        records, term = (
-            [effect for effect in self._pending_effects if isinstance(effect, JournalRecord)],
-            self._core.term,
-        )
+        records = [effect for effect in self._pending_effects if isinstance(effect, JournalRecord)]
+        term = self._core.term
         if term.needs_commit and not self._journal_problem:
             self._journal.set_term(term.number)
             records.append(JournalRecord(()))  # forces a commit even if there are no rows
@@ -514,7 +516,8 @@ class Service:
 
         If the disk or the shared store is not ready, keep the result for later.
         """
-        result, shared_store = received.result, self._core.files.shared_store
+        result = received.result
+        shared_store = self._core.files.shared_store
         try:
             if shared_store is None:
                 self._save_to_result_folder(received, files)
@@ -536,16 +539,16 @@ class Service:
         self._call_guarded(lambda: self._exchange.on_stored(now, received))
 
     def _store_file(self, content: bytes | memoryview) -> str:
-        if not self._core.files.has(file := stored_file(content)):
+        file = stored_file(content)
+        if not self._core.files.has(file):
             self._core.files.store.put(content)
         return file.digest
 
     def _save_to_result_folder(self, received: ReceivedResult, files: tuple[memoryview, ...]) -> None:
-        result, entry = received.result, self._core.job_table[received.result.job]
-        history = {
-            record.round: record
-            for record in (*(closed_round.record for closed_round in entry.history.rounds_after(0)), *result.history)
-        }
+        result = received.result
+        entry = self._core.job_table[result.job]
+        known_records = [closed_round.record for closed_round in entry.history.rounds_after(0)]
+        history = {record.round: record for record in (*known_records, *result.history)}
         metadata = {
             "job": result.job,
             "numbers": result.metrics,
@@ -562,9 +565,8 @@ class Service:
             if (content := received.content(blob)) is not None:
                 self._results.save_round(result.job, round_number, content)
         stored_digests = {self._core.files.store.put(file).digest for file in files}
-        self._results.save(
-            result.job, received.weights, metadata, received.digest if received.digest in stored_digests else ""
-        )
+        stored_weights_digest = received.digest if received.digest in stored_digests else ""
+        self._results.save(result.job, received.weights, metadata, stored_weights_digest)
 
     def _share_result(self, effect: ShareResult) -> None:
         """Link a result's weights into the file store, from which operators download them."""

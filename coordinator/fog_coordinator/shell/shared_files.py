@@ -39,7 +39,8 @@ class SharedFiles(FolderFileStore):
     def __init__(self, state_dir: Path, store: ObjectStore, is_leader: Callable[[], bool]) -> None:
         self._local = FolderFileStore.in_state_dir(state_dir)
         super().__init__(self._local.folder)
-        self._store, self._is_leader = store, is_leader
+        self._store = store
+        self._is_leader = is_leader
         self.problem: str | None = None
         """The reason why the store cannot be used, or None while it can."""
         self.damaged: frozenset[str] = frozenset()
@@ -50,7 +51,9 @@ class SharedFiles(FolderFileStore):
         self._listing_done = threading.Event()
         self._seen_at: dict[str, float] = {}
         """When each file was last listed in the store."""
-        self._state_lock, self._write_lock, self._wake = threading.Lock(), threading.Lock(), threading.Event()
+        self._state_lock = threading.Lock()
+        self._write_lock = threading.Lock()
+        self._wake = threading.Event()
 
     def start(self, on_synced: Callable[[StoreSynced], None]) -> None:
         threading.Thread(target=self._sync_forever, args=(on_synced,), name="store", daemon=True).start()
@@ -138,12 +141,10 @@ class SharedFiles(FolderFileStore):
         """Copy these files of the store to the folder, unless it has them."""
         for digest in digests:
             size = self._stored_sizes.get(digest)
-            if (
-                size is not None
-                and digest not in self.damaged
-                and self._local.size(digest) is None
-                and not download(self._store, digest, size, self._local)
-            ):
+            if size is None or digest in self.damaged or self._local.size(digest) is not None:
+                continue
+            intact = download(self._store, digest, size, self._local)
+            if not intact:
                 self.damaged |= {digest}
 
     def sync(self) -> None:
@@ -151,9 +152,11 @@ class SharedFiles(FolderFileStore):
         self.refresh()
         if not self._wake.is_set():
             self._listing_done.set()
-        now, stored = time.monotonic(), list(self._stored_sizes)
+        now = time.monotonic()
+        stored = list(self._stored_sizes)
         self._seen_at |= dict.fromkeys(stored, now)
-        for digest in [digest for digest, seen_at in self._seen_at.items() if now > seen_at + STANDBY_RETENTION_S]:
+        expired = [digest for digest, seen_at in self._seen_at.items() if now > seen_at + STANDBY_RETENTION_S]
+        for digest in expired:
             del self._seen_at[digest]
             if not self._is_leader():
                 self._local.delete(digest)

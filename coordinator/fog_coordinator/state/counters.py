@@ -62,14 +62,16 @@ class CounterTotals(Struct):
             values = dict(list(values.items())[:MAX_COUNTERS_PER_PROCESS])
         if process != self.process:
             _add_to_sums(self.base, self.last_values)
-            self.process, self.last_values = process, {}
+            self.process = process
+            self.last_values = {}
         growth: dict[str, float] = {}
         last_values = self.last_values
         for name, value in values.items():
             previous = last_values.get(name, 0.0)
             # A counter that decreases is wrong, so its old value is kept.
             if previous < value < inf or (value == previous and name not in last_values):
-                last_values[name], growth[name] = value, value - previous
+                last_values[name] = value
+                growth[name] = value - previous
         return growth
 
     def sums(self) -> dict[str, float]:
@@ -124,7 +126,8 @@ class WorkerCounters:
         totals = self._workers.get(node)
         if totals is None:
             return {}, 0.0
-        return totals.last_values if totals.process == process else {}, totals.updated_at
+        values = totals.last_values if totals.process == process else {}
+        return values, totals.updated_at
 
     def has_node(self, node: str) -> bool:
         """Whether the node has ever run a worker of the job."""

@@ -45,9 +45,9 @@ class DebugTrace:
         These are the events of the job itself, those of the given nodes, and those that name neither a job nor a node.
         """
         lines = [
-            (each.time, each.line())
-            for each in self._events
-            if each.job == job or (not each.job and (each.node in nodes or not each.node))
+            (event.time, event.line())
+            for event in self._events
+            if event.job == job or (not event.job and (event.node in nodes or not event.node))
         ]
         oldest = self._events[0].time if self._events else float("-inf")
         lines += [

@@ -36,9 +36,8 @@ def _job_violations(entry: JobEntry) -> Iterator[str]:
     tasks = [assignment.task for assignment in job.assignments]
     if len(tasks) != len(set(tasks)):
         yield f"a task has two seats: {sorted(tasks)}"
-    if job.state in PLACED_STATES and entry.assignments != {
-        assignment.task: assignment for assignment in job.assignments
-    }:
+    assignments_by_task = {assignment.task: assignment for assignment in job.assignments}
+    if job.state in PLACED_STATES and entry.assignments != assignments_by_task:
         yield f"the index of seats ({sorted(entry.assignments)}) differs from the table ({sorted(tasks)})"
     if job.state in PLACED_STATES and not (job.assignments or job.serves):
         yield "the job is placed, and has no seats"
@@ -81,18 +80,19 @@ def _job_violations(entry: JobEntry) -> Iterator[str]:
 
 
 def _split_violations(job: Job, split_state: SplitState) -> Iterator[str]:
-    entries = {assignment.task for assignment in job.assignments if assignment.slot >= 0}
-    segments = {assignment.task for assignment in job.assignment_index.without_slot}
+    entry_tasks = {assignment.task for assignment in job.assignments if assignment.slot >= 0}
+    helper_tasks = {assignment.task for assignment in job.assignment_index.without_slot}
     if len({assignment.node for assignment in job.assignments}) != len(job.assignments):
         yield "a node has two tasks"
-    unassigned_tasks = (split_state.entries.keys() - entries) | (split_state.capacities.keys() - entries - segments)
+    unassigned_tasks = split_state.entries.keys() - entry_tasks
+    unassigned_tasks |= split_state.capacities.keys() - entry_tasks - helper_tasks
     if unassigned_tasks:
         yield f"the cuts name {sorted(unassigned_tasks)}, which have no such seat"
     rebuilt_index = HelperIndex(split_state.entries)
     if (split_state.index.partners, split_state.index.chains) != (rebuilt_index.partners, rebuilt_index.chains):
         yield "the index of the cuts is out of date"
     for entry, cuts in split_state.entries.items():
-        if not segments.issuperset(cuts.helpers):
+        if not helper_tasks.issuperset(cuts.helpers):
             yield f"{entry} has helpers without a seat: {cuts.helpers}"
         for version, choice in cuts.versions.items():
             if len(choice.older_chains) > MAX_OLDER_CHAINS or len(set(choice.chains)) != len(choice.chains):
@@ -100,11 +100,10 @@ def _split_violations(job: Job, split_state: SplitState) -> Iterator[str]:
             for chain in choice.chains:
                 first_blocks = [hop.first_block for hop in chain.hops]
                 tasks = set(chain.tasks[1:])
-                if (
-                    (chain.entry, chain.version) != (entry, version)
-                    or first_blocks != sorted(set(first_blocks))
-                    or len(tasks.intersection(cuts.helpers)) != len(first_blocks)
-                ):
+                belongs_here = (chain.entry, chain.version) == (entry, version)
+                is_in_order = first_blocks == sorted(set(first_blocks))
+                has_one_helper_per_hop = len(tasks.intersection(cuts.helpers)) == len(first_blocks)
+                if not (belongs_here and is_in_order and has_one_helper_per_hop):
                     yield (
                         f"{entry} has a chain of version {version} that is not its own, is out of order, "
                         "or passes a task that is not its helper"

@@ -32,14 +32,16 @@ class LeaderTerm:
 
         A node with an implausibly high claim is sent its own number, since it would otherwise never obey again.
         """
-        return max(self.number, self._claims.get(node, (0, 0.0))[0])
+        claimed_term, _ = self._claims.get(node, (0, 0.0))
+        return max(self.number, claimed_term)
 
     def on_claim(self, now: float, node: str, claimed_term: int) -> None:
         """Handle a node's report of the term that it obeys, and move past that term if it is plausible.
 
         A higher term means that the journal was lost or restored, or that another coordinator has taken over.
         """
-        if claimed_term > self.term_for(node) and now >= self._claims.get(node, (0, now))[1]:
+        _, next_claim_at = self._claims.get(node, (0, now))
+        if claimed_term > self.term_for(node) and now >= next_claim_at:
             self._claims[node] = (claimed_term, now + MIN_CLAIM_INTERVAL_S)
             self.needs_commit = True
             if claimed_term <= min(self.number + MAX_TERM_JUMP, MAX_SAFE_INTEGER // 2):

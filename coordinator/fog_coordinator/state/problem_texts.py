@@ -53,7 +53,8 @@ class SimilarProblems:
 
     def __init__(self, node: str, text: str) -> None:
         self.nodes = {node: None}
-        self._first_text, self._texts_differ = text, False
+        self._first_text = text
+        self._texts_differ = False
 
     def add(self, node: str, text: str) -> None:
         self.nodes[node] = None
@@ -69,11 +70,11 @@ class SimilarProblems:
 def group_similar(problems: Iterable[tuple[str, str]]) -> list[SimilarProblems]:
     """Group (node, error text) pairs by their cause. Different texts from one node count as different causes."""
     groups: dict[tuple[str, int], SimilarProblems] = {}
-    seen = Counter[tuple[str, str]]()
+    occurrences = Counter[tuple[str, str]]()
     for node, text in dict.fromkeys(problems):
-        kind = mask_paths_and_numbers(text)
-        seen[node, kind] += 1
-        groups.setdefault((kind, seen[node, kind]), SimilarProblems(node, text)).add(node, text)
+        masked_text = mask_paths_and_numbers(text)
+        occurrences[node, masked_text] += 1
+        groups.setdefault((masked_text, occurrences[node, masked_text]), SimilarProblems(node, text)).add(node, text)
     return list(groups.values())
 
 

@@ -65,7 +65,8 @@ class LoopTable:
     def __init__(self, tables: JournalTables, effects: EffectQueue) -> None:
         """Load the loops from the journal's `tables`. Changed rows go to `effects`, which is written to it later."""
         self._effects = effects
-        self.by_model = {loop.file.model: loop for loop in (decode_loop(body) for _, body in tables.get("loops", []))}
+        loops = (decode_loop(body) for _, body in tables.get("loops", []))
+        self.by_model = {loop.file.model: loop for loop in loops}
         self.wait_reasons: dict[str, str] = {}
         """For each model, what its loop was waiting for at the last step."""
         self.next_step_at = 0.0

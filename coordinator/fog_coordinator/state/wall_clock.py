@@ -32,7 +32,8 @@ class WallClock:
 
     def update_offset(self, offset_s: float) -> bool:
         """Record a reading of the wall clock minus `now`, and return whether the offset has changed."""
-        if changed := abs(offset_s - self.offset_s) >= MIN_OFFSET_CHANGE_S:
+        changed = abs(offset_s - self.offset_s) >= MIN_OFFSET_CHANGE_S
+        if changed:
             self.offset_s = offset_s
         return changed
 
@@ -51,9 +52,10 @@ class WallClock:
         If that time lies in the future, the current offset is used instead.
         """
         if event_at <= self.started_at:
-            recorded_time = event_at + next(
+            offset_then_s = next(
                 (offset_s for started_at, offset_s in self._earlier_offsets if started_at < event_at), 0.0
             )
+            recorded_time = event_at + offset_then_s
             if recorded_time <= self.unix_time(now):
                 return recorded_time
         return self.unix_time(event_at)

@@ -37,9 +37,10 @@ from fog_coordinator.state.jobs.job import Job
 NO_ROLE: Final = "none"
 """The role to which a worker is charged if it only holds checkpoint replicas."""
 MAX_PLAUSIBLE_W: Final = 20_000.0
-_COUNTERS: Final = {
+_USE_OF_COUNTER: Final = {
     source: {joules_counter(source, use): use for use in (*ENERGY_USES, UNKNOWN_USE)} for source in ENERGY_SOURCES
 }
+"""For each source, the use that each of its heartbeat counters stands for."""
 _WORK_INDEX: Final = {"compute": 0, "send": 1, "receive": 2}
 """For each use, the index of the value in `EnergyReading.work` by which its energy is divided."""
 
@@ -70,11 +71,9 @@ def share_energy(
     workers = {worker.job: worker for worker in heartbeat.workers}
     old_readings = {job.id: job.energy_readings.get(heartbeat.node) for job in jobs}
     new_readings = {job.id: _with_worker(node_reading, workers[job.id]) for job in jobs}
-    work_shares = (
-        _work_shares({job.id: _work_between(old_readings[job.id], new_readings[job.id]) for job in jobs})
-        if len(jobs) > 1
-        else {}
-    )
+    work_shares: dict[str, dict[str, float]] = {}
+    if len(jobs) > 1:
+        work_shares = _work_shares({job.id: _work_between(old_readings[job.id], new_readings[job.id]) for job in jobs})
     for job in jobs:
         before, current = old_readings[job.id], new_readings[job.id]
         job.energy_readings[heartbeat.node] = current
@@ -86,9 +85,8 @@ def share_energy(
         compute_shares = even_shares = dict.fromkeys(roles, 1 / len(roles))
         if len(roles) > 1:
             role_seconds = _growth(before.role_seconds, current.role_seconds, _is_same_worker(before, current))
-            compute_shares = (
-                _normalise({role: seconds for role, seconds in role_seconds.items() if role in roles}) or even_shares
-            )
+            placed_role_seconds = {role: role_s for role, role_s in role_seconds.items() if role in roles}
+            compute_shares = _normalise(placed_role_seconds) or even_shares
         for source, growth in _growth(before.joules, current.joules, before.process == current.process).items():
             if growth > MAX_PLAUSIBLE_W * (seconds + 1.0):
                 continue  # implausible, so it is treated as unknown
@@ -101,7 +99,8 @@ def share_energy(
             job.energy_j[source] = job.energy_j.get(source, 0.0) + total_j
             job.node_joules[heartbeat.node] = job.node_joules.get(heartbeat.node, 0.0) + total_j
             for use, use_j in joules_by_use.items():
-                for role, share in (compute_shares if use == "compute" else even_shares).items():
+                role_shares = compute_shares if use == "compute" else even_shares
+                for role, share in role_shares.items():
                     key = f"{role}/{source}/{use}"
                     job.energy_breakdown[key] = job.energy_breakdown.get(key, 0.0) + use_j * share
     return node_reading
@@ -160,26 +159,29 @@ def _split_off_preparation(
     job: Job, joules_by_use: dict[str, float], old: EnergyReading, new: EnergyReading
 ) -> dict[str, float]:
     """Return the job's joules between two readings by use, with the part spent on preparation moved to PREPARE_USE."""
-    before = old.modelled_joules if _is_same_worker(old, new) else (0.0, 0.0)
-    if (
-        job.state == RUNNING
-        and max(job.since, job.submitted_at) <= old.taken_at
-        and new.modelled_joules[0] <= before[0]
-    ):
+    old_preparing_j, old_training_j = old.modelled_joules if _is_same_worker(old, new) else (0.0, 0.0)
+    new_preparing_j, new_training_j = new.modelled_joules
+    ran_throughout = job.state == RUNNING and max(job.since, job.submitted_at) <= old.taken_at
+    if ran_throughout and new_preparing_j <= old_preparing_j:
         return joules_by_use
-    preparing, training = (
-        max(0.0, after - earlier) for earlier, after in zip(before, new.modelled_joules, strict=True)
-    )
+    preparing_j = max(0.0, new_preparing_j - old_preparing_j)
+    training_j = max(0.0, new_training_j - old_training_j)
     preparing_fraction, running_fraction = _phase_fractions(job, old.taken_at, new.taken_at)
-    ratio = preparing / (preparing + training) if preparing + training else float(job.state == PREPARING)
-    remaining_j = ratio * fsum(joules_by_use.get(use, 0.0) for use in TRAINING_USES)
-    parts = {use: part * running_fraction for use, part in joules_by_use.items() if use not in TRAINING_USES}
-    if prepared_j := remaining_j + preparing_fraction * fsum(joules_by_use[use] for use in parts):
-        parts[PREPARE_USE] = prepared_j
+    # The energy of work (TRAINING_USES) is split as the worker's energy model says, and the rest by time.
+    if preparing_j + training_j:
+        preparing_work_fraction = preparing_j / (preparing_j + training_j)
+    else:
+        preparing_work_fraction = 1.0 if job.state == PREPARING else 0.0
+    to_deduct_j = preparing_work_fraction * fsum(joules_by_use.get(use, 0.0) for use in TRAINING_USES)
+    charged = {use: use_j * running_fraction for use, use_j in joules_by_use.items() if use not in TRAINING_USES}
+    if prepared_j := to_deduct_j + preparing_fraction * fsum(joules_by_use[use] for use in charged):
+        charged[PREPARE_USE] = prepared_j
     # Take the preparation out of the training uses in their order. It is mostly computing, which comes first.
-    for use in (use for use in TRAINING_USES if use in joules_by_use):
-        parts[use], remaining_j = max(0.0, joules_by_use[use] - remaining_j), max(0.0, remaining_j - joules_by_use[use])
-    return parts
+    for use in TRAINING_USES:
+        if use in joules_by_use:
+            charged[use] = max(0.0, joules_by_use[use] - to_deduct_j)
+            to_deduct_j = max(0.0, to_deduct_j - joules_by_use[use])
+    return charged
 
 
 def _phase_fractions(job: Job, start: float, end: float) -> tuple[float, float]:
@@ -189,19 +191,22 @@ def _phase_fractions(job: Job, start: float, end: float) -> tuple[float, float]:
     """
 
     def fraction_after(moment: float) -> float:
-        return 1.0 if moment <= start else 0.0 if moment >= end else (end - moment) / (end - start)
+        if moment <= start:
+            return 1.0
+        if moment >= end:
+            return 0.0
+        return (end - moment) / (end - start)
 
     if job.state == PREPARING:
         return fraction_after(job.since), 0.0
     if job.state == RUNNING:
-        return fraction_after(job.submitted_at) - fraction_after(max(job.since, job.submitted_at)), fraction_after(
-            job.since
-        )
+        preparing_fraction = fraction_after(job.submitted_at) - fraction_after(max(job.since, job.submitted_at))
+        return preparing_fraction, fraction_after(job.since)
     return 0.0, 1.0 - fraction_after(job.since)
 
 
-def _total_bytes(planes: BytesByPlane) -> float:
-    return float(min(planes.with_control, MAX_SAFE_INTEGER))
+def _total_bytes(traffic: BytesByPlane) -> float:
+    return float(min(traffic.with_control, MAX_SAFE_INTEGER))
 
 
 def _is_same_worker(old: EnergyReading, new: EnergyReading) -> bool:
@@ -225,9 +230,8 @@ def _growth(old: Mapping[str, float], new: Mapping[str, float], is_same_process:
 def _shares_by_use(source: str, old: EnergyReading, new: EnergyReading) -> dict[str, float]:
     """Return each use's fraction of this source's energy. If the agent reports no uses, all of it is UNKNOWN_USE."""
     growth = _growth(old.joules_by_use, new.joules_by_use, old.process == new.process)
-    return _normalise({use: growth[name] for name, use in _COUNTERS[source].items() if name in growth}) or {
-        UNKNOWN_USE: 1.0
-    }
+    growth_by_use = {use: growth[name] for name, use in _USE_OF_COUNTER[source].items() if name in growth}
+    return _normalise(growth_by_use) or {UNKNOWN_USE: 1.0}
 
 
 def _normalise(parts: Mapping[str, float]) -> dict[str, float]:

@@ -54,7 +54,8 @@ class HeartbeatHandler:
     """Applies a heartbeat to its node, and each worker's report in it to that worker's job."""
 
     def __init__(self, fleet_state: FleetState, watchdog: Watchdog) -> None:
-        self._fleet_state, self._watchdog = fleet_state, watchdog
+        self._fleet_state = fleet_state
+        self._watchdog = watchdog
         self._rate_limit = RateLimit(MAX_LOG_LINE_BURST, 1.0 / LOG_LINE_REFILL_S)
 
     def on_heartbeat(self, now: float, heartbeat: Heartbeat) -> Node | None:
@@ -62,11 +63,9 @@ class HeartbeatHandler:
         fleet_state = self._fleet_state
         job_table, node_table = fleet_state.job_table, fleet_state.node_table
         known_node = node_table.get(heartbeat.node)
-        old_flags = (
-            (known_node.online, known_node.awaits_heartbeat, known_node.said_goodbye)
-            if known_node
-            else (False, True, False)
-        )
+        was_online = known_node.online if known_node else False
+        is_first_on_connection = known_node.awaits_heartbeat if known_node else True
+        had_said_goodbye = known_node.said_goodbye if known_node else False
         old_process = known_node.totals.process if known_node else ""
         last_heartbeat_at = known_node.last_heartbeat_at if known_node else 0.0
         node = node_table.on_heartbeat(now, heartbeat)
@@ -74,7 +73,8 @@ class HeartbeatHandler:
             return None
         heartbeat = self._drop_obsolete_workers(node, heartbeat)
         fleet_state.desired_state.record_stored_tables(node, heartbeat.retained_jobs)
-        old_workers, node.workers = node.workers, {worker.job: worker for worker in heartbeat.workers}
+        old_workers = node.workers
+        node.workers = {worker.job: worker for worker in heartbeat.workers}
         entries = [
             entry
             for name in node.workers
@@ -82,7 +82,7 @@ class HeartbeatHandler:
         ]
         placed = [entry for entry in entries if entry.job.state in PLACED_STATES]
         paused = [entry for entry in entries if entry.job.state not in (*PLACED_STATES, *ENDED_STATES)]
-        if old_flags[1] or old_workers.keys() != node.workers.keys():
+        if is_first_on_connection or old_workers.keys() != node.workers.keys():
             forget_readings(job_table.jobs, heartbeat)
         # 0 means that there has been no heartbeat since the coordinator started.
         last_heartbeat_at = last_heartbeat_at or min((entry.job.submitted_at for entry in placed), default=now)
@@ -109,9 +109,9 @@ class HeartbeatHandler:
             self._on_paused_job_report(now, entry, node, node.workers[entry.job.id])
         for entry in ended:
             self._on_ended_job_report(now, entry, node, node.workers[entry.job.id], entry.job.id in ending)
-        if old_flags != (True, False, node.said_goodbye):
+        if not was_online or is_first_on_connection or had_said_goodbye != node.said_goodbye:
             self._watchdog.on_node_changed(now, node)
-        if node.said_goodbye and not old_flags[2]:
+        if node.said_goodbye and not had_said_goodbye:
             node.leaving_since = now
             fleet_state.desired_state.mark_changed(node.node)
         for name in old_workers.keys() - node.workers.keys():
@@ -152,11 +152,10 @@ class HeartbeatHandler:
         ]
         if len(workers) < len(heartbeat.workers):
             return replace(heartbeat, workers=tuple(workers))
-        if (
-            node.removed_jobs
-            and node.last_desired_content is not None
-            and node.confirmed_desired_number == node.desired_number
-        ):
+        has_applied_desired = (
+            node.last_desired_content is not None and node.confirmed_desired_number == node.desired_number
+        )
+        if node.removed_jobs and has_applied_desired:
             node.removed_jobs = {}
             self._fleet_state.effects.write(node.row())
         return heartbeat
@@ -177,11 +176,13 @@ class HeartbeatHandler:
             record_checkpoints(entry, node.node, None, worker)
         root = entry.assignments.get(entry.job.root)
         for state in worker.tasks:
-            if root is not None and (root.task, root.live_since_view, root.last_instance) == (
-                state.task,
-                state.since_view,
-                (node.node, worker.incarnation),
-            ):
+            is_last_root_instance = (
+                root is not None
+                and root.task == state.task
+                and root.live_since_view == state.since_view
+                and root.last_instance == (node.node, worker.incarnation)
+            )
+            if is_last_root_instance:
                 self._on_root_report(now, entry, state)
 
     def _on_root_report(self, now: float, entry: JobEntry, state: TaskState) -> None:
@@ -189,7 +190,8 @@ class HeartbeatHandler:
 
         The root reports only checkpointed rounds, so a later round in the history was lost and is not in its model.
         """
-        newest, last_checkpoint = entry.history.newest_round, max([0, *state.checkpoint_labels])
+        newest = entry.history.newest_round
+        last_checkpoint = max([0, *state.checkpoint_labels])
         if state.checkpoint_labels and last_checkpoint < newest:
             self._fleet_state.effects.write(*entry.history.truncate_after(last_checkpoint))
             start = f"resumes after round {last_checkpoint}" if last_checkpoint else "restarts from scratch"
@@ -206,19 +208,17 @@ class HeartbeatHandler:
         self, now: float, entry: JobEntry, node: Node, old: WorkerState | None, new: WorkerState
     ) -> None:
         """Apply a worker's report to a job that is placed on nodes. `old` is the previous report from that node."""
-        job, fleet_state = entry.job, self._fleet_state
+        job = entry.job
+        fleet_state = self._fleet_state
         self._record_counters(now, entry, node.node, new)
         if fleet_state.desired_state.lacks_assignment(job, node.node):
             return
         job.max_incarnations[node.node] = max(job.max_incarnations.get(node.node, 0), new.incarnation)
-        newest_incarnation = max(
-            (
-                assignment.last_instance[1]
-                for assignment in job.assignment_index.involving(node.node)
-                if assignment.last_instance[0] == node.node
-            ),
-            default=0,
-        )
+        newest_incarnation = 0
+        for node_assignment in job.assignment_index.involving(node.node):
+            last_node, last_incarnation = node_assignment.last_instance
+            if last_node == node.node and last_incarnation > newest_incarnation:
+                newest_incarnation = last_incarnation
         # Incarnation 0 means that this agent has not started a worker yet.
         if 0 < new.incarnation < newest_incarnation and not job.is_stale(node.node, new.incarnation):
             job.stale_incarnations[node.node] = new.incarnation
@@ -245,11 +245,14 @@ class HeartbeatHandler:
             record_checkpoints(entry, node.node, old if old is not None and old.phase == READY else None, new)
         for state in new.tasks:
             assignment = entry.assignments.get(state.task) if state.since_view else None
-            if assignment is None or (assignment.node, assignment.live_since_view, assignment.incarnation) != (
-                node.node,
-                state.since_view,
-                new.incarnation,
-            ):
+            if assignment is None:
+                continue
+            is_current_instance = (
+                assignment.node == node.node
+                and assignment.live_since_view == state.since_view
+                and assignment.incarnation == new.incarnation
+            )
+            if not is_current_instance:
                 continue
             if assignment.checkpoint_source and not assignment.checkpoint_fetched:
                 # The task runs, so the node that supplied its checkpoint may leave.
@@ -262,41 +265,30 @@ class HeartbeatHandler:
                 self._on_root_report(now, entry, state)
                 if len(state.history) > MAX_UNACKNOWLEDGED_ROUNDS:
                     fleet_state.desired_state.mark_changed(node.node, force=True)
-            if (
-                state.task == job.root
-                and state.finished
-                and not (state.busy or state.reason)
-                and job.state == RUNNING
-                and new.view >= job.view
-            ):
+            root_has_delivered = state.task == job.root and state.finished and not (state.busy or state.reason)
+            if root_has_delivered and job.state == RUNNING and new.view >= job.view:
                 fleet_state.raise_view(
                     now, job, f"an earlier coordinator had the result; {state.task} delivers it again"
                 )
-            if (
-                state.finished
-                and state.reason
-                and job.state == RUNNING
-                and (assignment.movable or not self._tolerate_task_failure(now, entry, assignment, state.reason))
-            ):
-                fleet_state.end_job(
-                    now,
-                    job,
-                    job.final_state(state.reason),
-                    f"{state.task} on {node.node}: {add_node_names(state.reason, job.owners)}",
-                )
+            if state.finished and state.reason and job.state == RUNNING:
+                # The failure of a movable task, one without data such as a server, always ends the job.
+                if not assignment.movable and self._tolerate_task_failure(now, entry, assignment, state.reason):
+                    continue
+                reason = f"{state.task} on {node.node}: {add_node_names(state.reason, job.owners)}"
+                fleet_state.end_job(now, job, job.final_state(state.reason), reason)
         if node.leaving:
             fleet_state.schedule_reconcile(now, job, node.node)
         enforce_budgets(now, entry, fleet_state, node.node)
 
     def _is_participant(self, entry: JobEntry, node: Node) -> bool:
         """Whether the node should run the job or has run it. Reports about the job from other nodes are ignored."""
-        return self._fleet_state.desired_state.should_run(node.node, entry.job.id) or entry.worker_counters.has_node(
-            node.node
-        )
+        should_run = self._fleet_state.desired_state.should_run(node.node, entry.job.id)
+        return should_run or entry.worker_counters.has_node(node.node)
 
     def _record_counters(self, now: float, entry: JobEntry, node: str, worker: WorkerState) -> None:
         """Record a worker's privacy spending and warnings, and its counters if they are plausible."""
-        entry.has_unsaved_reports, counters = True, flatten_counters(worker)
+        entry.has_unsaved_reports = True
+        counters = flatten_counters(worker)
         if worker.epsilon_spent:
             entry.job.epsilon_spent = max(entry.job.epsilon_spent or 0.0, worker.epsilon_spent)
         record_noise(entry, worker)

@@ -39,7 +39,8 @@ class LogRelay:
     """The open queries. `nonce` identifies this process in their ids, and `effects` queues the messages to nodes."""
 
     def __init__(self, nonce: str, effects: EffectQueue) -> None:
-        self._nonce, self._effects = nonce, effects
+        self._nonce = nonce
+        self._effects = effects
         self._open_queries: dict[tuple[str, ReadWorkerLog], OpenQuery] = {}
         self._rate_limit = RateLimit(2 * QUERIES_PER_S, QUERIES_PER_S)
         self._query_count = 0
@@ -52,11 +53,11 @@ class LogRelay:
         open_query = self._open_queries.pop((user, request), None)
         if open_query is None or now > open_query.last_polled_at + ABANDONED_AFTER_S:
             self._query_count += 1
-            open_query = OpenQuery(
-                LogQuery(f"{self._nonce}-{self._query_count}", request.job, request.lines, request.after), now, now, now
-            )
+            query = LogQuery(f"{self._nonce}-{self._query_count}", request.job, request.lines, request.after)
+            open_query = OpenQuery(query, opened_at=now, last_polled_at=now, resend_at=now)
         if open_query.chunk is None:
-            self._open_queries[user, request], open_query.last_polled_at = open_query, now
+            self._open_queries[user, request] = open_query
+            open_query.last_polled_at = now
             if len(self._open_queries) > MAX_OPEN_QUERIES:
                 del self._open_queries[next(iter(self._open_queries))]
             if now >= open_query.resend_at and self._rate_limit.try_acquire(now, request.node):
@@ -67,8 +68,6 @@ class LogRelay:
     def on_chunk(self, chunk: LogChunk) -> None:
         """Store a chunk for its query. The caller has verified that `chunk.node` is the sender."""
         for (_, request), open_query in self._open_queries.items():
-            if (request.node, open_query.query.request_id) == (
-                chunk.node,
-                chunk.request_id,
-            ) and open_query.chunk is None:
+            answers_query = request.node == chunk.node and open_query.query.request_id == chunk.request_id
+            if answers_query and open_query.chunk is None:
                 open_query.chunk = chunk

@@ -49,17 +49,20 @@ class MissingUpdates(Struct, frozen=True):
 
 def record_faults(entry: JobEntry, node: str, worker: WorkerState) -> list[str]:
     """Record the op failures that a worker reports for its tasks with data, and return the reasons of the new ones."""
-    new_reasons, job, assignments = [], entry.job, entry.assignments
+    new_reasons = []
+    job = entry.job
+    assignments = entry.assignments
     for state in worker.tasks:
         key = f"{state.task}/{worker.incarnation}"
         if state.op_failure is None:
             job.faults.pop(key, None)
-        elif (
-            (assignment := assignments.get(state.task)) is not None and assignment.slot >= 0 and assignment.node == node
-        ):
+            continue
+        assignment = assignments.get(state.task)
+        if assignment is not None and assignment.slot >= 0 and assignment.node == node:
             if key not in job.faults:
                 new_reasons.append(state.op_failure.reason)
                 earlier = [other for other in job.faults if other.rpartition("/")[0] == state.task]
+                # Keep only the newest ones, with room for this one.
                 for other in earlier[: 1 - MAX_FAULTS_PER_TASK]:
                     del job.faults[other]
             job.faults[key] = state.op_failure
@@ -99,14 +102,18 @@ def find_missing_updates(entry: JobEntry) -> Iterator[MissingUpdates]:
     ]
     expected_by_slot = history.expected_rounds([assignment.slot for assignment in assignments])
     for assignment in assignments:
-        crashes, expected_rounds = job.worker_crashes.get(assignment.node), expected_by_slot[assignment.slot]
-        if (
-            crashes is not None
-            and crashes.count >= CRASH_LOOP_THRESHOLD
-            and (rounds := history.expected_rounds([assignment.slot], crashes.since_round)[assignment.slot]) > 0
-        ):
+        crashes = job.worker_crashes.get(assignment.node)
+        expected_rounds = expected_by_slot[assignment.slot]
+        crash_loop_rounds = 0
+        if crashes is not None and crashes.count >= CRASH_LOOP_THRESHOLD:
+            crash_loop_rounds = history.expected_rounds([assignment.slot], crashes.since_round)[assignment.slot]
+        if crashes is not None and crash_loop_rounds > 0:
             yield MissingUpdates(
-                assignment.node, rounds, expected_rounds, crashes.reason, never_contributed=not crashes.since_round
+                assignment.node,
+                crash_loop_rounds,
+                expected_rounds,
+                crashes.reason,
+                never_contributed=not crashes.since_round,
             )
         elif faults := faults_by_task.get(assignment.task):
             rounds = min(sum(fault.rounds for fault in faults), max(1, expected_rounds))
@@ -115,7 +122,7 @@ def find_missing_updates(entry: JobEntry) -> Iterator[MissingUpdates]:
                 rounds,
                 expected_rounds,
                 faults[-1].reason,
-                all(fault.never_succeeded for fault in faults) and rounds >= expected_rounds - 1,
+                never_contributed=all(fault.never_succeeded for fault in faults) and rounds >= expected_rounds - 1,
             )
         elif (rounds := silent_slots.get(assignment.slot, 0)) >= min(MIN_SILENT_ROUNDS, job.rounds):
             reason = assignment.left_reason or "its update came too late or was refused"
@@ -133,11 +140,11 @@ def missing_update_lines(entry: JobEntry) -> list[str]:
     """Return lines such as 'agent-2 contributed nothing in 4 of 4 rounds: …'. Nodes with the same text share a line."""
     problems: list[tuple[str, str]] = []
     for missing in find_missing_updates(entry):
-        rounds = (
-            f"{'the last ' if missing.in_latest_rounds else ''}{missing.missed_rounds} of "
-            f"{max(1, missing.expected_rounds)} rounds"
-        )
-        rounds += " in which it was expected" if missing.expected_rounds < entry.history.newest_round else ""
+        rounds = f"{missing.missed_rounds} of {max(1, missing.expected_rounds)} rounds"
+        if missing.in_latest_rounds:
+            rounds = f"the last {rounds}"
+        if missing.expected_rounds < entry.history.newest_round:
+            rounds += " in which it was expected"
         problems.append((missing.node, f"contributed nothing in {rounds}: {missing.reason}"))
     return [f"{format_list(list(group.nodes))} {group.text}" for group in group_similar(problems)]
 
@@ -149,9 +156,10 @@ def fail_if_quorum_missed(now: float, entry: JobEntry, fleet_state: FleetState) 
         return
     slots = len(job.roster)
     allowed_missing = max(0, slots - quorum_size(entry.file.stragglers.quorum, slots))
-    if (job.worker_crashes or len(job.faults) > allowed_missing) and sum(
-        missing.never_contributed for missing in find_missing_updates(entry)
-    ) > allowed_missing:
-        fleet_state.end_job(
-            now, job, FAILED, "; ".join([*([job.reason] if job.reason else []), *missing_update_lines(entry)])
-        )
+    if not job.worker_crashes and len(job.faults) <= allowed_missing:
+        return
+    never_contributed = sum(missing.never_contributed for missing in find_missing_updates(entry))
+    if never_contributed > allowed_missing:
+        reasons = [job.reason] if job.reason else []
+        reasons += missing_update_lines(entry)
+        fleet_state.end_job(now, job, FAILED, "; ".join(reasons))

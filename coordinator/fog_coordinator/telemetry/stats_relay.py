@@ -19,6 +19,8 @@ from fog_coordinator.state.nodes.node import Node
 
 MAX_OPEN_QUERIES: Final = 128
 """Beyond this number, the least recently polled query is dropped."""
+QUERIES_PER_S: Final = 4.0
+"""The rate of queries to one node, after a burst of twice as many."""
 RESEND_AFTER_S: Final = 2.0
 """The delay before a query is sent again. A node that is still computing confirms that each time."""
 ANSWER_TIMEOUT_S: Final = 10.0
@@ -41,12 +43,12 @@ class StatsRelay:
         self._effects = effects
         self._open_queries: dict[tuple[str, str, str], OpenStatsQuery] = {}
         """The open queries by user, node and query id."""
-        self._rate_limit = RateLimit(8.0, 4.0)
+        self._rate_limit = RateLimit(2 * QUERIES_PER_S, QUERIES_PER_S)
 
     def fetch(self, now: float, user: str, node: Node, request: StatsRequest) -> RelayedStats:
         """Return the node's answer, the reason why none will come, or an empty reply that means "poll again"."""
         key = (user, node.node, request.ticket)
-        open_query = self._open_queries.pop(key, None) or OpenStatsQuery(now, now)
+        open_query = self._open_queries.pop(key, None) or OpenStatsQuery(last_seen_at=now, resend_at=now)
         if open_query.answer is not None:
             return RelayedStats(answer=open_query.answer)
         if node.state == OFFLINE:
@@ -65,4 +67,5 @@ class StatsRelay:
         """Store a final answer, or note that the node is still computing. The caller has verified the sender."""
         for (_, node, request_id), open_query in self._open_queries.items():
             if (node, request_id) == (answer.node, answer.ticket) and open_query.answer is None:
-                open_query.last_seen_at, open_query.answer = now, answer if answer.is_final else None
+                open_query.last_seen_at = now
+                open_query.answer = answer if answer.is_final else None

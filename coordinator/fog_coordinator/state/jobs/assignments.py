@@ -43,7 +43,8 @@ class AssignmentIndex:
 
     def append(self, assignment: Assignment) -> None:
         """Add an assignment to the end of the list and to the index."""
-        self.by_task[assignment.task], self._positions[assignment.task] = assignment, len(self._assignments)
+        self.by_task[assignment.task] = assignment
+        self._positions[assignment.task] = len(self._assignments)
         self._assignments.append(assignment)
         if assignment.stateful:
             self.stateful.append(assignment)
@@ -66,10 +67,8 @@ class AssignmentIndex:
 
     def in_order(self, assignments: Iterable[Assignment]) -> Sequence[Assignment]:
         """Return the assignments in the order of the table, without duplicates."""
-        return [
-            self._assignments[position]
-            for position in sorted({self._positions[assignment.task] for assignment in assignments})
-        ]
+        positions = sorted({self._positions[assignment.task] for assignment in assignments})
+        return [self._assignments[position] for position in positions]
 
     @cached_property
     def owners(self) -> dict[str, str]:

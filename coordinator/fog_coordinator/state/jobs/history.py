@@ -67,7 +67,7 @@ def count_slot_occurrences(bitsets: Iterable[bytes], slots: Collection[int]) -> 
     table = b"".join(bits[:width].ljust(width, b"\0") for bits in bitsets if bits)
     low_bit_mask = int.from_bytes(b"\1" * (len(table) // width))
     columns = [int.from_bytes(table[offset::width]) for offset in range(width)]
-    return {slot: (columns[slot // 8] >> slot % 8 & low_bit_mask).bit_count() for slot in slots}
+    return {slot: ((columns[slot // 8] >> (slot % 8)) & low_bit_mask).bit_count() for slot in slots}
 
 
 class RoundHistory:
@@ -129,7 +129,8 @@ class RoundHistory:
         return rows
 
     def _put(self, closed_round: ClosedRound) -> None:
-        round_number, metrics = closed_round.record.round, closed_round.record.numbers
+        round_number = closed_round.record.round
+        metrics = closed_round.record.numbers
         if round_number in self.rounds:
             self._count_gains(self.rounds[round_number].record.numbers, -1)
         self._count_gains(metrics, 1)
@@ -147,12 +148,10 @@ class RoundHistory:
         """Add a round's gains to the totals if `sign` is 1, or take them out again if it is -1."""
         for slot, gain in metrics_by_slot(metrics, GAIN_PREFIX).items():
             if is_plausible(gain):
-                total, rounds, pooled = self.gains.get(slot, (0.0, 0, 0))
-                self.gains[slot] = (
-                    total + sign * gain,
-                    rounds + sign,
-                    pooled + sign * (f"{POOLED_PREFIX}{slot}" in metrics),
-                )
+                total, rounds, pooled_rounds = self.gains.get(slot, (0.0, 0, 0))
+                if f"{POOLED_PREFIX}{slot}" in metrics:
+                    pooled_rounds += sign
+                self.gains[slot] = (total + sign * gain, rounds + sign, pooled_rounds)
 
     def silent_slots(self, slots: Iterable[int]) -> dict[int, int]:
         """Return the slots that have gone silent, each with the number of latest consecutive rounds that lack its data.
@@ -160,11 +159,13 @@ class RoundHistory:
         A slot counts if those are more than half of the rounds for which it was sampled. The result is empty if the
         method does not report whose data a model includes.
         """
-        absent, missed = set(slots), Counter[int]()
+        absent = set(slots)
+        missed = Counter[int]()
         for round_number in sorted(self.rounds, reverse=True):
             if not absent:
                 break
-            if not (record := self.rounds[round_number].record).slots:
+            record = self.rounds[round_number].record
+            if not record.slots:
                 return {}
             absent = {slot for slot in absent if not Slots.in_bits(slot, record.slots)}
             missed.update(slot for slot in absent if not Slots.in_bits(slot, record.unchosen))
@@ -173,14 +174,12 @@ class RoundHistory:
 
     def expected_rounds(self, slots: Collection[int], after_round: int = 0) -> dict[int, int]:
         """Count, for each slot, the rounds after `after_round` in which client sampling did not leave it out."""
-        unsampled_counts = count_slot_occurrences(
-            (
-                closed_round.record.unchosen
-                for round_number, closed_round in self.rounds.items()
-                if round_number > after_round
-            ),
-            slots,
+        unsampled_bitsets = (
+            closed_round.record.unchosen
+            for round_number, closed_round in self.rounds.items()
+            if round_number > after_round
         )
+        unsampled_counts = count_slot_occurrences(unsampled_bitsets, slots)
         return {slot: self.newest_round - after_round - times for slot, times in unsampled_counts.items()}
 
     def rounds_after(self, round_number: int) -> list[ClosedRound]:

@@ -314,8 +314,10 @@ class Job(Struct, dict=True):
         self.torch_free_roles = method.light_roles(file)
         self.sample_receiving_roles = [role.name for role in method.roles if role.insight]
         self.shared_dataset = file.data.name if file.data.may_move_rows else ""
-        self.serves, self.root_role = method.serves, "" if method.serves else method.root
-        self.pinned_model = (model.name, model.version) if (model := registered_model(file)) is not None else None
+        self.serves = method.serves
+        self.root_role = "" if method.serves else method.root
+        model = registered_model(file)
+        self.pinned_model = (model.name, model.version) if model is not None else None
 
     def serving_bytes(self, node: str = "", memory: NodeMemory | None = None) -> int:
         """Return the memory that a serving worker needs, with room for two versions of the model during a switch.
@@ -326,14 +328,12 @@ class Job(Struct, dict=True):
         if (declared_mb := self.spec["resources"]["memory_mb"]) is not None:
             return int(declared_mb) * 1_000_000
         if self.serving is not None and not self.serving.is_cut:
-            return SERVING_WORKER_BYTES + self.serving.full_model_bytes(
-                memory or self.serving.memory.get(node, NodeMemory()), self.max_batch
-            )
+            node_memory = memory or self.serving.memory.get(node, NodeMemory())
+            return SERVING_WORKER_BYTES + self.serving.full_model_bytes(node_memory, self.max_batch)
         if self.serving is None or not (assignments := self.assignment_index.on_node(node)):
             return SERVING_WORKER_BYTES
-        return SERVING_WORKER_BYTES + 2 * self.serving.split_bytes(
-            assignments[0].task, is_entry=assignments[0].slot >= 0
-        )
+        one_version_bytes = self.serving.split_bytes(assignments[0].task, is_entry=assignments[0].slot >= 0)
+        return SERVING_WORKER_BYTES + 2 * one_version_bytes
 
     @property
     def max_batch(self) -> int:
@@ -357,11 +357,8 @@ class Job(Struct, dict=True):
     def model_versions(self) -> set[tuple[str, int]]:
         """Return the (name, version) of each model in the registry that the job needs until it ends."""
         if self.serving is not None:
-            versions = (
-                {self.serving.active.version}
-                if self.serving.rollout is None
-                else self.serving.rollout.needed_versions()
-            )
+            rollout = self.serving.rollout
+            versions = {self.serving.active.version} if rollout is None else rollout.needed_versions()
             return {(self.serving.model, number) for number in versions}
         return set() if self.pinned_model is None else {self.pinned_model}
 
@@ -374,10 +371,8 @@ class Job(Struct, dict=True):
 
         `roles` are those of the node's tasks. If it has none, the tasks for which it is the successor count.
         """
-        return all(
-            role in self.torch_free_roles
-            for role in roles or (assignment.role for assignment in self.assignments if assignment.successor == node)
-        )
+        roles_to_run = roles or (assignment.role for assignment in self.assignments if assignment.successor == node)
+        return all(role in self.torch_free_roles for role in roles_to_run)
 
     def is_stale(self, node: str, incarnation: int) -> bool:
         """Whether this incarnation of a node's worker must be replaced."""
@@ -441,9 +436,8 @@ class Job(Struct, dict=True):
             for assignment in self.assignments
             if assignment.checkpoint_source
         }
-        others = sorted(
-            {*checkpoint_sources.values(), *self.replica_holders.values(), *self.published_ingress} - task_nodes
-        )
+        named_nodes = {*checkpoint_sources.values(), *self.replica_holders.values(), *self.published_ingress}
+        nodes_without_task = sorted(named_nodes - task_nodes)
         return Placement(
             job=self.id,
             view=self.view,
@@ -451,7 +445,7 @@ class Job(Struct, dict=True):
             tasks=tuple(assignment.peer() for assignment in self.assignments),
             buddies=dict(self.replica_holders),
             fetch=checkpoint_sources,
-            places={node: locations[node] for node in others if node in locations},
+            places={node: locations[node] for node in nodes_without_task if node in locations},
             stop=self.stop_reason,
             ingress=dict(self.published_ingress),
             terms=dict(self.row_terms),
@@ -475,15 +469,13 @@ class Job(Struct, dict=True):
 
     def involves(self, node: str) -> bool:
         """Whether the node is one of the participants."""
-        return self.state in PLACED_STATES and any(
-            node
-            in (
-                assignment.node,
-                assignment.successor,
-                "" if assignment.checkpoint_fetched else assignment.checkpoint_source,
-            )
-            for assignment in self.assignment_index.involving(node)
-        )
+        if self.state not in PLACED_STATES:
+            return False
+        for assignment in self.assignment_index.involving(node):
+            pending_source = "" if assignment.checkpoint_fetched else assignment.checkpoint_source
+            if node in (assignment.node, assignment.successor, pending_source):
+                return True
+        return False
 
     def sent_bytes(self) -> BytesByPlane:
         """Return the bytes that the job's workers have sent, by plane (kind of traffic, such as broadcasts)."""

@@ -70,10 +70,9 @@ class NodeMessageLog:
                 count_suffix = f" ({max_count} times)"
             else:
                 count_suffix = f" (up to {max_count} times each)"
-            if row := self._log.amend(
-                line.line_number,
-                f"{prefix.format(format_list(list(line.report_counts)))}{count_suffix}: {line.similar.text}",
-            ):
+            nodes = format_list(list(line.report_counts))
+            merged_text = f"{prefix.format(nodes)}{count_suffix}: {line.similar.text}"
+            if row := self._log.amend(line.line_number, merged_text):
                 return row
         row = self._log.add(now, f"{prefix.format(node)}: {text}")
         self._open_lines.pop(key, None)
@@ -165,18 +164,15 @@ class JobEntry:
 
     def rows(self) -> list[JournalRow]:
         """Return the journal rows of the job, its counters and its changed usage, to be written in one transaction."""
-        self.persisted_counters, self.has_unsaved_reports = self._snapshot_counters(), False
+        self.persisted_counters = self._snapshot_counters()
+        self.has_unsaved_reports = False
         return [self.job.row(), self.worker_counters.row(self.job.id), *self.usage.take_changed_rows()]
 
     def _snapshot_counters(self) -> JobCounters:
-        requests = (
-            {
-                node: self.worker_counters.node_total(node, REQUESTS_COUNTER) or 0.0
-                for node in self.worker_counters.nodes()
-            }
-            if self.job.serves
-            else {}
-        )
+        requests: dict[str, float] = {}
+        if self.job.serves:
+            for node in self.worker_counters.nodes():
+                requests[node] = self.worker_counters.node_total(node, REQUESTS_COUNTER) or 0.0
         return JobCounters(
             self.job.sent_bytes(),
             self.job.ideal_bytes(),
@@ -200,7 +196,8 @@ class JobEntry:
         self.unsettled_assignments = self.indexed_state = None
 
     def replace_spec(self, spec: dict[str, Any]) -> None:
-        self.job.spec, self._parsed = spec, None
+        self.job.spec = spec
+        self._parsed = None
 
     def _parse(self) -> tuple[JobFile, Method]:
         if self._parsed is None:
@@ -299,10 +296,10 @@ class JobTable:
         return [JournalRow(table, (name,), None) for table in ("jobs", "rounds", "log", "counts", "usage")]
 
     def _load(self, tables: JournalTables) -> None:
-        counters_row = {str(name): body for (name, *_), body in tables.get("counts", [])}
+        counters_rows = {str(name): body for (name, *_), body in tables.get("counts", [])}
         for _, body in tables.get("jobs", []):
             job = decode_job(body)
-            entry = self._entries[job.id] = JobEntry(job, self._check_job, counters_row.get(job.id))
+            entry = self._entries[job.id] = JobEntry(job, self._check_job, counters_rows.get(job.id))
             if job.state not in ENDED_STATES:
                 # Rows written by version 0.1 lack `max_incarnations`, and the fields that follow from the job file.
                 job.record_incarnations()

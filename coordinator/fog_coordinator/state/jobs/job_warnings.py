@@ -24,11 +24,14 @@ MAX_TEXTS: Final = 64
 def record_warnings(job: Job, node: str, texts: Iterable[str]) -> list[str]:
     """Keep a node's warnings with the job, and return those that the node had not reported before."""
     new_warnings = []
-    for text in (printable(each, MAX_LENGTH) for each in texts):
-        reported = [each for each, nodes in job.warnings.items() if node in nodes]
+    for raw_text in texts:
+        text = printable(raw_text, MAX_LENGTH)
+        reported = [warning for warning, nodes in job.warnings.items() if node in nodes]
         if not text or text in reported or len(reported) >= MAX_PER_NODE:
             continue
-        similar = [each for each in job.warnings if mask_paths_and_numbers(each) == mask_paths_and_numbers(text)]
+        similar = [
+            warning for warning in job.warnings if mask_paths_and_numbers(warning) == mask_paths_and_numbers(text)
+        ]
         stored_text = similar[0] if text not in similar and len(similar) >= MAX_SIMILAR else text
         if stored_text not in reported and (similar or len(job.warnings) < MAX_TEXTS):
             job.warnings.setdefault(stored_text, []).append(node)

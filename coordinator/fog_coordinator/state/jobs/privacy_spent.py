@@ -33,17 +33,18 @@ def job_privacy(entry: JobEntry, closed_rounds: int = 0) -> JobPrivacy | UnsetTy
     job = entry.job
     if not (job.spec.get("privacy") or {}).keys() & {"secure_aggregation", "dp"}:
         return UNSET
-    file, secure = entry.file, bool(entry.file.privacy.secure)
+    file = entry.file
+    secure = bool(file.privacy.secure)
     if not (dp := file.privacy.dp):
         return JobPrivacy(secure, simulated=bool(job.simulated)) if secure else UNSET
     spent = min(dp.epsilon, job.epsilon_spent or 0.0)
-    in_every_round = file.participation is None and file.rounds is None
+    all_nodes_in_every_round = file.participation is None and file.rounds is None
     # The result may overtake the nodes' last reports, so a job that has run all rounds may have spent its full limit.
-    if max(closed_rounds, entry.history.newest_round) >= job.rounds and (in_every_round or not spent):
+    has_run_all_rounds = max(closed_rounds, entry.history.newest_round) >= job.rounds
+    if has_run_all_rounds and (all_nodes_in_every_round or not spent):
         spent = dp.epsilon
-    privacy = JobPrivacy(
-        secure, dp.unit, dp.epsilon, spent, dp.delta, file.data.name if file.data.local else "", bool(job.simulated)
-    )
+    protected_dataset = file.data.name if file.data.local else ""
+    privacy = JobPrivacy(secure, dp.unit, dp.epsilon, spent, dp.delta, protected_dataset, bool(job.simulated))
     return with_lineage(privacy, lineage_account(entry, privacy)) if job.inherited_privacy else privacy
 
 
@@ -85,9 +86,9 @@ def lineage_account(entry: JobEntry, privacy: JobPrivacy | UnsetType) -> Lineage
     this coordinator never heard from.
     """
     job = entry.job
-    return combine_accounts(
-        job.inherited_privacy or LineageAccount(), single_job_account(privacy, UNSET if job.adopted else job.rdp)
-    )
+    ancestors_account = job.inherited_privacy or LineageAccount()
+    trusted_rdp = UNSET if job.adopted else job.rdp
+    return combine_accounts(ancestors_account, single_job_account(privacy, trusted_rdp))
 
 
 def with_lineage(privacy: JobPrivacy, account: LineageAccount) -> JobPrivacy:

@@ -35,9 +35,9 @@ def failed_versions(job: Job, node: Node) -> dict[int, str]:
     if (state := serving_state(job, node)) is None or job.serving is None:
         return {}
     failed_files = {
-        each.file: each.text
-        for each in node.workers[job.id].fetching
-        if each.reason and each.failures >= MAX_FETCH_FAILURES
+        download.file: download.text
+        for download in node.workers[job.id].fetching
+        if download.reason and download.failures >= MAX_FETCH_FAILURES
     }
     served_versions = job.serving.all_versions if failed_files else ()
     return state.failed_versions | {
@@ -55,10 +55,11 @@ def failed_on_helpers(job: Job, node: Node, state: ServingState) -> dict[int, st
     """
     if (serving := job.serving) is None or serving.split_state is None:
         return {}
-    cuts = serving.split_state.entries.get(job.assignment_index.on_node(node.node)[0].task)
-    choices = {} if cuts is None else cuts.versions
+    entry_task = job.assignment_index.on_node(node.node)[0].task
+    cuts = serving.split_state.entries.get(entry_task)
+    chain_choices = {} if cuts is None else cuts.versions
     return {
-        version: each.reason
-        for version, each in choices.items()
-        if each.failed_attempt == serving.attempt and version not in state.loaded_versions
+        version: choice.reason
+        for version, choice in chain_choices.items()
+        if choice.failed_attempt == serving.attempt and version not in state.loaded_versions
     }

@@ -69,7 +69,8 @@ class TrafficMeters:
         """
         names = [name for name in self._meter_names.get(node, ()) if not name.endswith("/0")]
         while len(names) >= MAX_METERS_PER_NODE:
-            oldest, merged = self._meters.pop(names.pop(0)), self._meters.setdefault(f"{node}/0", SentMeter())
+            oldest = self._meters.pop(names.pop(0))
+            merged = self._meters.setdefault(f"{node}/0", SentMeter())
             merged.sent = merged.sent + oldest.sent
             merged.ideal_bytes = min(MAX_SAFE_INTEGER, merged.ideal_bytes + oldest.ideal_bytes)
         return names
@@ -134,14 +135,16 @@ class RoundUsage:
             self._pages[page] = row.spans
             self._spans |= {(span.first, span.last): (page, span) for span in row.spans}
         else:
-            self._cursors, self.joules = row.cursors, row.joules
+            self._cursors = row.cursors
+            self.joules = row.joules
 
     def update(self, node: str, worker: WorkerState, closed_rounds: int) -> None:
         """Count the new snapshots in a worker's report. One that is repeated or late changes nothing.
 
         `closed_rounds` is the number of rounds in the job's history, which limits the number of spans.
         """
-        usage, cursor = worker.usage, self._cursors.get(node)
+        usage = worker.usage
+        cursor = self._cursors.get(node)
         if not usage.snapshots or (cursor is not None and worker.incarnation < cursor.incarnation):
             return
         if cursor is None or worker.incarnation > cursor.incarnation:
@@ -149,22 +152,24 @@ class RoundUsage:
             cursor = self._cursors[node] = UsageCursor(worker.incarnation, 0, UsageSnapshot(first_round, 0, 0.0))
         for snapshot_number, snapshot in enumerate(usage.snapshots, usage.first_index):
             previous = cursor.snapshot
-            if not (
+            follows_previous = (
                 cursor.snapshot_number <= snapshot_number <= MAX_SAFE_INTEGER
                 and previous.sent_bytes <= snapshot.sent_bytes <= worker.sent.payload
                 and previous.joules <= snapshot.joules
-            ):
+            )
+            if not follows_previous:
                 continue
-            since_round = (
-                previous.round if snapshot_number == usage.first_index > cursor.snapshot_number else snapshot.round
-            )
-            span = self._span_to_update(
-                max(1, min(since_round, snapshot.round)), max(1, since_round, snapshot.round), closed_rounds
-            )
+            # After a lost report, the growth belongs to all rounds since the previous snapshot.
+            follows_lost_report = snapshot_number == usage.first_index and snapshot_number > cursor.snapshot_number
+            since_round = previous.round if follows_lost_report else snapshot.round
+            first = max(1, min(since_round, snapshot.round))
+            last = max(1, since_round, snapshot.round)
+            span = self._span_to_update(first, last, closed_rounds)
             if span is not None:
                 span.sent_bytes = min(MAX_SAFE_INTEGER, span.sent_bytes + snapshot.sent_bytes - previous.sent_bytes)
                 span.joules = min(MAX_SAFE_INTEGER, span.joules + snapshot.joules - previous.joules)
-            cursor.snapshot_number, cursor.snapshot = snapshot_number, snapshot
+            cursor.snapshot_number = snapshot_number
+            cursor.snapshot = snapshot
         training_j = max(cursor.training_j, usage.training_j, cursor.snapshot.joules)
         self.joules = min(MAX_SAFE_INTEGER, self.joules + training_j - cursor.training_j)
         cursor.training_j = training_j

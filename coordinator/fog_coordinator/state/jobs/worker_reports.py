@@ -67,10 +67,10 @@ def record_checkpoints(entry: JobEntry, node: str, old: WorkerState | None, new:
     A node is believed only about tasks that it runs or ran, whose replicas it is assigned to hold, or whose checkpoints
     it is known to have. An invented label could otherwise lure a task to a checkpoint that does not exist.
     """
-    job, new_labels = entry.job, _checkpoint_labels(new)
-    lost_tasks = (
-        _checkpoint_labels(old).keys() if old is not None else job.checkpointed_tasks.get(node, set())
-    ) - new_labels.keys()
+    job = entry.job
+    new_labels = _checkpoint_labels(new)
+    old_tasks = _checkpoint_labels(old).keys() if old is not None else job.checkpointed_tasks.get(node, set())
+    lost_tasks = old_tasks - new_labels.keys()
     for task in sorted(lost_tasks):
         job.checkpoints.get(task, {}).pop(node, None)
     for task, labels in new_labels.items():
@@ -83,15 +83,13 @@ def record_checkpoints(entry: JobEntry, node: str, old: WorkerState | None, new:
 
 
 def _may_hold_checkpoint(entry: JobEntry, node: str, task: str) -> bool:
-    job, assignment = entry.job, entry.assignments.get(task)
+    job = entry.job
+    assignment = entry.assignments.get(task)
     if assignment is None:
         return False
-    return node in (
-        assignment.node,
-        assignment.checkpoint_source,
-        assignment.last_instance[0],
-        job.replica_holders.get(task),
-    ) or node in job.checkpoints.get(task, {})
+    last_node, _ = assignment.last_instance
+    expected_holders = (assignment.node, assignment.checkpoint_source, last_node, job.replica_holders.get(task))
+    return node in expected_holders or node in job.checkpoints.get(task, {})
 
 
 def are_counters_plausible(
@@ -105,6 +103,7 @@ def are_counters_plausible(
     last_values, updated_at = entry.worker_counters.last_values(node, str(worker.incarnation))
     max_growth = MAX_COUNTER_GROWTH_PER_S * (now - (updated_at or entry.job.submitted_at) + 1.0)
     meter = entry.job.meters.get(f"{node}/{worker.incarnation}")
+    # Ideal bytes are those of the tensors alone, without headers and retransmissions.
     sent, ideal = (meter.sent.with_control, meter.ideal_bytes) if meter is not None else (0, 0)
     growths = [value - last_values.get(name, 0.0) for name, value in counters.items() if value > max_growth]
     return max(worker.sent.with_control - sent, worker.ideal_bytes - ideal, *growths) <= max_growth
@@ -123,7 +122,8 @@ def drop_non_finite_metrics(job: Job, records: Iterable[RoundRecord]) -> tuple[t
 
     The first such value of each metric is also added to the job's problems.
     """
-    finite_records, lines = [], []
+    finite_records = []
+    lines = []
     for record in records:
         metrics = {name: value for name, value in record.numbers.items() if isfinite(value)}
         # Breakdowns (a metric's values for single nodes' data) follow from the other metrics, so they get no line.

@@ -218,16 +218,18 @@ class Node(Struct):
         """Return a sentence for an operator about each problem of the node, its configuration or its broker."""
         if self.revoked:
             return []
-        problems, profile, record, tier = [], self.profile, self.record, self.announced_location[0]
+        problems = []
+        profile = self.profile
+        record = self.record
+        tier, _ = self.announced_location
         if self.exclusion_reason:
             lacks_record = record is None and self.exclusion_reason != version_mismatch(
                 profile.version, profile.oldest_peer
             )
-            remedy = (
-                f"; if it is yours: fogctl node set {self.node} --tier {tier or profile.tier} --site {profile.site}"
-                if lacks_record
-                else ""
-            )
+            remedy = ""
+            if lacks_record:
+                command = f"fogctl node set {self.node} --tier {tier or profile.tier} --site {profile.site}"
+                remedy = f"; if it is yours: {command}"
             problems.append(f"gets nothing to run: {self.exclusion_reason}{remedy}")
         if record is not None and tier not in ("", record.tier):
             remedy = "correct the wrong one (agent.yaml, `fogctl node set`)"
@@ -249,7 +251,8 @@ class Node(Struct):
 
     def record_restart(self, now: float) -> None:
         """Record that a task of a running job has restarted here."""
-        self.restart_score, self.last_restart_at = self._decayed_restart_score(now) + 1.0, now
+        self.restart_score = self._decayed_restart_score(now) + 1.0
+        self.last_restart_at = now
 
     def is_flapping(self, now: float) -> bool:
         """Whether the node's tasks have restarted so often that the next restart must wait.
@@ -277,7 +280,8 @@ class Node(Struct):
 
     def row(self) -> JournalRow:
         """Return the node's journal row, and remember its counters as persisted."""
-        self.persisted_message_at, self.persisted_totals = self.last_message_at, dict(self.totals.sums())
+        self.persisted_message_at = self.last_message_at
+        self.persisted_totals = dict(self.totals.sums())
         row = NodeRow(
             self.node, self.profile, self.drain, self.totals, self.last_message_at, self.removed_jobs, self.metered
         )

@@ -48,7 +48,8 @@ class NodeTable:
         slow_offline_after_s: float = 0.0,
     ) -> None:
         """Load the nodes from the journal's encoded `rows`. `keys` are their enrolled public keys."""
-        self.offline_after_s, self._slow_offline_after_s = offline_after_s, max(offline_after_s, slow_offline_after_s)
+        self.offline_after_s = offline_after_s
+        self._slow_offline_after_s = max(offline_after_s, slow_offline_after_s)
         self._credentials = credentials
         self.seals_jobs = credentials.seals_jobs
         """Whether new jobs are encrypted end to end, so that their nodes need certificates."""
@@ -136,7 +137,8 @@ class NodeTable:
 
     def on_announce(self, now: float, announce: Announce) -> tuple[Node, bool]:
         """Apply an announcement, and return the node and whether its profile has changed."""
-        node, old_profile = self._nodes.get(announce.node), None
+        node = self._nodes.get(announce.node)
+        old_profile = None
         if node is None:
             node = self._nodes[announce.node] = Node(announce.node, announce.profile)
             self._by_name = None
@@ -169,7 +171,10 @@ class NodeTable:
     def mark_revoked(self, now: float, node: Node) -> None:
         """Mark a revoked node as offline for good."""
         self._set_offline(now, node, REVOKED, now)
-        node.nonce, node.workers, node.drain, node.exclusion_reason = "", {}, False, REVOKED
+        node.nonce = ""
+        node.workers = {}
+        node.drain = False
+        node.exclusion_reason = REVOKED
 
     def remove(self, name: str) -> list[JournalRow]:
         """Forget a node and its record, and return the rows that remove them from the journal."""
@@ -183,7 +188,7 @@ class NodeTable:
         """Set the node's profile, overridden by its record, and check its version, site and certificate."""
         record = node.record = self.records.get(node.node)
         node.operator_labels = self.records.labels(node.node)
-        site = node.announced_location[1]
+        _, site = node.announced_location
         node.exclusion_reason = self.records.exclusion_reason(node.node) or version_mismatch(
             profile.version, profile.oldest_peer
         )
@@ -196,12 +201,11 @@ class NodeTable:
                 node.exclusion_reason = f"{site_problem}: correct the wrong one (agent.yaml, `fogctl node set`)"
         if node.certificate_holder is None or profile.certificate != node.profile.certificate:
             certificate_holder = self._credentials.verify_certificate(profile.certificate, node.node, "node")
-            node.certificate_holder = (
-                certificate_holder
-                if certificate_holder is not None
-                and self.public_keys.get(node.node) in (None, certificate_holder.public_key)
-                else None
-            )
+            enrolled_key = self.public_keys.get(node.node)
+            if certificate_holder is not None and enrolled_key in (None, certificate_holder.public_key):
+                node.certificate_holder = certificate_holder
+            else:
+                node.certificate_holder = None
         node.profile = clamp_to_plausible(profile)
 
     def on_heartbeat(self, now: float, heartbeat: Heartbeat) -> Node | None:
@@ -218,7 +222,8 @@ class NodeTable:
             self._by_last_seen[node.slow_heartbeats].pop(node.node, None)
             node.slow_heartbeats = not node.slow_heartbeats
         self._set_online(now, node)
-        node.awaits_heartbeat, node.link = False, heartbeat.link or None
+        node.awaits_heartbeat = False
+        node.link = heartbeat.link or None
         if node.link is not None:
             node.outages.on_report(now, node.link, self.listening_since)
         node.uptime_s = heartbeat.uptime_s
@@ -227,7 +232,8 @@ class NodeTable:
         self._dirty_nodes[node.node] = node
         node.confirmed_desired_number = heartbeat.desired_number
         node.said_goodbye = heartbeat.draining
-        node.gauges, node.counters = heartbeat.gauges, heartbeat.counters
+        node.gauges = heartbeat.gauges
+        node.counters = heartbeat.counters
         node.totals.update(heartbeat.nonce, {"carbon_g": heartbeat.gauges.get("carbon_g", 0.0), **heartbeat.counters})
         return node
 
@@ -263,11 +269,10 @@ class NodeTable:
             for node in takewhile(lambda node: now > self.offline_deadline(node), nodes.values())
         ]
         for node in expired:
-            reason = (
-                f"no heartbeat for {self._timeout_s(node):.0f} s"
-                if node.state == ONLINE
-                else "not seen since the coordinator started"
-            )
+            if node.state == ONLINE:
+                reason = f"no heartbeat for {self._timeout_s(node):.0f} s"
+            else:
+                reason = "not seen since the coordinator started"
             self._set_offline(now, node, reason, node.silent_since)
         return sorted(expired, key=lambda node: node.node)
 
@@ -286,14 +291,19 @@ class NodeTable:
         self._by_last_seen[node.slow_heartbeats][node.node] = node
         self._by_last_seen[node.slow_heartbeats].move_to_end(node.node)
         if node.state != ONLINE:
-            node.state, node.since, node.reason = ONLINE, now, ""
+            node.state = ONLINE
+            node.since = now
+            node.reason = ""
             if node.awaits_heartbeat:
                 node.last_desired_content = None
 
     def _set_offline(self, now: float, node: Node, reason: str, gone_at: float) -> None:
         if node.link is not None:
             node.outages.on_offline(node.link, node.workers.values())
-        node.state, node.since, node.reason, node.gone_at = OFFLINE, now, reason, gone_at
+        node.state = OFFLINE
+        node.since = now
+        node.reason = reason
+        node.gone_at = gone_at
         self._by_last_seen[node.slow_heartbeats].pop(node.node, None)
         node.last_desired_content = None
         node.awaits_heartbeat = True

@@ -86,7 +86,8 @@ class OperatorRecords:
         return "no operator has admitted it (`fogctl node set`)" if self.is_unadmitted(node) else None
 
     def put(self, node: str, record: NodeRecord) -> JournalRow:
-        self._records[node], self._devices = record, None
+        self._records[node] = record
+        self._devices = None
         self._journalled.add(node)
         return JournalRow("records", (node,), msgspec.msgpack.encode(record))
 

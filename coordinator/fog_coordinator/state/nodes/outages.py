@@ -38,7 +38,8 @@ class OutageTracker(Struct):
         tasks = [task for worker in workers for task in worker.tasks]
         progress = [task.round for task in tasks], [transfer.done_bytes for transfer in link.transfers]
         is_computing = not link.transfers and any(task.busy for task in tasks)
-        self.stalled_connections = (
-            self.stalled_connections + 1 if progress == self._progress and not is_computing else 0
-        )
+        if progress == self._progress and not is_computing:
+            self.stalled_connections += 1
+        else:
+            self.stalled_connections = 0
         self._progress = progress

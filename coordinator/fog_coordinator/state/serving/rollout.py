@@ -185,22 +185,19 @@ class Rollout(Struct):
 
     def running_versions(self) -> set[int]:
         """Return the versions that some node may be running."""
-        return {
-            self.stable_version,
-            *(() if self.settled else (self.new_version,)),
-            *(transition.fallback for transition in self.lagging.values()),
-        }
+        versions = {self.stable_version}
+        if not self.settled:
+            versions.add(self.new_version)
+        versions.update(transition.fallback for transition in self.lagging.values())
+        return versions
 
     def needed_versions(self) -> set[int]:
         """Return the versions that some node may be running, and the one that a rollback would need."""
         return {*self.running_versions(), self.rollback_version or self.stable_version}
 
     def versions_for(self, node: str) -> VersionAssignment:
-        if (
-            (transition := self.transitions.get(node)) is not None
-            and self.phase in FORWARD_PHASES
-            and transition.fallback != self.new_version
-        ):
+        transition = self.transitions.get(node)
+        if transition is not None and self.phase in FORWARD_PHASES and transition.fallback != self.new_version:
             if self.phase == "switching":
                 return VersionAssignment(self.new_version, transition.fallback, falls_back=True)
             return VersionAssignment(transition.fallback, self.new_version, shadow=self.phase == "canary")
@@ -212,11 +209,9 @@ class Rollout(Struct):
 
     def awaited_nodes(self, reports: Mapping[str, NodeReport]) -> list[str]:
         """Return the nodes for which this phase is waiting."""
-        lagging = (
-            [node for node, transition in self.lagging.items() if not transition.reason]
-            if self.phase == "rolling_back"
-            else []
-        )
+        lagging = []
+        if self.phase == "rolling_back":
+            lagging = [node for node, transition in self.lagging.items() if not transition.reason]
         return [
             node
             for node in (*self.transitions, *lagging)
@@ -242,7 +237,8 @@ class Rollout(Struct):
         """
         if self.phase not in (*FORWARD_PHASES, "done"):
             return
-        was_done, self.reason = self.phase == "done", reason
+        was_done = self.phase == "done"
+        self.reason = reason
         self._enter_phase("rolling_back")
         if was_done:
             self._mark_lagging(nodes, self.new_version)
@@ -278,24 +274,19 @@ class Rollout(Struct):
             for node, transition in self.lagging.items()
             if node in reports and (transition.reason or not self._has_reached_target(node, reports[node]))
         }
-        hung = [
-            node
-            for node, transition in (*self.transitions.items(), *self.lagging.items())
-            if self._check_node(node, transition, reports[node], elapsed_s)
-        ]
+        hung = []
+        for node, transition in (*self.transitions.items(), *self.lagging.items()):
+            if self._check_node(node, transition, reports[node], elapsed_s):
+                hung.append(node)
         is_progressing = self.awaited_nodes(reports) or any(
-            self._is_comparing(reports[node]) for node in self.transitions
+            self._is_shadowing(reports[node]) for node in self.transitions
         )
-        self.quiet_s = (
-            0.0 if self.phase in ("exporting", *ENDED_ROLLOUT_PHASES) or is_progressing else self.quiet_s + elapsed_s
-        )
+        if self.phase in ("exporting", *ENDED_ROLLOUT_PHASES) or is_progressing:
+            self.quiet_s = 0.0
+        else:
+            self.quiet_s += elapsed_s
         if self.phase == "rolling_back":
-            if all(node in self.transitions and self.transitions[node].reason for node in self.awaited_nodes(reports)):
-                for node in self.awaited_nodes(reports):
-                    state = self._current_state(reports[node])
-                    if state is not None and state.active_version == self.new_version:
-                        self.lagging[node] = NodeTransition(self.new_version, reason=self.transitions[node].reason)
-                self._enter_phase("rolled_back")
+            self._try_to_finish_rollback(reports)
         elif failed := next((node for node, transition in self.transitions.items() if transition.reason), None):
             self.roll_back(f"{failed}: {self.transitions[failed].reason}")
         elif self.phase == "canary" and (lost_replacement := self._find_lost_replacement(reports)):
@@ -313,23 +304,37 @@ class Rollout(Struct):
             if self._all_reached_target(reports):
                 self._enter_phase("switching")
         elif self.phase == "switching" and self._all_reached_target(reports):
-            missed = [
-                node
-                for node, report in reports.items()
-                if node not in self.transitions or not self._has_reached_target(node, report)
-            ]
-            self.lagging = {node: self.lagging[node] for node in missed if node in self.lagging}
-            self.previous_version = 0
-            self._enter_phase("done")
-            self._mark_lagging((node for node in missed if not reports[node].crashing), self.old_version)
+            self._finish_switch(reports)
         elif self.phase == "switching" and not any(reports[node].available for node in self.transitions):
             self.transitions |= {node: self._new_transition(node) for node in self._candidates(reports)}
         return hung
 
     # -- internals -------------------------------------------------------------------------
 
+    def _try_to_finish_rollback(self, reports: Mapping[str, NodeReport]) -> None:
+        """End the rollback once it waits only for failed nodes. Those that answer with the new version become stuck."""
+        if all(node in self.transitions and self.transitions[node].reason for node in self.awaited_nodes(reports)):
+            for node in self.awaited_nodes(reports):
+                state = self._current_state(reports[node])
+                if state is not None and state.active_version == self.new_version:
+                    self.lagging[node] = NodeTransition(self.new_version, reason=self.transitions[node].reason)
+            self._enter_phase("rolled_back")
+
+    def _finish_switch(self, reports: Mapping[str, NodeReport]) -> None:
+        """Make the new version the stable one, and mark the nodes that have missed the switch as lagging."""
+        missed = [
+            node
+            for node, report in reports.items()
+            if node not in self.transitions or not self._has_reached_target(node, report)
+        ]
+        self.lagging = {node: self.lagging[node] for node in missed if node in self.lagging}
+        self.previous_version = 0
+        self._enter_phase("done")
+        self._mark_lagging((node for node in missed if not reports[node].crashing), self.old_version)
+
     def _enter_phase(self, phase: RolloutPhase) -> None:
-        self.phase, self.quiet_s = phase, 0.0
+        self.phase = phase
+        self.quiet_s = 0.0
         transitions = {} if self.settled else self.transitions
         self.transitions = {
             node: replace(transition, waited_s=0.0) if phase in FORWARD_PHASES else NodeTransition(transition.fallback)
@@ -337,18 +342,14 @@ class Rollout(Struct):
         }
 
     def _new_transition(self, node: str, replaces: str | None = None) -> NodeTransition:
-        return NodeTransition(
-            self.lagging[node].fallback if node in self.lagging else self.old_version, replaces=replaces
-        )
+        fallback = self.lagging[node].fallback if node in self.lagging else self.old_version
+        return NodeTransition(fallback, replaces=replaces)
 
     def _is_stuck_with_new(self, node: str) -> bool:
-        return (
-            (lagging := self.lagging.get(node)) is not None
-            and bool(lagging.reason)
-            and lagging.fallback == self.new_version
-        )
+        lagging = self.lagging.get(node)
+        return lagging is not None and bool(lagging.reason) and lagging.fallback == self.new_version
 
-    def _is_comparing(self, report: NodeReport) -> bool:
+    def _is_shadowing(self, report: NodeReport) -> bool:
         return report.available and (state := self._current_state(report)) is not None and state.is_shadowing
 
     def _mark_lagging(self, nodes: Iterable[str], version: int) -> None:
@@ -401,12 +402,11 @@ class Rollout(Struct):
         not_started = node not in self.transitions and report.state is None and not report.silent
         previous_shadowed = transition.shadowed_requests
         transition.shadowed_requests = state.shadow.requests if state is not None else 0
-        is_shadow_stalled = self._is_comparing(report) and transition.shadowed_requests == previous_shadowed
-        transition.waited_s = (
-            0.0
-            if not_started or (self._has_reached_target(node, report) and not is_shadow_stalled)
-            else transition.waited_s + elapsed_s
-        )
+        is_shadow_stalled = self._is_shadowing(report) and transition.shadowed_requests == previous_shadowed
+        if not_started or (self._has_reached_target(node, report) and not is_shadow_stalled):
+            transition.waited_s = 0.0
+        else:
+            transition.waited_s += elapsed_s
         if state is not None and target_version in state.failed_versions:
             transition.reason = printable(state.failed_versions[target_version], MAX_REASON_CHARS) or "no reason given"
         elif is_shadow_stalled:
@@ -421,7 +421,7 @@ class Rollout(Struct):
                 cause = "its worker does not report"
             elif hangs:
                 cause = "loading does not finish"
-            elif state.split:
+            elif state.split:  # the model is split into segments that run on other nodes
                 cause = "its files have not arrived, or its segments are not ready"
             else:
                 cause = "the file has not arrived"
@@ -456,11 +456,15 @@ class Rollout(Struct):
 
     def _shadow_counts_of(self, report: NodeReport, age_s: float) -> ShadowCounts:
         state = self._current_state(report)
-        return (
-            state.shadow
-            if report.available and state is not None and is_plausible(state.shadow, age_s)
-            else ShadowCounts()
-        )
+        if report.available and state is not None and is_plausible(state.shadow, age_s):
+            return state.shadow
+        return ShadowCounts()
+
+    def _label_counts_of(self, report: NodeReport) -> LabelCounts | None:
+        """Return a canary's comparison on labelled rows, or None if it has not reported in this attempt."""
+        if (state := self._current_state(report)) is None:
+            return None
+        return state.monitor.label_counts if state.monitor else LabelCounts()
 
     def _find_lost_canaries(self, reports: Mapping[str, NodeReport]) -> list[str]:
         """Return the canaries that have been gone for `CANARY_LOST_AFTER_S`.
@@ -475,15 +479,15 @@ class Rollout(Struct):
         }
         if not gone:
             return []
-        tried = {
+        all_canaries = {
             *self.transitions,
             *self.lost_canaries,
             *(transition.replaces for transition in self.transitions.values()),
         }
         outages = {
-            (each.site, round(each.lost_at))
-            for node, each in reports.items()
-            if each.lost_at is not None and node not in tried
+            (report.site, round(report.lost_at))
+            for node, report in reports.items()
+            if report.lost_at is not None and node not in all_canaries
         }
         nearby_seconds = range(-int(CANARY_LOST_AFTER_S), int(CANARY_LOST_AFTER_S) + 1)
         return [
@@ -507,19 +511,18 @@ class Rollout(Struct):
                 and self._has_reached_target(node, reports[node])
                 and not self._shadow_counts_of(reports[node], age_s).requests
             )
-            transition.idle_s = transition.idle_s + elapsed_s if idle and not self._is_comparing(reports[node]) else 0.0
-            if transition.away_s >= CANARY_LOST_AFTER_S or (
-                transition.idle_s >= CANARY_IDLE_AFTER_S and busy_candidates > 0
-            ):
+            transition.idle_s = transition.idle_s + elapsed_s if idle and not self._is_shadowing(reports[node]) else 0.0
+            should_make_way = transition.idle_s >= CANARY_IDLE_AFTER_S and busy_candidates > 0
+            if transition.away_s >= CANARY_LOST_AFTER_S or should_make_way:
                 del self.transitions[node]
                 busy_candidates -= 1
                 replaced_canary = node if node in lost else transition.replaces
                 if replaced_canary:
                     self.lost_canaries.append(replaced_canary)
-        for node in candidates[: max(0, self._canary_count(reports) - len(self.transitions))]:
-            self.transitions[node] = self._new_transition(
-                node, self.lost_canaries.pop() if self.lost_canaries else None
-            )
+        missing_canaries = max(0, self._canary_count(reports) - len(self.transitions))
+        for node in candidates[:missing_canaries]:
+            replaced_canary = self.lost_canaries.pop() if self.lost_canaries else None
+            self.transitions[node] = self._new_transition(node, replaced_canary)
 
     def _apply_label_gate(self, gate: LabelGate, reports: Mapping[str, NodeReport]) -> None:
         """Compare the versions on labelled rows, once all canaries have evaluated all of theirs.
@@ -527,29 +530,30 @@ class Rollout(Struct):
         A single test decides. Testing again with each new label would eventually pass a version by chance.
         """
         if not self.label_gate_passed:
-            states = [self._current_state(reports[node]) for node in self.transitions]
-            node_counts = [
-                None if state is None else state.monitor.label_counts if state.monitor else LabelCounts()
-                for state in states
-            ]
-            if (counts := sum_label_counts(filter(None, node_counts))).rows != self.label_counts.rows:
+            node_counts = [self._label_counts_of(reports[node]) for node in self.transitions]
+            counts = sum_label_counts(filter(None, node_counts))
+            if counts.rows != self.label_counts.rows:
                 self.quiet_s = 0.0
             self.label_counts = counts
             unfinished = None in node_counts or counts.pending or len(node_counts) < self._canary_count(reports)
             if counts.rows < gate.min_labels or (unfinished and self.quiet_s < self.policy.load_timeout_s):
                 return
-            test = label_gate_results(gate, counts)[-1]
-            self.label_gate_passed, self.rejected = test.passed, not test.passed
-            if not test.passed:
+            sign_test = label_gate_results(gate, counts)[-1]
+            self.label_gate_passed = sign_test.passed
+            self.rejected = not sign_test.passed
+            if not sign_test.passed:
+                accuracies = format_accuracies(counts)
                 self.roll_back(
-                    f"it is not clearly better: {format_accuracies(counts)} ({test.measured}, needed {test.needed})"
+                    f"it is not clearly better: {accuracies} ({sign_test.measured}, needed {sign_test.needed})"
                 )
         if self.label_gate_passed and gate.promote == "auto":
             self._enter_phase("loading")
 
     def _canary_count(self, reports: Mapping[str, NodeReport]) -> int:
         """Return how many canaries there should be."""
-        return max(1, ceil(round(self.policy.canary * sum(report.available for report in reports.values()), 6)))
+        available_nodes = sum(report.available for report in reports.values())
+        # Rounding first keeps a floating-point error from adding a canary.
+        return max(1, ceil(round(self.policy.canary * available_nodes, 6)))
 
     def _apply_gates(self, age_s: float, reports: Mapping[str, NodeReport]) -> None:
         if self.policy.labels:
@@ -557,9 +561,10 @@ class Rollout(Struct):
             return
         counts = sum_shadow_counts([self._shadow_counts_of(reports[node], age_s) for node in self.transitions])
         if counts != self.shadow_counts:
-            self.shadow_counts, self.quiet_s = counts, 0.0
+            self.shadow_counts = counts
+            self.quiet_s = 0.0
         if failed := failed_gates(self.policy, counts):
-            gate_summary = "; ".join(f"{each.gate} {each.measured}, needed {each.needed}" for each in failed)
+            gate_summary = "; ".join(f"{result.gate} {result.measured}, needed {result.needed}" for result in failed)
             self.roll_back(f"{gate_summary} ({counts.requests} shadowed requests)")
         elif failed is not None and self._all_reached_target(reports):
             self._enter_phase("loading")

@@ -31,31 +31,32 @@ _ROUNDING: Final = 1e-12
 
 def is_plausible(counts: ShadowCounts, age_s: float) -> bool:
     """Whether a worker can have counted this in a rollout of this age."""
+    max_age_s = age_s + 1.0
     return (
-        max(counts.agreed, counts.active_errors, counts.standby_errors)
-        <= counts.requests
-        <= MAX_REQUESTS_PER_S * (age_s + 1.0)
-        and max(counts.active_p95_s, counts.standby_p95_s) <= age_s + 1.0
+        max(counts.agreed, counts.active_errors, counts.standby_errors) <= counts.requests
+        and counts.requests <= MAX_REQUESTS_PER_S * max_age_s
+        and max(counts.active_p95_s, counts.standby_p95_s) <= max_age_s
     )
 
 
 def sum_shadow_counts(canaries: Sequence[ShadowCounts]) -> ShadowCounts:
     """Add up the canaries' counts. Percentiles do not add up, so each p95 is a mean weighted by requests."""
-    requests = sum(each.requests for each in canaries)
+    requests = sum(canary.requests for canary in canaries)
     return ShadowCounts(
         requests=min(MAX_SAFE_INTEGER, requests),
-        agreed=min(MAX_SAFE_INTEGER, sum(each.agreed for each in canaries)),
-        active_errors=min(MAX_SAFE_INTEGER, sum(each.active_errors for each in canaries)),
-        standby_errors=min(MAX_SAFE_INTEGER, sum(each.standby_errors for each in canaries)),
-        active_p95_s=sum(each.active_p95_s * each.requests for each in canaries) / max(1, requests),
-        standby_p95_s=sum(each.standby_p95_s * each.requests for each in canaries) / max(1, requests),
-        skipped=min(MAX_SAFE_INTEGER, sum(each.skipped for each in canaries)),
+        agreed=min(MAX_SAFE_INTEGER, sum(canary.agreed for canary in canaries)),
+        active_errors=min(MAX_SAFE_INTEGER, sum(canary.active_errors for canary in canaries)),
+        standby_errors=min(MAX_SAFE_INTEGER, sum(canary.standby_errors for canary in canaries)),
+        active_p95_s=sum(canary.active_p95_s * canary.requests for canary in canaries) / max(1, requests),
+        standby_p95_s=sum(canary.standby_p95_s * canary.requests for canary in canaries) / max(1, requests),
+        skipped=min(MAX_SAFE_INTEGER, sum(canary.skipped for canary in canaries)),
     )
 
 
 def gate_results(policy: RolloutPolicy, counts: ShadowCounts) -> tuple[GateResult, ...]:
     """Return each gate with its measured and required value. The result is empty before the first request."""
-    total, old_s, new_s = counts.requests, counts.active_p95_s, counts.standby_p95_s
+    total = counts.requests
+    old_s, new_s = counts.active_p95_s, counts.standby_p95_s
     if not total:
         return ()
     agreement = counts.agreed / total
@@ -88,9 +89,10 @@ def failed_gates(policy: RolloutPolicy, counts: ShadowCounts) -> list[GateResult
     """Return the failed gates, or None if more requests are needed. An empty list means that the version has passed."""
     if counts.requests < policy.min_requests:
         return None
-    failed = [each for each in gate_results(policy, counts) if not each.passed]
-    jitter = [each.gate for each in failed] == ["p95"] and counts.standby_p95_s - counts.active_p95_s < JITTER_S
-    return None if jitter and counts.requests < JITTER_REQUESTS_FACTOR * policy.min_requests else failed
+    failed = [result for result in gate_results(policy, counts) if not result.passed]
+    only_p95_failed = [result.gate for result in failed] == ["p95"]
+    may_be_jitter = only_p95_failed and counts.standby_p95_s - counts.active_p95_s < JITTER_S
+    return None if may_be_jitter and counts.requests < JITTER_REQUESTS_FACTOR * policy.min_requests else failed
 
 
 def sign_test(wins: int, losses: int) -> float:
@@ -109,28 +111,30 @@ def sign_test(wins: int, losses: int) -> float:
 def sum_label_counts(canaries: Iterable[LabelCounts]) -> LabelCounts:
     """Add up the canaries' counts, leaving out those that are impossible."""
     plausible = (
-        each
-        for each in canaries
-        if each.both + each.only_old + each.only_new <= each.rows <= MAX_COMPARED_ROWS - each.pending
+        canary
+        for canary in canaries
+        if canary.both + canary.only_old + canary.only_new <= canary.rows <= MAX_COMPARED_ROWS - canary.pending
     )
-    return LabelCounts(*map(sum, zip(*map(msgspec.structs.astuple, plausible), strict=True)))
+    values_by_field = zip(*map(msgspec.structs.astuple, plausible), strict=True)
+    return LabelCounts(*map(sum, values_by_field))
 
 
 def label_gate_results(gate: LabelGate, counts: LabelCounts) -> tuple[GateResult, ...]:
-    p = sign_test(counts.only_new, counts.only_old)
+    p_value = sign_test(counts.only_new, counts.only_old)
     return (
         GateResult("labels", counts.rows >= gate.min_labels, str(counts.rows), f"at least {gate.min_labels}"),
         GateResult(
             "sign test",
-            p <= gate.significance,
-            f"{counts.only_new} better, {counts.only_old} worse: p = {p:.2g}",
+            p_value <= gate.significance,
+            f"{counts.only_new} better, {counts.only_old} worse: p = {p_value:.2g}",
             f"at most {gate.significance:g}",
         ),
     )
 
 
 def format_accuracies(counts: LabelCounts) -> str:
-    old, new = ((counts.both + only) / max(1, counts.rows) for only in (counts.only_old, counts.only_new))
+    old = (counts.both + counts.only_old) / max(1, counts.rows)
+    new = (counts.both + counts.only_new) / max(1, counts.rows)
     return f"accuracy {new:.3f} against {old:.3f} on {counts.rows} held-out labels"
 
 

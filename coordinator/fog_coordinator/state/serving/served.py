@@ -79,9 +79,9 @@ class ServingJobState(Struct):
     def split_bytes(self, task: str, is_entry: bool) -> int:
         """Return the memory for a task's blocks of the largest version, in a job whose model is split."""
         assert self.split_state is not None
-        split = self.split_state.entry_split if is_entry else self.split_state.segment_split
+        split_of = self.split_state.entry_split if is_entry else self.split_state.segment_split
         return max(
-            blocks_memory_bytes(served.export, split(task, served.version, served.export).blocks)
+            blocks_memory_bytes(served.export, split_of(task, served.version, served.export).blocks)
             for served in self.all_versions
         )
 
@@ -91,21 +91,26 @@ class ServingJobState(Struct):
 
     def full_model_bytes(self, memory: NodeMemory, max_batch: int) -> int:
         """Return the memory for the largest full version while it answers, plus another that is loaded beside it."""
-        rows = memory.max_batch or max_batch
+        batch_size = memory.max_batch or max_batch
 
         def two_sessions_bytes(served: ServedVersion) -> int:
-            peak, parts = served.export.session_bytes(rows), served.export.memory
+            # An ONNX Runtime session may need more memory while it loads than while it answers.
+            peak = served.export.session_bytes(batch_size)
+            estimate = served.export.memory
             extra = int(memory.extra_bytes) if served.version == memory.version else 0
-            serving_bytes = min(peak, parts.held_bytes + rows * parts.row_bytes) if parts else peak
-            return max(0, peak + extra + min(serving_bytes + max(0, extra), peak + extra))
+            loaded_bytes = min(peak, estimate.held_bytes + batch_size * estimate.row_bytes) if estimate else peak
+            loading_session_bytes = peak + extra
+            answering_session_bytes = min(loaded_bytes + max(0, extra), loading_session_bytes)
+            return max(0, loading_session_bytes + answering_session_bytes)
 
         return max(map(two_sessions_bytes, self.all_versions))
 
     def versions_of(self, node: str) -> tuple[int, ...]:
         """Return the versions that the entry on a node is told to load."""
-        return (
-            (self.active.version,) if self.rollout is None else tuple(filter(None, self.rollout.versions_for(node)[:2]))
-        )
+        if self.rollout is None:
+            return (self.active.version,)
+        versions = self.rollout.versions_for(node)
+        return tuple(filter(None, (versions.active, versions.standby)))
 
     def release(self, version: int, node: str) -> Release:
         return self.other_versions.get(version, self.active).release(node)

@@ -153,7 +153,9 @@ class SplitState(Struct, dict=True):
         index = self.index
         if (task, version) not in index.splits:
             chains = index.chains.get(task, {}).get(version)
-            blocks = () if chains is None else self._blocks(task, export, chains, int(export.signature.own_scale))
+            # If each node normalises its own inputs, only the entry can run the first block.
+            first_block = 1 if export.signature.own_scale else 0
+            blocks = () if chains is None else self._blocks(task, export, chains, first_block)
             index.splits[task, version] = NodeSplit(tuple(chains or ()), tuple(blocks))
         return index.splits[task, version]
 
@@ -163,9 +165,7 @@ class SplitState(Struct, dict=True):
         With `cut: auto`, all other blocks from `first_block` on follow if they fit. The task only times those.
         """
         count = len(export.borders)
-        profiled_blocks = (
-            range(first_block, count) if self.plan.cut == AUTO and self.fits_all_blocks(task, export) else ()
-        )
-        return iter(
-            dict.fromkeys([*(block for chain in chains for block in chain.blocks_of(task, count)), *profiled_blocks])
-        )
+        times_all_blocks = self.plan.cut == AUTO and self.fits_all_blocks(task, export)
+        timed_blocks = range(first_block, count) if times_all_blocks else ()
+        chain_blocks = [block for chain in chains for block in chain.blocks_of(task, count)]
+        return iter(dict.fromkeys([*chain_blocks, *timed_blocks]))
