@@ -1,7 +1,8 @@
-"""Detects drift in the inputs and outputs of a served model. Needs only numpy.
+"""Detects drift in the inputs and outputs of a model that a node serves. Needs only numpy.
 
-Rows are collected into windows of a fixed size. The first windows on a node form the reference. Each later window is
-compared with it, feature by feature, using a chi-squared test and the total variation distance.
+The rows (single examples) of answered requests are collected into windows of a fixed size. The first windows on a node
+form the reference. Each later window is compared with it, feature by feature, using a chi-squared test and the total
+variation distance. A model's `Signature` describes its inputs and outputs.
 """
 
 from __future__ import annotations
@@ -79,7 +80,11 @@ def features_of(signature: Signature, inputs: Mapping[str, Array], first_output:
 
 
 def _column_features(spec: TensorSpec, array: Array, columns: Sequence[ServedColumn]) -> dict[str, Array]:
-    """Return the mean of each channel, or of each row if the tensor has no fixed second axis. Strings are hashed."""
+    """Return one feature for each monitored column, which is a position along the tensor's second axis.
+
+    The feature is the mean over all further axes. A tensor without a fixed second axis counts as one column, and
+    strings are hashed into categories.
+    """
     width = max(1, spec.shape[1]) if len(spec.shape) > 1 else 1
     step = math.ceil(width / MAX_COLUMNS)
     sampled = array.reshape(len(array), width, -1)[:, ::step]
@@ -102,9 +107,11 @@ class DriftRecord(Struct):
     edges: dict[str, list[float]] = {}
     """The bin edges of each numeric feature, which are the deciles of the first window."""
     reference: dict[str, list[int]] = {}
+    """The histogram of each feature over the reference windows."""
     contradicting_windows: int = field(default=0, name="against")
     """The number of consecutive windows whose result contradicts the current state."""
     drift_state: DriftState = field(default=DriftState(), name="shown")
+    """The result that the node reports: the state, the number of windows, and the feature that differs most."""
 
 
 class DriftDetector:
@@ -167,6 +174,7 @@ class DriftDetector:
                 self.record.edges[name] = sorted_values[np.arange(1, BINS) * len(sorted_values) // BINS].tolist()
             edges = self.record.edges[name]
             # A value equal to several edges gets the middle bin, so a constant column has bins on both sides.
+            # NaN and infinity get an extra bin.
             values = np.where(
                 finite, (np.searchsorted(edges, values, "left") + np.searchsorted(edges, values, "right")) // 2, BINS
             )

@@ -1,7 +1,8 @@
-"""Chooses the early-exit threshold that keeps the loss of accuracy within a limit. Does no I/O.
+"""Chooses the early-exit threshold that keeps a served classifier's loss of accuracy within a limit. Does no I/O.
 
-A side head is a small classifier after an inner block. A row exits there if the head's confidence reaches the
-threshold. An export's exit table records what each threshold does to held-out rows.
+A model is a sequence of blocks of layers, and a side head is a small classifier after an inner block. A row (one
+example) exits there if the head's confidence reaches the threshold. The model's export, which describes its ONNX files,
+has an exit table that records what each threshold does to held-out rows.
 
 The thresholds are tried from the highest down, until one fails. Since this order is fixed before any row is seen, the
 whole search has the confidence level of a single test (fixed-sequence testing; Angelopoulos et al. 2021, "Learn then
@@ -64,6 +65,7 @@ def choose_exits(export: Export, blocks: Sequence[str] | None, max_accuracy_loss
             f"accuracy; allow {100 * bounds[0] + 0.005:.2f} or more, or train with a larger model.exit_holdout"
         )
     threshold_index = safe_threshold_count - 1
+    # `counts.ended` has, for each exit, the number of rows that leave there at each threshold.
     return tuple(
         EarlyExit(name, table.thresholds[threshold_index], exited_rows[threshold_index] / table.rows)
         for name, exited_rows in zip(exit_blocks, counts.ended, strict=True)
@@ -95,7 +97,7 @@ def exit_sets(blocks: Sequence[str]) -> list[tuple[str, ...]]:
 
 
 def table_problem(export: Export) -> str | None:
-    """Return why the exit table from a node is invalid for this export, or None if it is valid or absent."""
+    """Return why the exit table that a node measured is invalid for this export, or None if it is valid or absent."""
     table = export.exit_table
     if table is None:
         return None

@@ -1,4 +1,5 @@
-"""Exports the results of jobs as ONNX files, and checks ONNX files that others wrote. Needs the extra `export`.
+"""Exports trained models as ONNX files for serving, and checks ONNX files that users supply.
 
-Read `ops.py` first, which is what a node runs. `source.py` is the entry point for exporting or checking a file.
+It needs `pip install 'foglearn[export]'`. Read `ops.py` first, which has the steps that a node runs in an export job.
+`source.py` is the entry point for exporting or checking a single file.
 """

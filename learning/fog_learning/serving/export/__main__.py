@@ -6,6 +6,10 @@ is printed.
 4: a node has to export this module.
 """
 
+# The docstring above is the text of --help. The coordinator runs this program on files that it does not trust, before
+# it serves them. A result is a job's trained weights, and its card describes the model and its inputs. An Export
+# describes the ONNX files of a model. The "trial" in the messages is a test run of the model on random inputs.
+
 from __future__ import annotations
 
 import argparse
@@ -84,7 +88,7 @@ def main() -> int:
 def _claimed_mb(claimed: Path | None, folder: Path) -> int:
     """Return the size in MiB of the export that a node claims to have made, or 0 if it is unknown.
 
-    It may be larger than SOURCE, because it includes a Learner's frozen base.
+    It may be larger than SOURCE, because it includes pretrained weights that the user's training code kept frozen.
     """
     with contextlib.suppress(OSError, msgspec.MsgspecError):
         if claimed is not None:
@@ -95,7 +99,7 @@ def _claimed_mb(claimed: Path | None, folder: Path) -> int:
 
 
 def _set_resource_limits(cpu_s: int, memory_mb: int) -> None:
-    os.environ.update(OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1")  # each thread has buffers that count
+    os.environ.update(OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1")  # each thread's buffers count towards the limit
     for kind, limit in (
         (resource.RLIMIT_CPU, cpu_s),
         (resource.RLIMIT_DATA, memory_mb << 20),
@@ -109,6 +113,7 @@ def _set_resource_limits(cpu_s: int, memory_mb: int) -> None:
 def _export(
     source: Path, folder: Path, card_file: Path | None, claimed: Path | None, card_out: Path | None, *, memory_mb: int
 ) -> int:
+    """Export `source`, or verify the export that a node has `claimed` to have made of it. Return the exit code."""
     try:
         from fog_learning.core.model_card import read_card
         from fog_learning.serving.export.source import export_source, is_result, verify_node_export

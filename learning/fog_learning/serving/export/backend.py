@@ -1,6 +1,9 @@
-"""The backend of a job that exports a version from the registry. Does not import torch.
+"""Gives a node what it needs to run an export job, which converts a trained model to ONNX. Does not import torch.
 
-Its values are bytes, and its ops are in `fog_learning.serving.export.ops`.
+The model is a version in the coordinator's registry, and its card describes its architecture and inputs. It may come
+from a Learner, the user's own training code, which runs in a separate process. The job's state machine requests ops
+(named computations, here those in `fog_learning.serving.export.ops`), and this backend runs them. The values that they
+exchange are plain bytes.
 """
 
 from __future__ import annotations
@@ -40,9 +43,17 @@ from fog_learning.training.process.parent import LearnerProcess
 class ExportBackend(BackendDefaults):
     """Gives the export ops the version's model card, this node's data, and the Learner's process.
 
-    `paths` and `allow_models` are the agent's `datasets:` and `allow_models:`. `weights` names the files of pretrained
-    weights. `project` is the folder with the code of the version's Learner, which this node trusts. Raises ConfigError
-    if the job lacks the registry details that the coordinator fills in.
+    Args:
+        job: The export job. Its `method` section becomes `plan`, and the file of the trained weights `source`.
+        slots: Unused. Other backends get the number of each task's part of the training data here.
+        roster_size: Unused. Other backends get the total number of those parts here.
+        paths: The location of each data set on this node, from the agent's `datasets:`.
+        allow_models: The model code that may run on this node, from the agent's `allow_models:`.
+        weights: The files of pretrained weights, by name.
+        project: The folder with the code of the version's Learner, which this node trusts.
+
+    Raises:
+        ConfigError: The job lacks the registry details that the coordinator fills in.
     """
 
     def __init__(
@@ -82,7 +93,7 @@ class ExportBackend(BackendDefaults):
 
     @cached_property
     def held_out(self) -> Dataset | None:
-        """The data set with only those training rows that were held out for early exit, or None if there are none.
+        """The data set with only the training rows set aside for tuning early exits, or None if there are none.
 
         Raises DataError as `dataset` does.
         """
@@ -105,7 +116,7 @@ class ExportBackend(BackendDefaults):
         )
 
     def learner_process(self) -> LearnerProcess:
-        """Prepare the Learner's process, which starts on its first call. Raises Refused if its code may not run here."""
+        """Prepare the Learner's process, which starts on first use. Raises Refused if its code may not run here."""
         section = card_learner(self.card)
         assert section is not None
         locations: dict[str, Any] = {"project": self._project, "paths": self._paths, "weights": self.weight_files}
@@ -118,6 +129,10 @@ class ExportBackend(BackendDefaults):
         )
 
     def preflight(self) -> list[str]:
+        """Return the problems that keep this node from starting the job.
+
+        They are marked `public`, which means that they quote no data and may leave the node.
+        """
         # A Learner may have its own environment, and its process reports the packages missing there.
         needs_torch = needs_torch_to_export(self.card.model)
         if missing := [
@@ -143,7 +158,7 @@ class ExportBackend(BackendDefaults):
     def assign(self, slots: Mapping[str, int], roster_size: int, inputs: Inputs | None = None) -> None:
         """Take the columns' vocabularies from `inputs`, because the card in the job file lacks them.
 
-        Slots are ignored, since the job's only task uses all rows of its node.
+        `slots` and `roster_size` are ignored, since the job's only task uses all rows of its node.
         """
         if inputs is not None and self.card.inputs is not None:
             self.card = replace(self.card, inputs=replace(self.card.inputs, columns=inputs.columns))

@@ -1,6 +1,8 @@
-"""Cuts an ONNX model into one model per block, for split inference.
+"""Cuts an ONNX model into one model per block, so that inference can be split between machines.
 
-Each block takes, by name, inputs of the full model or outputs of earlier blocks.
+A block is a run of consecutive layers, and its cut point is the tensor that it outputs. Each block takes, by name,
+inputs of the full model or outputs of earlier blocks. Cuts are tested by running the blocks on random inputs in a
+`ProbeSession`, a thin wrapper of onnxruntime.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Finds the output that holds the scores of the classes named in a model's metadata. Ambiguity is an error."""
+"""Finds which output of an ONNX model has the class scores, when the file's metadata lists class names.
+
+This is needed before a model with several outputs is served, so that answers can name a class. Ambiguity is an error.
+In its message, "push" means uploading the file to the model registry.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,7 @@ def find_class_output(
 
     Args:
         classes: The value in the metadata, either the names or `{OUTPUT: names}`.
-        outputs: The model's outputs. Bare names belong to the first, if no other could have them.
+        outputs: The model's outputs. A plain list of names belongs to the first, unless another has a column for each.
         first_has_scores: Whether the graph shows that the first output has the scores.
 
     Raises:

@@ -1,4 +1,11 @@
-"""Checks that a Learner's ONNX export gives the same outputs as its original module."""
+"""Checks that a model converted to ONNX gives the same outputs as the original, before it is served.
+
+The original is the module (torch or scikit-learn) of a Learner, the user's own training code. Each test case holds
+inputs and the module's outputs for them, by tensor name, with one row for each example.
+
+Errors are a `Problem`: the full text, then a form that reveals nothing about the node's data, and optionally one that
+may be sent unencrypted in a job that is not private.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +25,7 @@ from fog_learning.serving.export.probe import TOLERANCE, ProbeSession, largest_d
 from fog_learning.serving.inference.onnx_sessions import runtime_session
 
 TIE_TOLERANCE: Final = 1e-5
-"""Scores that differ by less than this share of the largest may be ranked either way after rounding."""
+"""Scores that differ by less than this fraction of the largest may be ranked either way after rounding."""
 _THRESHOLD_OPS: Final = ("Greater", "GreaterOrEqual", "Less", "LessOrEqual")
 
 
@@ -35,9 +42,8 @@ def check_against_module(
         feed = {name: np.asarray(test_case[name], dtype) for name, dtype in session.dtypes.items()}
         for spec, actual in zip(session.outputs, _run_test_case(session, feed, title), strict=True):
             expected = test_case[spec.name]
-            if (
-                actual.squeeze().shape == expected.squeeze().shape
-            ):  # squeeze() in forward also drops the axis of a single row
+            # A squeeze() in the module's `forward` also drops the batch axis if there is only one row.
+            if actual.squeeze().shape == expected.squeeze().shape:
                 expected = expected.reshape(actual.shape)
             difference = _describe_difference(actual, expected)
             if difference is not None and actual.shape == expected.shape:
@@ -126,6 +132,7 @@ class _TieDetector:
 
     @cached_property
     def _session(self) -> Any:
+        """A session of the model that also outputs the tensors that are ranked or compared."""
         proto = deepcopy(self._proto)
         intermediates = {name for node in self._ranking_nodes for name in (_scores_tensor(node), _choice_tensor(node))}
         intermediates |= {name for node in self._threshold_nodes for name in node.input}

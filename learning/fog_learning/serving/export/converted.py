@@ -1,4 +1,7 @@
-"""The common result type of the torch and scikit-learn converters. Used in the Learner's process."""
+"""What the converters from torch and scikit-learn to ONNX return.
+
+They run in the process of a Learner, the user's own training code, when its model is exported for serving.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +19,12 @@ class ConvertedModel:
     """An ONNX model, with test cases that it must reproduce."""
 
     proto: Any
+    """An onnx.ModelProto."""
     test_cases: dict[str, Arrays] = field(default_factory=dict)
     """The inputs and the expected outputs of each test case, by its title."""
     flops: float = 0.0
+    """The FLOPs of one example, or 0 if unknown."""
     notes: list[str] = field(default_factory=list)
-    """Notes for the user on parts of the model that are not served. They contain no data from the rows."""
+    """Notes for the user on parts of the model that are not served. They contain no training data."""
     features: list[str] = field(default_factory=list)
+    """The names of the input's columns, if the converter knows them."""

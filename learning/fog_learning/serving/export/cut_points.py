@@ -1,4 +1,9 @@
-"""Finds where an export can be split between nodes, by running its blocks."""
+"""Finds where an exported ONNX model can be split between nodes for inference.
+
+The model has been cut into blocks of consecutive layers, and a cut point is the tensor that one block passes to the
+next. Each block is run on random rows (examples) in a `ProbeSession`, a thin wrapper of onnxruntime, to observe the
+shape of that tensor. The `Signature` describes the full model's inputs and outputs.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +31,7 @@ class CutPointCollector:
 
     def add_block(self, name: str, block: ProbeSession) -> None:
         expected_input = next(reversed(self._block_outputs.values()), self._signature.inputs[0])
+        # If each node normalises its data differently (`own_scale`), the first block also takes the node's parameters.
         scale_inputs = SCALE_INPUTS if self._signature.own_scale and not self._block_outputs else ()
         self._is_sequential = (
             self._is_sequential

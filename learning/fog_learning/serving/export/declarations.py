@@ -1,7 +1,9 @@
-"""Reads and writes the declarations in an ONNX file's metadata. All errors are ConfigError.
+"""Reads and writes what a model's author declares in the metadata of its ONNX file. All errors are ConfigError.
 
 A declaration says that the model takes an image or a sound and how to preprocess it, or which output has the class
-scores.
+scores. A serving node can then accept files and answer with class names. The author writes it into the file, or gives
+it as attributes of a Learner, the class with their training code. A free axis has variable length, and a row is one
+example of a batch.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ from fog_learning.serving.inference.declared import declared_input, to_json_valu
 from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES
 
 METADATA_PREFIX: Final = "foglearn."
-"""The prefix of a declaration's key. Release 0.2.0 reads the plain key `image`, and would ignore a scale in it."""
+"""The prefix of a declaration's key. foglearn 0.2.0 reads the plain key `image`, and would ignore a scale in it."""
 MEDIA_KINDS: Final = ("image", "sound")
 _DATATYPES: Final[dict[int, Datatype]] = {
     helper.np_dtype_to_tensor_dtype(np.dtype(dtype)): name for name, dtype in DTYPES.items()
@@ -43,21 +45,21 @@ def apply_declarations(
     sound: Any = None,
     example: Array | None = None,
 ) -> DeclaredImage | SoundInput | None:
-    """Write a Learner's declarations into its export, and add length outputs for outputs of varying length.
+    """Write a Learner's declarations into its ONNX model, and add an output with the length of each output that varies.
 
     Args:
         proto: The model, which is changed in place.
         classes: The class names, keyed by the one output that has their scores.
         image: The Learner's image declaration, not yet validated, or None.
         sound: The Learner's sound declaration, not yet validated, or None.
-        example: Input rows against which the declared scale is checked.
+        example: Input rows against which the declared scale (the range of the input values) is checked.
 
     Returns:
         The declared input, or None if there is none.
     """
     try:
         declared = write_media_declaration(proto, image, sound)
-    except ConfigError as error:  # it is about the code, and not about any rows
+    except ConfigError as error:  # it quotes no training data, so it is marked as safe to leave the node
         raise ConfigError(public(str(error))) from None
     if declared is not None and example is not None:
         check_scale(declared, example)
@@ -86,7 +88,7 @@ def write_media_declaration(proto: ModelProto, image: Any, sound: Any) -> Declar
 def write_classes(proto: ModelProto, classes: Sequence[str] | Mapping[str, Sequence[str]]) -> None:
     """Write the class names, given as a list or keyed by their output.
 
-    If the model has only one output its name is left out, because release 0.2.0 reads only a plain list.
+    If the model has only one output its name is left out, because foglearn 0.2.0 reads only a plain list.
     """
     if isinstance(classes, Mapping) and list(classes) == [info.name for info in proto.graph.output]:
         (classes,) = classes.values()
@@ -112,7 +114,7 @@ def apply_declared_shape(proto: ModelProto) -> DeclaredImage | SoundInput | None
 def read_media_declaration(
     metadata: Mapping[str, str], inputs: tuple[TensorSpec, ...]
 ) -> tuple[DeclaredImage | SoundInput, TensorSpec] | None:
-    """Return the result of `declared_input` for a file's metadata, or None if it declares nothing."""
+    """Return a file's validated declaration and its input with the declared sizes, or None if it declares nothing."""
     for kind in MEDIA_KINDS:
         if isinstance(keys := _parse_json(metadata.get(kind, "")), dict) and keys.keys() & {
             "scale",

@@ -1,7 +1,10 @@
-"""Exports a Learner with its initial weights, to warn early if its result could not be served.
+"""Tries the ONNX export of a Learner (the user's own training code) with its initial weights.
 
-`fog_learning.training.process.export_dry_run` runs it as `python -m fog_learning.serving.export.dry_run FOLDER`. Only
-the warnings are kept.
+The user is thus warned early if the trained model could not be served. `fog_learning.training.process.export_dry_run`
+runs this as `python -m fog_learning.serving.export.dry_run FOLDER`, and only the warnings are kept.
+
+Each warning is a `Problem`, a text with two redacted forms. `public` reveals nothing about the node's data, and
+`unsealed` may be sent unencrypted in a job that is not private.
 """
 
 from __future__ import annotations
@@ -29,7 +32,10 @@ BATCH_SIZES: Final = (1, 3)
 
 
 def dry_run(process: LearnerProcess, private: bool) -> list[Problem]:
-    """Try the export and return its warnings. With `private`, the module gets synthetic values instead of its example."""
+    """Try the export and return its warnings.
+
+    With `private`, the model gets synthetic values instead of the Learner's example input, which may be real data.
+    """
     if missing := [name for name in ("onnx", "onnxruntime") if find_spec(name) is None]:
         return [
             public(
@@ -50,9 +56,8 @@ def dry_run(process: LearnerProcess, private: bool) -> list[Problem]:
         if problem.public.startswith(MISSING_PACKAGE_PREFIX):
             return [wrap_problem(NOT_TRIED_PREFIX, problem)]
         return [wrap_problem("the result cannot be served as the code is now: ", problem)]
-    return [
-        wrap_problem("export: ", note) for note in files.export.notes or ()
-    ]  # not public, because a shape or a name may come from the rows
+    # The notes are not marked public, because a shape or a name may come from the data.
+    return [wrap_problem("export: ", note) for note in files.export.notes or ()]
 
 
 def main(folder: Path) -> None:

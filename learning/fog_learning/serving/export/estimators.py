@@ -1,4 +1,9 @@
-"""Converts a Learner's scikit-learn estimator or pipeline to ONNX with skl2onnx. Runs in the Learner's process."""
+"""Converts a scikit-learn estimator or pipeline to ONNX with skl2onnx, so that it can be served.
+
+This runs in the process of a Learner, the user's own training code, which supplies the estimator and an example batch
+of inputs. That batch may be private data. So an error's text is either marked `public` (safe to leave the node), or is
+a `Problem` with a full and a redacted form, or is withheld in a private job.
+"""
 
 from __future__ import annotations
 
@@ -23,10 +28,15 @@ MAX_ROWS: Final = 256
 ROUNDING_TOLERANCE: Final = 0.01
 """How much rounding the inputs to float32 may change an output, as a fraction of its range."""
 _TENSOR_TYPES: Final = {"f": FloatTensorType, "i": Int64TensorType, "O": StringTensorType}
+"""The ONNX type for each `dtype.kind` of numpy."""
 
 
 def convert_estimator(estimator: Any, example: Any, opset: int, synthetic: bool) -> ConvertedModel:
-    """Convert an estimator to a model that computes in float32. See `writing.write` for the arguments and errors."""
+    """Convert an estimator to an ONNX model that computes in float32, with a test case that the model must reproduce.
+
+    With `synthetic`, the example's numbers are replaced by made-up ones. Raises ConfigError if the estimator fails on
+    the example or cannot be converted.
+    """
     steps = [step for _, step in estimator.steps] if isinstance(estimator, Pipeline) else [estimator]
     columns = list(example.columns) if hasattr(example, "columns") else None
     by_column = columns is not None and any(isinstance(step, ColumnTransformer) for step in steps)
@@ -58,7 +68,7 @@ def convert_estimator(estimator: Any, example: Any, opset: int, synthetic: bool)
             proto = convert_sklearn(
                 estimator, "model", types, target_opset={"": opset, "ai.onnx.ml": 3}, options=options
             )
-    except Exception as error:  # those of skl2onnx have no common base
+    except Exception as error:  # skl2onnx's exceptions have no common base class
         remedy = "replace that step, or let module() return an onnx.ModelProto"
         raise ConfigError(_make_problem(f"skl2onnx cannot convert the {estimator_name}", error, remedy)) from None
     _check_encoders(proto.graph)

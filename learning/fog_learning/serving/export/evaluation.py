@@ -1,4 +1,9 @@
-"""Evaluates an exported model on raw rows of a node's data set."""
+"""Evaluates a model that was exported to ONNX on the rows (examples) of a node's data set.
+
+An export job uses this to measure how much a lower precision costs, and how well the side heads do. Those are small
+classifiers after inner blocks of layers, at which a row may exit early. The rows are raw, because normalisation is part
+of the ONNX graph. The model runs in a `ProbeSession`, a thin wrapper of onnxruntime.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +32,7 @@ class RawRows(Struct, frozen=True):
     labels: Array
     """The class index of each row, or floating-point regression targets."""
     scale: Scale | None = None
-    """The node's scale, for a model that takes it as extra inputs (`Signature.own_scale`)."""
+    """This node's normalisation parameters, if each node has different ones and the model takes them as inputs."""
 
     def batches(self, session: ProbeSession) -> Iterator[dict[str, Array]]:
         """Yield batches of all the model's inputs, in the types that it takes."""

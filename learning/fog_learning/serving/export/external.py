@@ -1,4 +1,7 @@
-"""Merges an ONNX file and its external weight files into one file. All errors are ConfigError."""
+"""Merges an ONNX file and its external weight files into one, before a user uploads it to the model registry.
+
+A served model must be a single file, because nodes do not let it read from their disks. All errors are ConfigError.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +53,8 @@ def inline_external_data(file: Path) -> tuple[bytes, list[str]] | None:
 def _locate_tensor_data(file: Path, tensor: TensorProto) -> tuple[Path, int, int]:
     """Return the file, offset and length of a tensor's data.
 
-    The model decides what gets uploaded, so only files inside its folder that are not hidden may be read.
+    The path comes from the model file, which may be untrusted, and what is read gets uploaded. So only files that are
+    inside the model's folder and not hidden may be read.
     """
     entries, folder = {entry.key: str(entry.value) for entry in tensor.external_data}, file.parent.resolve()
     location = entries.get("location", "")

@@ -1,4 +1,12 @@
-"""Builds and validates the ONNX files of one export: the full model, its blocks and its early-exit heads."""
+"""Builds and validates the ONNX files with which one version of a model is served.
+
+An `Export` describes these files. `whole` is the full model, and `blocks` are runs of consecutive layers that can be
+placed on different nodes. `borders` are the cut points, the tensors between blocks. `exits` are the side heads, small
+classifiers after a block at which a row (one example) can exit early. The `signature` gives the model's inputs and
+outputs.
+
+A file is first screened (checked without running it), and then run on random inputs in a `ProbeSession`.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +35,7 @@ from fog_learning.serving.export.varying_outputs import with_all_true_masks
 from fog_learning.serving.inference.checks import has_varying_cost
 
 BATCH_ROWS: Final = 32
+"""The batch size for which memory is estimated, and in which exports are evaluated."""
 MEMORY_GRANULARITY_BYTES: Final = 64 << 20
 """Measured memory is rounded down to this step, so that a typical model always gets the same estimate."""
 
@@ -75,6 +84,7 @@ def check_onnx_file(content: bytes) -> ExportFiles:
         memory.for_batch(BATCH_ROWS if signature.batches else 1),
         memory=memory,
     )
+    # msgspec checks the limits on an Export's fields only when it decodes one.
     try:
         msgspec.json.decode(msgspec.json.encode(export), type=Export)
     except msgspec.ValidationError as error:
@@ -83,7 +93,7 @@ def check_onnx_file(content: bytes) -> ExportFiles:
 
 
 def _check_worst_case(content: bytes, signature: Signature) -> None:
-    """Check that a model that selects by masks also runs, within this process's limits, if they select everything."""
+    """Check that a model with boolean masks (`x[mask]`) also runs within this process's limits if all are true."""
     if (worst_case := with_all_true_masks(content)) is not None:
         if not has_varying_cost(signature):  # only then does a node limit the memory of a run
             raise ConfigError(
@@ -130,4 +140,5 @@ def build_export_files(model: BlockModel, precision: Precision = "float32") -> E
     )
 
 
+# Names that were moved out of this module can still be imported from it.
 keep_old_names(__name__)

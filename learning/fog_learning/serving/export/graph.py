@@ -1,4 +1,9 @@
-"""Helpers for building and walking ONNX graphs, and the type of a model that can be cut into blocks."""
+"""Builds and walks ONNX graphs, for the code that exports trained models and checks ONNX files.
+
+A block is a run of consecutive layers, and its cut point is the tensor that it outputs. Inference can be split between
+machines at a cut point. A row is one example of a batch, a node is an ONNX operator, and a `value` is the name of a
+tensor in the graph.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +34,7 @@ class BlockModel(Struct, frozen=True):
     block_flops: dict[str, float] = {}
     """The FLOPs of one row in each block, in order, including blocks without a cut point. Empty if unknown."""
     heads: dict[str, BlockModel] = {}
-    """The early-exit heads by block, which `proto` does not contain. Each takes its block's output in float32."""
+    """The early-exit classifiers by block, which `proto` does not contain. Each takes its block's float32 output."""
 
 
 class GraphWriter:
@@ -65,7 +70,7 @@ class GraphWriter:
 
 
 def parse_model(content: bytes) -> ModelProto:
-    """Parse a file. Other content gives an empty model, which the screening refuses."""
+    """Parse a file. Other content gives an empty model, which `screening.screen_model` then refuses."""
     try:
         return ModelProto.FromString(content)
     except Exception:  # the error's type depends on the build of protobuf

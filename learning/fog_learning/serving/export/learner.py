@@ -1,7 +1,11 @@
-"""Exports the result of a Learner as one ONNX file. Does not import torch.
+"""Exports the model that a Learner (the user's own training code) has trained as one ONNX file, for serving.
 
-The Learner's own process converts the module and records test cases. This process checks the file against them, and
-adds its metadata.
+The Learner's process converts its module (a torch module, a scikit-learn estimator or an ONNX model) and records test
+cases. This process, which does not import torch, checks the file against them and adds its metadata. A Learner may wrap
+an app of the Flower framework. A row is one example of a batch.
+
+An error's text is a `Problem`, which has two redacted forms. `public` reveals nothing about the node's data, and
+`unsealed` may be sent unencrypted in a job that is not private.
 """
 
 from __future__ import annotations
@@ -41,13 +45,17 @@ from fog_learning.training.process.parent import LearnerProcess
 FLOWER_REMEDY: Final = 'name the model in learner.arguments: {module: "pkg.task:Net", example_input: [1, 3, 32, 32]}'
 
 WriteModel = Callable[..., tuple[Mapping[str, Array], Any]]
-"""`writing.write` with the Learner and the weights already bound."""
+"""Writes the ONNX file, and returns the test cases' arrays (keyed `TITLE/TENSOR`) and the fields of an ExportReport.
+
+It is `writing.write` with the Learner and the weights already bound.
+"""
 
 
 class ExportReport(Struct, frozen=True):
     """What the Learner's process reports beside the file."""
 
     library: str
+    """The kind of the module: "torch", "sklearn" or "onnx"."""
     test_case_titles: list[str] = field(name="trials")
     """The titles of the test cases."""
     string_arrays: dict[str, Any] = field(name="texts")
@@ -55,19 +63,26 @@ class ExportReport(Struct, frozen=True):
     flops: float
     """The FLOPs of one row."""
     notes: list[str]
+    """Notes for the user on parts of the model that are not served."""
     classes: dict[str, list[str]]
     """The class names by output. The key is an empty string if the Learner names no output."""
     features: list[str]
+    """The names of the first input's columns."""
     image: Any = None
+    """How to preprocess an image file for the model, if the Learner declares that. It is not validated yet."""
     sound: Any = None
+    """The same for a sound file."""
 
 
 def export_learner(backend: ExportBackend, source: bytes) -> ExportFiles:
-    """Export the module of a Learner with the weights of its result, in float32 or float16.
+    """Export the module of a Learner in float32 or float16.
+
+    `source` is the file of the trained weights. `backend` gives the model's entry in the registry, whose `card` records
+    how it was trained.
 
     Raises:
-        ConfigError: The Learner has no module or a different frozen base, its code fails, or the file disagrees with
-            the module or cannot be served.
+        ConfigError: The Learner has no module, its frozen pretrained weights (its `base`) are not those of the
+            training, its code fails, or the file disagrees with the module or cannot be served.
     """
     command = f"fogctl model export {backend.version} --project FOLDER"
     with closing(backend.learner_process()) as process:
@@ -100,7 +115,7 @@ def write_in_process(
     """Call `writing.write` in a Learner's process. Raises OpError."""
     try:
         return process.call_function("fog_learning.serving.export.writing:write", weights, **arguments)
-    except OpError as error:  # the process names the function that has failed, which is ours
+    except OpError as error:  # the message names our function `write`, which would mean nothing to the user
         problem = problem_of(error)
         forms = (problem, problem.public, problem.unsealed)
         raise OpError(
@@ -164,9 +179,9 @@ def _open_session(proto: ModelProto) -> ProbeSession:
 
 
 def _fix_class_axis(proto: ModelProto, report: ExportReport, arrays: Mapping[str, Array]) -> None:
-    """Fix an output's width if it equals the number of classes at every sequence length.
+    """Give an output a constant width if that equals the number of classes at every sequence length.
 
-    Torch leaves that axis free after `view(rows, length, -1)`.
+    Torch exports that axis with variable length after `view(rows, length, -1)`.
     """
     counts = {len(names) for names in report.classes.values()}
     for info in proto.graph.output if "shorter sequences" in report.test_case_titles else ():

@@ -1,6 +1,10 @@
-"""Matches the class names that a Learner declares to an output of its export.
+"""Matches the class names of a Learner (the user's own training code) to an output of its ONNX export.
 
-An ambiguous match is an error, and names that cannot be used produce a note for the user.
+A served model can then answer with a class name. An ambiguous match is an error, and names that cannot be used produce
+a note for the user.
+
+The names may come from private data. An error's text is therefore marked `public` (safe to leave the node), or is a
+`Problem`: the full text, a public form, and a form for jobs that are not private.
 """
 
 from __future__ import annotations
@@ -73,7 +77,11 @@ def assign_classes_to_output(
 
 
 def _is_label_output(spec: TensorSpec, is_named: bool) -> bool:
-    """Whether this is a detector's `labels`. Its `scores` could have one column per class by chance."""
+    """Whether this output holds class indices instead of scores, like an object detector's `labels`.
+
+    Such a model has no scores per class, although its `scores` could have one column per class by chance. `is_named`
+    says that the Learner has named this output.
+    """
     return "INT" in spec.datatype and (is_named or (spec.name.endswith("labels") and len(spec.shape) > 1))
 
 
@@ -83,7 +91,7 @@ def _ambiguous_output_problem(outputs: list[str], names: list[str]) -> Problem:
         return f"`classes` fits the outputs {_format_names(outputs)}; say which has the classes: {lines}"
 
     full_text = text(json.dumps(names, ensure_ascii=False) if len(names) <= MAX_SHOWN_NAMES else "NAMES")
-    return Problem(full_text, text("NAMES"), full_text)  # the names may come from the rows
+    return Problem(full_text, text("NAMES"), full_text)  # the names may come from the data
 
 
 def _format_names(names: Sequence[str]) -> str:

@@ -1,4 +1,8 @@
-"""Derives the signature of a Learner's ONNX file. The exporting node and the coordinator both use this."""
+"""Checks the ONNX file that was exported from a Learner, the user's own training code.
+
+It derives the file's signature, which describes the inputs and outputs, including the classes and whether their scores
+are probabilities. Both the exporting node and the coordinator run this, and so arrive at the same signature.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +17,8 @@ from fog_learning.serving.export.pushed import check_pushed_file, gives_probabil
 def check_learner_file(content: bytes) -> ExportFiles:
     """Validate a Learner's file, and find out what its outputs mean. Raises ConfigError.
 
-    For a torch module the declared classes decide, even if it also returns an argmax. Any other file is treated like
-    one that a user pushed.
+    For a torch module, the class names in the metadata say which output has the scores, even if the module also returns
+    an argmax. Any other file is treated like one that a user pushed (uploaded) to the model registry.
     """
     proto = parse_model(content)
     if proto.producer_name != "pytorch":

@@ -1,4 +1,8 @@
-"""Exports a Learner's result in the caller's own process, without a fleet."""
+"""Exports a trained model to ONNX in the caller's own process, without a coordinator or nodes.
+
+The model comes from a Learner, the user's own training code, which lies in their project folder. The result of its job
+is a file with the trained weights and a card that describes the model.
+"""
 
 from __future__ import annotations
 
@@ -22,10 +26,11 @@ from fog_learning.training.process.project_modules import is_user_file
 
 
 def export_result(path: Path, section: LearnerSection, precision: Precision) -> ExportFiles:
-    """Export a result with the Learner that this section names in its project.
+    """Export the result at `path`, with the Learner that `section` (the `learner:` of a job file) names.
 
     Raises:
-        ConfigError: The export fails, for the same reasons as in `export_learner`.
+        ConfigError: The Learner has no model to export, its frozen pretrained weights (its `base`) are not those of the
+            training, its code fails, or the ONNX file gives other outputs or cannot be served.
         Refused: The project does not contain the Learner.
     """
     content = path.read_bytes()

@@ -1,4 +1,8 @@
-"""Estimates the memory of an inference session. `python -m bench.serving.memory` compares it with live workers."""
+"""Estimates from an ONNX file how much memory a node needs to serve it with onnxruntime.
+
+A row is one example of a batch, and the `Signature` describes the model's inputs and outputs. `python -m
+bench.serving.memory` compares the estimate with live workers.
+"""
 
 from __future__ import annotations
 
@@ -15,13 +19,15 @@ from fog_learning.serving.export.graph import all_nodes
 from fog_learning.serving.inference.checks import ITEM_BYTES
 
 LOAD_COPIES: Final = 2.15
-"""The copies that a loading session holds of the file (read and parsed) and of the constants (plain and packed)."""
+"""The copies that a loading session holds of the file (read and parsed) and of the weights (as stored, and rearranged
+for the runtime's kernels).
+"""
 ARENA_FACTOR: Final = 1.7
 """The runtime's memory relative to the live tensors. Operators have workspaces, and buffers are reused only at equal
 size.
 """
 INPUT_COPIES: Final = 5
-"""The copies of a row outside the runtime: in frames, in the request, for its digest, and in the batch."""
+"""The copies of a row outside the runtime: in network frames, in the request, for hashing it, and in the batch."""
 TOKENIZER_COPIES: Final = 30
 """The memory of a tokenizer's tables, as a multiple of the size of its JSON."""
 FUSED_OPS: Final = ("Relu", "Clip", "Add", "BatchNormalization")
@@ -31,7 +37,11 @@ FUSED_OPS: Final = ("Relu", "Clip", "Add", "BatchNormalization")
 def estimate_session_memory(
     file_bytes: int, constant_bytes: int, row_bytes: int, signature: Signature, tokenizer: str = ""
 ) -> SessionMemory:
-    """Estimate the memory for loading, at rest and per row. `screen_model` gives `constant_bytes` and `row_bytes`."""
+    """Estimate the memory for loading, at rest and per row.
+
+    `constant_bytes` is the size of the tensors that do not depend on the input, and `row_bytes` the peak size of the
+    others for one row. `tokenizer` is the JSON of a text model's tokenizer.
+    """
     weight_bytes = max(constant_bytes, file_bytes)
     input_bytes = sum(prod(spec.concrete_shape(1, 1)) * ITEM_BYTES[spec.datatype] for spec in signature.inputs)
     resident_bytes = weight_bytes + TOKENIZER_COPIES * len(tokenizer)
@@ -43,7 +53,7 @@ def estimate_session_memory(
 
 
 def peak_live_bytes(graph: GraphProto, sizes: Mapping[str, int]) -> int:
-    """Return the peak total size of these tensors, if each lives from the operator that writes it to its last reader."""
+    """Return the peak total size of these tensors, if each lives from its writer to its last reader in the graph."""
     steps = [(step, node) for step, outer in enumerate(graph.node) for node in all_nodes([outer])]
     written_at = {name: step for step, node in steps for name in node.output}
     last_used_at = {name: step for step, node in steps for name in (*node.input, *node.output)}
@@ -56,9 +66,9 @@ def peak_live_bytes(graph: GraphProto, sizes: Mapping[str, int]) -> int:
             ]
         ):
             reused, *fused_inputs = sorted(reusable_inputs, key=written_at.__getitem__)
-            last_used_at |= {reused: step - 1} | {
-                name: written_at[name] - 1 for name in fused_inputs
-            }  # a convolution adds into a skip connection's buffer
+            # The output takes over the oldest input's buffer. The other inputs never need one, because their
+            # convolution adds directly into that buffer, as at a skip connection.
+            last_used_at |= {reused: step - 1} | {name: written_at[name] - 1 for name in fused_inputs}
             conv_outputs.update(node.output)
     bytes_delta = Counter[int]()
     for name, size in sizes.items():

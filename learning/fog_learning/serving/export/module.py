@@ -1,7 +1,11 @@
-"""Converts a custom nn.Module or a pretrained network to ONNX nodes with torch's exporter. Imports torch.
+"""Converts a user's nn.Module or a pretrained network to ONNX with torch's exporter, for serving. Imports torch.
 
-A module is exported once, with the inputs of its blocks as extra outputs. Those are the points at which the graph may
-be cut.
+The `write_*` functions add the module to a graph under construction (`writer`), which already normalises the rows
+(examples). `value` names that normalised tensor, `spec` describes the architecture, and `content` is the job's result,
+the file with the trained weights. A multi-source module takes one tensor from each of several data sources.
+
+A module's blocks are its submodules that run one after another. It is exported once, with the inputs of its blocks as
+extra outputs. Those are the cut points, at which inference may be split between machines.
 """
 
 from __future__ import annotations
@@ -37,7 +41,7 @@ PRETRAINED_TOLERANCE: Final = 1e-3
 
 
 class _BlockInputRecorder(nn.Module):  # type: ignore[misc]
-    """Wraps a module to return its (B, outputs) result, followed by the input of each named block."""
+    """Wraps a module to return its (batch, outputs) tensor, followed by the input of each named block."""
 
     def __init__(self, module: nn.Module, outputs: int, blocks: tuple[str, ...]) -> None:
         super().__init__()
@@ -58,7 +62,7 @@ class _BlockInputRecorder(nn.Module):  # type: ignore[misc]
 
 
 class _SourceListAdapter(nn.Module):  # type: ignore[misc]
-    """Wraps a multi-source module to take a list with each source's rows, and to return (B, outputs)."""
+    """Wraps a multi-source module to take a list with each source's rows, and to return (batch, outputs)."""
 
     def __init__(self, module: nn.Module, outputs: int) -> None:
         super().__init__()
@@ -80,8 +84,9 @@ def write_module(
 ) -> tuple[str, int]:
     """Add a custom module to the graph, and return the name of its output and its FLOPs per row.
 
-    This is a ModuleWriter once the result's card and the node's `allow_models:` and `weights:` are bound. Its cut
-    points are only candidates, which `blocks.keep_exact_cut_points` tests.
+    `card` is the result's description of its model. `allow_models` lists the model code that may run on this node, and
+    `files` its files of pretrained weights. The cut points are only candidates, which `blocks.keep_exact_cut_points`
+    tests.
 
     Raises:
         Refused: The module may not run here.
@@ -109,7 +114,7 @@ def write_module(
     for name, info in zip(names, block_inputs, strict=False):
         tensor = info.type.tensor_type
         shape = tuple(dim.dim_value for dim in tensor.shape.dim)
-        if shape[:1] == (0,) and all(shape[1:]):  # rows along the first axis
+        if shape[:1] == (0,) and all(shape[1:]):  # only the first axis varies in length, which ONNX writes as 0
             writer.cut_points[name] = batched_value_info(info.name, tensor.elem_type, shape[1:])
     writer.block_flops = _block_flops(module, names, spec)
     return writer.add_cut_point(names[-1], output.name, (spec.classes,)), module_cuts.measure_as_one_block(
@@ -120,7 +125,10 @@ def write_module(
 def write_pretrained(
     section: Pretrained, files: Mapping[str, str], writer: GraphWriter, value: str, spec: ModelSpec, content: Buffer
 ) -> tuple[str, int]:
-    """Add a pretrained model to the graph as one block. Returns and raises as `write_module` does."""
+    """Add a pretrained model to the graph as one block. Returns and raises as `write_module` does.
+
+    `section` is the job file's choice of the model, and `section.pinned` what was recorded of its inputs.
+    """
     weights, rng = decode(bytearray(content)), torch.Generator().manual_seed(0)
     network = build_checked_module(ERROR_SUBJECT, with_weight_files(spec, files), weights, torch.float32, ()).eval()
     network.load_state_dict(weights)

@@ -1,6 +1,12 @@
-"""The ops of a job that exports a model. Their values are bytes, and torch is imported only if the model needs it.
+"""The two ops (computations that a state machine requests by name) of a job that exports a model to ONNX.
 
-`convert_model` writes and evaluates the files, and `hand_in_files` then turns them into the job's result.
+`convert_model` writes and evaluates the files on a node with data, and `hand_in_files` then turns them into the job's
+result. Each returns its outputs, which are bytes, and its metrics. Torch is imported only if the model needs it.
+
+The `backend` gives the model's version in the registry, its `card` (the description of the model), the node's rows
+(examples) and the job's settings (`plan`). A model may come from a Learner, the user's own training code. It may have
+cut points, at which inference can be split between nodes, and side heads, which are small classifiers for early exit.
+The exit table records what each confidence threshold of those heads does to held-out rows.
 """
 
 from __future__ import annotations
@@ -59,7 +65,8 @@ def convert_model(backend: ExportBackend, task: str, inputs: Mapping[str, Any], 
         calibration, held_out = calibration_and_test_rows(
             backend.dataset, job, backend.plan, card, infer_signature(session), str(params["node"])
         )
-        compute_outputs(session, calibration)  # an error of the quantiser would quote the row on which the model fails
+        # Run the rows first, because an error of the quantiser would quote the row on which the model fails.
+        compute_outputs(session, calibration)
         model = with_int8(model, calibration.batches(session)) if precision == "int8" else with_float16(model)
     elif precision == "int8":
         raise ConfigError(f"int8 needs rows to calibrate and evaluate it, but {reason}; use float16")
@@ -85,7 +92,7 @@ def convert_model(backend: ExportBackend, task: str, inputs: Mapping[str, Any], 
 
 
 def hand_in_files(backend: ExportBackend, task: str, inputs: Mapping[str, Any], params: Arguments) -> OpResult:
-    """Return the export's description and files as the refs of the job's result.
+    """Return the export's description and files as the named parts of the job's result.
 
     `params` are the metrics of `convert_model`. They have passed through the state machine, so the node's privacy
     policy has been applied to them.
@@ -133,6 +140,8 @@ def _measure_exit_table(backend: ExportBackend, files: ExportFiles, node: str) -
 def _reason_not_to_evaluate(backend: ExportBackend) -> str | None:
     """Return why this node's rows may not be used for evaluation, or None if they may."""
     data = backend.job.data
+    # `data.local` means that each node reads its own files. `card.sources` is set if the model takes several inputs
+    # that hold different features of the same examples.
     if backend.card.sources and data.local:
         return "each source of the model has its data on a different node"
     rows = min(len(backend.dataset.train_y), backend.plan.calibration_rows)

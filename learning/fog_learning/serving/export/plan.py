@@ -1,4 +1,9 @@
-"""The `method` section of an export job, and the quality limits that every export must meet. Does no I/O."""
+"""The settings of a job that exports a trained model to ONNX, and the quality limits for the export. Does no I/O.
+
+An export in float16 or int8 is evaluated on a node's held-out rows (examples). Its degradation is how much worse each
+metric is than in float32. A model may have side heads, small classifiers for early exit, and an exit table records what
+each of their confidence thresholds does to held-out rows.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +27,7 @@ EXIT_ROWS: Final = "exit_rows"
 """The metric that gives the rows behind an exit table. It is 0 if the model has side heads but the node too few rows.
 """
 NO_INT8_MESSAGE: Final = "int8 needs rows to calibrate and evaluate it, which only the Learner can read; use float16"
+"""The error for a model from a Learner, the user's own training code, which loads its data by itself."""
 
 
 def limited_metric(degradation: Mapping[str, float]) -> str:
@@ -45,6 +51,7 @@ def degradation_problem(precision: Precision, degradation: Mapping[str, float], 
     return None
 
 
+# The `method` section of an export job's file.
 class ExportPlan(Struct, frozen=True, forbid_unknown_fields=True):
     calibration_rows: Annotated[int, Meta(ge=MIN_CALIBRATION_ROWS, le=1 << 31)] = 512
     """The number of training examples, drawn with the job's seed, that calibrate the ranges of the activations for
@@ -55,4 +62,6 @@ class ExportPlan(Struct, frozen=True, forbid_unknown_fields=True):
     measured.
     """
     views: dict[Id, Transform | View] = {}
-    """For a model with several sources, the `data.views` of the job that trained it."""
+    """For a model with several sources, the `data.views` of the job that trained it, which say what each source sees of
+    an example.
+    """

@@ -1,4 +1,8 @@
-"""Converts a float32 model to float16 or int8. The full model's inputs and outputs stay the same."""
+"""Converts a float32 ONNX model to float16 or int8 for serving. Its inputs and outputs stay the same.
+
+A `BlockModel` is the ONNX model (`proto`) together with its cut points, the tensors at which inference can be split
+between machines, and its side heads, small classifiers for early exit. A row is one example.
+"""
 
 from __future__ import annotations
 
@@ -35,19 +39,21 @@ def with_float16(model: BlockModel) -> BlockModel:
 
 
 def _float16_heads(model: BlockModel) -> dict[str, BlockModel]:
-    """Return the side heads in float16, even for int8. They are small, and their outputs are compared with thresholds."""
+    """Return the side heads in float16, even for int8. They are small, and their scores must meet fine thresholds."""
     return {name: with_float16(head) for name, head in model.heads.items()}
 
 
 def with_int8(model: BlockModel, batches: Iterable[Mapping[str, Array]]) -> BlockModel:
-    """Return the model statically quantised by onnxruntime, in its QDQ format. Raises ConfigError if that fails.
+    """Return the model statically quantised by onnxruntime, in its QDQ (quantise-dequantise) format.
 
     Weights are quantised per output channel, and activations by their range on `batches`. The ends of each range are
     rounded outward to powers of two, because the exact ends would reveal values of individual rows.
 
-    Weights use 7 bits. With 8, x86 processors without VNNI saturate and would answer differently from the node that
-    evaluated the export. Linear layers output float32, so that scores are not rounded to 256 steps. A quantised cut
-    point is UINT8.
+    Weights use 7 bits. With 8, x86 processors without the VNNI instructions saturate and would answer differently from
+    the machine that evaluated the model. Linear layers output float32, so that scores are not rounded to 256 steps. A
+    quantised cut point is UINT8.
+
+    Raises ConfigError if the quantiser fails.
     """
     from onnxruntime.quantization import QDQQuantizer, QuantType, create_calibrator
     from onnxruntime.quantization.calibrate import TensorData
@@ -78,7 +84,7 @@ def with_int8(model: BlockModel, batches: Iterable[Mapping[str, Array]]) -> Bloc
             )
             quantiser.quantize_model()
             quantiser.model.topological_sort()
-        except Exception as error:  # those of onnxruntime have no common base
+        except Exception as error:  # onnxruntime's exceptions have no common base class
             raise ConfigError(f"onnxruntime cannot quantise the model: {error}") from None
     graph = quantiser.model.model.graph
     proto = deepcopy(model.proto)
@@ -87,9 +93,8 @@ def with_int8(model: BlockModel, batches: Iterable[Mapping[str, Array]]) -> Bloc
     proto.graph.initializer.extend(graph.initializer)
     quantised = {node.input[0]: node.output[0] for node in graph.node if node.op_type == "QuantizeLinear"}
     cut_points = deepcopy(model.cut_points)
-    for (
-        cut_point
-    ) in cut_points.values():  # a cut before QuantizeLinear would keep the layer in front from computing with integers
+    # Cut after QuantizeLinear, because a cut before it would keep the preceding layer from computing with integers.
+    for cut_point in cut_points.values():
         if cut_point.name in quantised:
             cut_point.name, cut_point.type.tensor_type.elem_type = quantised[cut_point.name], TensorProto.UINT8
     return replace(model, proto=proto, cut_points=cut_points, heads=_float16_heads(model))

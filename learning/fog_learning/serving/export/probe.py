@@ -1,7 +1,10 @@
-"""Infers a model's Signature by running it on random inputs. All errors are ConfigError.
+"""Infers an ONNX model's Signature, the description of its inputs and outputs by which requests are checked.
 
-The file must have passed the static checks in `screening.py`. A free axis is one of variable length, written -1 in a
-shape.
+The model is probed, that is, run on random inputs, before it is served. The rest comes from the file's metadata: class
+and column names, and how images, texts or time series are preprocessed. The file must have passed the static checks in
+`screening.py`. All errors are ConfigError.
+
+A row is one example along the first axis. A free axis is one of variable length, written -1 in a shape.
 """
 
 from __future__ import annotations
@@ -48,7 +51,11 @@ COMPARISON_BATCH_SIZES: Final = (1, 3, 32)
 
 
 class ProbeSession:
-    """A single-threaded onnxruntime session for test runs. `inputs` leaves out the per-node scale inputs."""
+    """A single-threaded onnxruntime session for test runs.
+
+    If each node normalises its data differently, the model takes that node's parameters as two last inputs, the
+    SCALE_INPUTS. `dtypes` includes them, but `inputs` does not.
+    """
 
     def __init__(self, content: bytes) -> None:
         try:
@@ -58,7 +65,7 @@ class ProbeSession:
             self.metadata: dict[str, str] = self._session.get_modelmeta().custom_metadata_map
         except ConfigError:
             raise
-        except Exception as error:  # those of onnxruntime have no common base
+        except Exception as error:  # onnxruntime's exceptions have no common base class
             raise ConfigError(f"onnxruntime cannot load the model: {error}") from None
         self.dtypes = {spec.name: np.dtype(DTYPES[spec.datatype]) for spec in self.inputs}
         self.has_scale_inputs = len(self.inputs) > 2 and self.inputs[-2:] == tuple(
@@ -242,7 +249,7 @@ def has_independent_rows(session: ProbeSession, length: int = 1) -> bool:
 
 
 def _with_windows(session: ProbeSession, signature: Signature) -> Signature:
-    """Add the windows that the file's metadata describes, if its input takes them."""
+    """Add the metadata's rule for cutting a time series into windows, if the model's input has their shape."""
     windows = _read_metadata(session, "windows", Windowing)
     takes_windows = windows is not None and [spec.shape[1:] for spec in signature.inputs] == [
         (len(signature.features), windows.length)
@@ -300,7 +307,7 @@ def _read_classes(
 
 
 def _read_metadata(session: ProbeSession, key: str, type: Any) -> Any:
-    """Decode an entry of the file's metadata from JSON; None if it is missing or of another type."""
+    """Decode a value in the file's metadata from JSON; None if it is missing or of another type."""
     try:
         return msgspec.json.decode(session.metadata.get(key, ""), type=type)
     except msgspec.MsgspecError:

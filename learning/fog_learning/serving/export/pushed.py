@@ -1,7 +1,12 @@
-"""Turns an ONNX file that a user pushed to the registry into an export. All errors are ConfigError.
+"""Prepares an ONNX file that a user pushed (uploaded) to the model registry for serving. All errors are ConfigError.
 
-It infers from the graph what the outputs mean (label, scores, probabilities), and makes the few changes that serving
-needs.
+It infers from the graph what the outputs mean: a label (the predicted class itself), scores, or probabilities. It also
+makes the few changes that serving needs. The result is an `Export`, which describes the file. Its `Signature` lists the
+inputs and outputs, and its `notes` tell the user what was not used.
+
+A row is one example along the first axis, and a node is an ONNX operator. A free axis has variable length, written -1
+in a shape. `signature.batches` says that rows are independent and may be batched, and `trial_length` is a length that
+the model accepts for its other free axes.
 """
 
 from __future__ import annotations
@@ -40,7 +45,7 @@ PASS_THROUGH_OPS: Final = (
     "QuantizeLinear",
     "DequantizeLinear",
 )
-"""Operators that hand on the values of their first input."""
+"""Operators that pass on the values of their first input."""
 _ARGMAX_PRESERVING_OPS: Final = (*PASS_THROUGH_OPS, "ArgMax", "Softmax", "LogSoftmax", "Sigmoid", "Normalizer")
 _LABEL_ATTRIBUTES: Final = ("classlabels_strings", "classlabels_ints", "classlabels_int64s")
 
@@ -135,7 +140,7 @@ def _parse_literal(text: str) -> Any:
     """Parse JSON or a Python literal. Return None for any other text."""
     for parse in (json.loads, ast.literal_eval):
         try:
-            with warnings.catch_warnings(action="ignore"):  # of unknown escapes
+            with warnings.catch_warnings(action="ignore"):  # Python warns of unknown escape sequences
                 return parse(text.strip())
         except (ValueError, SyntaxError, TypeError, RecursionError):
             continue
@@ -173,6 +178,7 @@ def _without_zip_maps(content: bytes) -> bytes:
 
 
 def _with_declared_sizes(content: bytes) -> bytes:
+    """Return the file with the sizes of a declared image or sound (see its metadata) in place of free input axes."""
     if METADATA_PREFIX.encode() not in content:
         return content
     model = parse_model(content)
@@ -254,7 +260,7 @@ def _describe_outputs(export: Export, model: ModelProto, session: ProbeSession) 
 
 
 def _with_classes(signature: Signature, text: str | None) -> tuple[Signature, list[str]]:
-    """Return the signature with the classes in the metadata `text`, or else the model's labels, and notes for the user."""
+    """Return the signature with the classes in the metadata `text` (or else the model's labels), and any notes."""
     label, model_labels = signature.label, signature.label.values if signature.label else ()
     if label and label.output == signature.outputs[0].name:
         notes = (
@@ -302,9 +308,8 @@ def _with_label(signature: Signature, graph: GraphProto) -> Signature:
         return (
             replace(signature, label=label) if label.values and label.output == signature.outputs[0].name else signature
         )
-    if (
-        not label.values and len(signature.outputs) > 2
-    ):  # a bare ArgMax does not say that its output is the one with the classes
+    # Among several other outputs, an ArgMax without a table of labels does not show which one has the class scores.
+    if not label.values and len(signature.outputs) > 2:
         return signature
     label_origins = _score_origins(graph, label.output)
     scores = next((spec for spec in matching if label_origins & _score_origins(graph, spec.name)), None)
@@ -349,17 +354,15 @@ def gives_probabilities(model: ModelProto, session: ProbeSession, signature: Sig
 
 
 def _needs_single_rows(model: ModelProto, session: ProbeSession, signature: Signature) -> bool:
-    """Whether the model takes one row only, or has an answer for each row that depends on the other rows of the
-    request.
-    """
+    """Whether the model takes only one row, or its answer for a row depends on the other rows of the request."""
     first_axes = {spec.shape[:1] for spec in signature.inputs}
     if first_axes != {(-1,)}:
         return (1,) in first_axes and first_axes <= {(1,), (-1,)}
     operators = {node.op_type for node in all_nodes(model.graph.node)}
     takes_tokens = any(spec.shape in ((-1, -1), (-1, 1)) and "INT" in spec.datatype for spec in signature.inputs)
-    is_transformer = takes_tokens and not operators.isdisjoint(
-        {"Softmax", "Attention"}
-    )  # its first axis is time if its rows affect each other
+    is_transformer = takes_tokens and not operators.isdisjoint({"Softmax", "Attention"})
+    # If the rows of a sequence model affect each other, they are time steps and must stay together. Dynamic
+    # quantisation is an exception, because it couples even unrelated rows through their common range.
     if (operators & _SEQUENCE_OPS or is_transformer) and "DynamicQuantizeLinear" not in operators:
         return False
     try:

@@ -1,4 +1,12 @@
-"""Converts the result of a job to one float32 ONNX model that takes raw rows. Does not import torch."""
+"""Converts the result of a training job to one float32 ONNX model, for serving. Does not import torch.
+
+A result is a file of trained weights with a card, which describes the model and its inputs. The ONNX model takes raw
+rows (examples) and applies the scale, that is, the normalisation of the training, by itself. A model may have several
+sources, each of which supplies other features of the same examples, and is then called joint.
+
+The graph is written in blocks of layers. Each ends in a cut point, where inference can be split between nodes, and may
+have a side head, a small classifier for early exit. A `value` is the name of a tensor in the graph.
+"""
 
 from __future__ import annotations
 
@@ -41,10 +49,11 @@ from fog_learning.serving.export.zoo import joint_flops, write_blocks, write_joi
 
 
 def write_anomaly_scores(writer: GraphWriter, scaled: str, reconstructed: str, shape: Shape, threshold: float) -> None:
-    """End an autoencoder's graph with the outputs SCORE_OUTPUT and ANOMALY_OUTPUT.
+    """End an autoencoder's graph with an anomaly score for each row, and whether that exceeds the threshold.
 
-    `scaled` names the model's (B, *shape) inputs and `reconstructed` its outputs. The graph loses its cut points,
-    because the score needs the inputs, which would have to cross every cut.
+    The score is the largest mean squared error of any column. `scaled` names the model's (batch, *shape) inputs and
+    `reconstructed` its outputs. The graph loses its cut points, because the score needs the inputs, which would have to
+    cross every cut.
     """
     columns = (shape[0], prod(shape[1:]))
     pair = [
@@ -60,6 +69,7 @@ def write_anomaly_scores(writer: GraphWriter, scaled: str, reconstructed: str, s
     normal = writer.node(
         "LessOrEqual", [SCORE_OUTPUT, writer.constant("_score.threshold", threshold, np.float64)], "_score.normal"
     )
+    # Negating the comparison makes a NaN score an anomaly.
     writer.node("Not", [normal], ANOMALY_OUTPUT)
     writer.graph.output.extend(
         [
@@ -75,8 +85,8 @@ ERROR_SUBJECT: Final = "the file"
 ModuleWriter = Callable[[GraphWriter, str, ModelSpec, Buffer], tuple[str, int]]
 """Adds the blocks of a custom module to a graph.
 
-It takes the writer, the name of the scaled rows, the spec and the result's bytes. It returns the name of the output and
-the FLOPs of one row.
+It takes the writer, the name of the scaled rows, the architecture's spec and the result's bytes. It returns the name of
+the output and the FLOPs of one row.
 """
 
 JointWriter = Callable[[GraphWriter, list[str], ModelSpec, Mapping[str, Inputs], Buffer], tuple[str, int]]
@@ -99,7 +109,8 @@ def build_result_model(
 
     Raises:
         ConfigError: The file is not a result, blocks are missing, or the card does not match the weights.
-        Refused: The result is a Learner's, or has a custom module for which no writer was given.
+        Refused: The result comes from a Learner (the user's own training code), or has a custom torch module for which
+            no writer was given.
     """
     card, inputs = read_card(ERROR_SUBJECT, content, card)
     if (learner := card_learner(card)) is not None:
@@ -134,7 +145,7 @@ def build_result_model(
             raise ConfigError(
                 f"{ERROR_SUBJECT}: its model takes examples of shape {spec.input_shape}, its rows have {inputs.shape}"
             )
-        if not spec.factory:
+        if not spec.factory:  # built-in layers, which need no torch code to construct them
             check_no_missing_blocks(ERROR_SUBJECT, card, spec, arrays)
             check_shapes(ERROR_SUBJECT, spec, spec.parameter_shapes(), arrays)
             weights = _cast_to_float32(arrays)
@@ -151,6 +162,7 @@ def build_result_model(
             f"{ERROR_SUBJECT} has {spec.classes} outputs and {len(writer.cut_points)} blocks; "
             f"allowed are 1 to {MAX_FLEET_ITEMS} and {MAX_ITEMS}"
         )
+    # Only a regression has a `target_shift`.
     if heads and (card.loss != "cross_entropy" or inputs.target_shift):
         raise ConfigError(f"{ERROR_SUBJECT} has side heads, which only a classifier can have")
     if threshold is None:

@@ -1,4 +1,12 @@
-"""Samples rows from a node's data set, in the form that an exported model takes."""
+"""Samples rows (examples) from a node's data set, to calibrate and evaluate a model that was exported to ONNX.
+
+The rows are put into the form that the model's `Signature` (its inputs and outputs) asks for. They stay raw, because
+the model applies the scale (the normalisation) by itself. With `signature.own_scale`, it takes each node's scale as
+extra inputs. `card` describes the trained model, and `plan` has the export job's settings.
+
+A view is what one data source sees of an example, such as some of its columns. A model with `card.sources` has one
+input for each view. Any other model gets the rows of all views, one view after another.
+"""
 
 from __future__ import annotations
 
@@ -66,6 +74,7 @@ def exit_table_rows(
         held_out, job, replace(plan, calibration_rows=plan.exit_rows), card, signature, node
     )[0]
     count = min(len(held_out.train_y), plan.exit_rows)
+    # `rows` has all examples in the first view, then all in the second, and so on. Take the views in turn.
     indices = np.arange(count) + count * (np.arange(count) % (len(rows.labels) // count))
     return replace(
         rows, inputs={name: each[indices] for name, each in rows.inputs.items()}, labels=rows.labels[indices]
@@ -75,7 +84,7 @@ def exit_table_rows(
 def _to_model_inputs(x: Array, dataset: Dataset, signature: Signature) -> dict[str, Array]:
     """Convert data set rows to the model's inputs.
 
-    In `x`, a categorical value is its index in the column's vocabulary, and NaN if it is missing.
+    In `x`, the value of a categorical column (kind "word") is its index in the column's vocabulary, or NaN if missing.
     """
     if not signature.columns:
         return {signature.inputs[0].name: x}

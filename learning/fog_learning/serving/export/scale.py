@@ -1,7 +1,11 @@
-"""Writes the pre- and postprocessing at the two ends of an exported graph.
+"""Writes the pre- and postprocessing at the two ends of an ONNX graph, so that a served model takes raw data.
 
-The start encodes and scales raw rows, and the end converts regression outputs back to their original unit. Both compute
-in float64, as training and `fog_learning.load` do, because a shift rounded to float32 would move every row.
+The start encodes the columns of each row (example), and applies the scale of the training: `(x - shift) / divide`. The
+end converts regression outputs back to their original unit. Both compute in float64, as training and
+`fog_learning.load` do, because a shift rounded to float32 would move every row.
+
+`Inputs` describes the training data's shape, columns and scale. A column of the kind "word" is categorical. A `value`
+is the name of a tensor in the graph.
 """
 
 from __future__ import annotations
@@ -26,7 +30,7 @@ ML_DOMAIN, ML_OPSET = "ai.onnx.ml", 2
 
 
 def write_columns(writer: GraphWriter, name: str, columns: Sequence[InputColumn]) -> str:
-    """Add the inputs that `Signature.columns` describes, and return the name of the encoded float64 rows.
+    """Add inputs for a table's numeric and string columns, and return the name of the encoded float64 rows.
 
     `name` is the name of the numeric input.
     """
@@ -104,7 +108,7 @@ def _write_one_hot(writer: GraphWriter, position: int, vocabulary: Sequence[str]
 
 
 SCALE_INPUTS: Final = ("shift", "divide")
-"""The extra inputs through which a graph takes a node's own scale (`Signature.own_scale`)."""
+"""The extra inputs through which a graph takes the scale, if each serving node has a different one."""
 
 
 def write_scaled_input(writer: GraphWriter, name: str, scales: Sequence[Inputs], per_node_scale: bool = False) -> str:
@@ -135,7 +139,7 @@ def write_scaled_input(writer: GraphWriter, name: str, scales: Sequence[Inputs],
 
 
 def write_output(writer: GraphWriter, value: str, inputs: Inputs, outputs: int) -> None:
-    """End the graph and its last block with (B, outputs) float32 scores, or float64 targets in their original unit.
+    """End the graph with (batch, outputs) float32 scores, or float64 targets in their original unit.
 
     Raises ConfigError if the targets' scale does not match the number of outputs.
     """
@@ -151,16 +155,16 @@ def write_output(writer: GraphWriter, value: str, inputs: Inputs, outputs: int) 
         value = writer.node(
             "Add", [value, writer.constant("_target.shift", inputs.target_shift, np.float64)], "_target.add"
         )
-    name = (
-        f"{OUTPUT}_" if any(info.name == OUTPUT for info in writer.graph.input) else OUTPUT
-    )  # a source may have this name
+    # The inputs of a model with several data sources are named by the user, so the usual name may be taken.
+    name = f"{OUTPUT}_" if any(info.name == OUTPUT for info in writer.graph.input) else OUTPUT
     output = batched_value_info(writer.node("Identity", [value], name), element_type, (outputs,))
     writer.graph.output.append(output)
+    # `cut_points` holds the output of each block of layers, and the last block now ends here.
     writer.cut_points[next(reversed(writer.cut_points))] = output
 
 
 def embed_scale(content: bytes, scale: Scale) -> bytes:
-    """Return an export's file with one node's scale built in, in place of its extra scale inputs.
+    """Return an ONNX file with one node's scale built in, in place of its extra scale inputs.
 
     Raises ConfigError if the file has no such inputs, or if the scale does not fit its rows.
     """

@@ -1,6 +1,9 @@
-"""Detects a declared input scale that a Learner's example input clearly contradicts.
+"""Catches a wrongly declared range of pixel or audio values when a model is exported for serving.
 
-The errors quote no value of the example.
+A Learner (the user's own training code) declares the scale, the range to which a node converts an image or a sound file
+for the model. A wrong one would silently give bad answers, so it is compared with the Learner's example input and with
+a training batch. Only a clear contradiction counts, and the messages quote no value of the data. A row is one example
+of a batch.
 """
 
 from __future__ import annotations
@@ -31,8 +34,9 @@ def check_scale(declared: DeclaredImage | SoundInput, example: Array) -> None:
 
 
 def batch_notes(declared: DeclaredImage | SoundInput, batch: Array) -> list[str]:
-    """Return a note if a training batch contradicts the declaration. That is no error, because the user's loop may
-    scale it.
+    """Return a note if a training batch contradicts the declaration.
+
+    That is not an error, because the user's training loop may still scale the batch.
     """
     text = _find_contradiction(declared, batch, "a batch of train_loader")
     return [] if text is None else [f"{text}, unless your loop scales the batches itself"]
@@ -59,6 +63,7 @@ def _find_contradiction(declared: DeclaredImage | SoundInput, rows: Array, sourc
 
 
 def _photo_evidence(image: DeclaredImage, values: Array) -> str | None:
+    """Convert the values back to grey levels as declared, and say why they do not fit, if they are photos."""
     pixels = np.stack([unscaled_pixels(row, image) for row in values])
     if not _look_like_photos(pixels):
         return None

@@ -1,8 +1,9 @@
-"""Static safety checks of an ONNX file, made before any of it runs. All errors are ConfigError.
+"""Static safety checks of an untrusted ONNX file, made before any of it runs. All errors are ConfigError.
 
-A model must read no other file and use only standard operators, and its cost must not depend on a request's values.
-Because of the last rule, a test run with any values shows what rows of that shape cost. The one exception is selection
-by a mask, whose worst case gets a test run of its own (see `varying_outputs`).
+A served model must read no other file and use only standard operators, and its cost must not depend on a request's
+values. Because of the last rule, a test run (a "trial" in the messages) with any values shows what rows (examples) of
+that shape cost. The one exception is selection by a boolean mask, as in `x[mask]`, whose worst case gets a test run of
+its own (see `varying_outputs`).
 """
 
 from __future__ import annotations
@@ -43,6 +44,7 @@ _STRING_PASS_THROUGH_OPS: Final = {
 _STRING_GATHER_OPS: Final = {"Gather", "ArrayFeatureExtractor"}
 """Operators that hold each string at most once if they pick a single index."""
 _STRING_LOOKUP_OPS: Final = {"LabelEncoder", "OneHotEncoder", "CategoryMapper", "Equal", "Shape", "Size"}
+"""Operators that read strings without copying them."""
 
 
 def check_strings(content: bytes) -> None:
@@ -78,8 +80,9 @@ MAX_CALL_DEPTH: Final = 32
 MAX_ITERATIONS: Final = 10_000
 
 _DOMAINS: Final = {"": "", "ai.onnx": "", "ai.onnx.ml": "ai.onnx.ml"}
+"""The allowed operator domains, each with the name under which `onnx.defs` lists it."""
 _RUNTIME_DOMAINS: Final = ("ai.onnx", "com.microsoft", "com.ms", "org.pytorch")
-"""A function in one of these could hide an operator of onnxruntime, which would run in its place."""
+"""A function in one of these could share its name with an onnxruntime operator, which would then run unchecked."""
 _RANDOM_OPS: Final = {
     "RandomNormal",
     "RandomNormalLike",
@@ -115,7 +118,7 @@ _SIZE_DECIDING_INPUTS: Final = {
 """For each operator, the positions of the inputs whose values decide its output's size or its cost."""
 _MONOTONIC_OPS: Final = {"Concat", "Add", "Min", "Max"}
 _PASS_THROUGH_OPS: Final = {"Identity", "Cast", "Gather", "Slice", "Reshape", "Squeeze", "Unsqueeze"}
-"""A larger count never gives a smaller result as the first input of these, or as any input of _MONOTONIC_OPS."""
+"""A larger first input never makes the result of these smaller. For _MONOTONIC_OPS, that holds for every input."""
 
 
 def screen_model(content: bytes) -> tuple[int, int]:
@@ -208,8 +211,9 @@ class _MaskTracker:
         self._counts: set[str] = set()
 
     def loses_bound(self, node: NodeProto, is_mask: bool) -> bool:
-        """Track the next node, and return whether its outputs use a selection or count in any other way.
+        """Track the next node, and return whether the worst-case run no longer bounds the values of its outputs.
 
+        That is so if it reads a selection or a count, except to take a size or to pass a count on monotonically.
         `is_mask` says that the node itself selects by a request's values.
         """
         input_names = {name for each in all_nodes([node]) for name in each.input}
@@ -274,6 +278,7 @@ def _check_data_flow(
                 f"the values of a request decide how much the model's operator {node.op_type} computes, "
                 "so a trial cannot show its cost; export the model without that step"
             )
+        # Dropout may be random, so its outputs are as unpredictable as a request's values.
         if depends_on_request or node.op_type == "Dropout":
             request_dependent.update(name for name in node.output if name)
     return request_dependent

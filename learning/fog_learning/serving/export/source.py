@@ -1,6 +1,13 @@
-"""Makes the float32 export of a version's source file, and verifies exports that nodes have made.
+"""Makes the float32 ONNX files for a version in the model registry, and verifies those that nodes have made.
 
-The source is either the result of a job or an ONNX file that a user pushed.
+A version's source file is either an ONNX file that a user pushed (uploaded), or the result of a job: trained weights
+with a card that describes the model. A result with a custom torch module, or from a Learner (the user's own training
+code), can only be exported by a node.
+
+An `Export` describes the files. `whole` is the full model, and `blocks` are runs of layers that can be placed on
+different nodes. `borders` are the cut points, the tensors between blocks. `exits` are the side heads, small classifiers
+for early exit, and the exit table records what each confidence threshold does to held-out rows. The `signature` gives
+the inputs and outputs, and its `own_scale` says that the model takes each node's normalisation as extra inputs.
 """
 
 from __future__ import annotations
@@ -87,7 +94,7 @@ def verify_node_export(node_export: Export, store: FileStore, source: bytes, car
     content = load_file(store, node_export.whole)
     measured = check_onnx_file(content).export
     actual, expected = ModelProto.FromString(content), model.proto
-    # Only the node has the pretrained base, from which the tokenizer comes.
+    # Only the node has the pretrained model's file, from which the tokenizer comes.
     actual_metadata = [each for each in actual.metadata_props if each.key != "tokenizer" or not measured.signature.text]
     # An older node writes no `image` metadata.
     expected_metadata = [each for each in expected.metadata_props if each.key != "image" or measured.signature.image]
@@ -189,4 +196,5 @@ def _blocks_match_full_model(
 
 
 def _write_placeholder_body(writer: GraphWriter, value: str, spec: ModelSpec, content: Buffer) -> tuple[str, int]:
+    """Stand in for a custom module, whose code does not run here, so that the graph's inputs and outputs are built."""
     return writer.add_cut_point("all", value, (spec.classes,)), 0

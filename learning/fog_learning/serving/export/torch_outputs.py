@@ -1,4 +1,9 @@
-"""Flattens whatever a torch module returns into named tensors. Runs in the Learner's process."""
+"""Flattens whatever a torch module returns into named tensors, which become the outputs of its ONNX export.
+
+The result may be a tensor, or nested tuples, lists, dicts and dataclasses. A row is one example of a batch, and some
+modules, such as object detectors, return a list with one entry per row. Error texts are marked `public` because they
+quote no training data, and so may leave the node.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +21,7 @@ OutputPath = tuple[str | int, ...]
 
 
 def named_tensors(result: Any, per_row_lists: Collection[OutputPath] = ()) -> dict[str, Tensor]:
-    """Return the tensors of a result by the names that answers use, with `logits` first.
+    """Return the tensors of a result by the names under which they are served, with `logits` first.
 
     Args:
         result: What the module has returned.
@@ -88,6 +93,7 @@ def _children(value: Any) -> list[tuple[str | int, Any]] | None:
 def _leaves(
     value: Any, path: OutputPath, name: OutputPath, per_row_lists: Collection[OutputPath]
 ) -> Iterator[tuple[str, Any]]:
+    """Yield the output name and value of each leaf. `name` is `path` without the indices into per-row lists."""
     if path in per_row_lists:
         for leaf_name, leaf in _leaves(value[0], (*path, 0), name, per_row_lists):
             yield leaf_name, leaf[None] if isinstance(leaf, Tensor) else leaf

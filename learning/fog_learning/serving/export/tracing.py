@@ -1,6 +1,11 @@
-"""Converts a Learner's torch module to ONNX, and records test cases for checking the file.
+"""Converts a torch module to ONNX for serving, and records test cases against which the file is checked.
 
-This runs in the Learner's process, so it imports only parts of foglearn that need no more than numpy.
+The module and an example batch come from a Learner, the user's own training code. This runs in the Learner's process,
+so it imports only parts of foglearn that need no more than numpy. A row is one example along a tensor's first axis, and
+a free axis has variable length.
+
+The example may be private data. An error's text is therefore marked `public` (safe to leave the node), or is a
+`Problem`: the full text, a public form, and optionally a form for jobs that are not private.
 """
 
 from __future__ import annotations
@@ -55,6 +60,7 @@ class _FlatModule(nn.Module):  # type: ignore[misc]
         super().__init__()
         self.module, self.names, self.call = module, names, call
         self.row_lists: Collection[OutputPath] = ()
+        """Where the module's result has lists with one entry per row, as that of an object detector does."""
 
     def forward(self, *inputs: Tensor) -> tuple[Tensor, ...]:
         return tuple(self.named_outputs(*inputs).values())
@@ -69,7 +75,19 @@ class _FlatModule(nn.Module):  # type: ignore[misc]
 def trace(
     learner: str, module: nn.Module, example: Any, opset: int, sizes: Sequence[int], synthetic: bool
 ) -> ConvertedModel:
-    """Convert the module of the Learner named `learner`. See `writing.write` for the other arguments and the errors."""
+    """Convert a module to ONNX, for any batch size if possible, and otherwise for one row at a time.
+
+    Args:
+        learner: The Learner's class name, for messages.
+        module: The module, with its trained weights.
+        example: One batch of inputs, as a tensor or as a tuple or dict of tensors.
+        opset: The version of ONNX's operator set.
+        sizes: The batch sizes of the test cases.
+        synthetic: Use only the shapes and types of the example, whose values may be private.
+
+    Raises:
+        ConfigError: The module fails on the example, or cannot be exported or served.
+    """
     if isinstance(module, torch.jit.ScriptModule):
         raise ConfigError(
             public(
@@ -123,7 +141,10 @@ def trace(
 
 
 def sample_real_inputs(learner: Learner, module: nn.Module) -> Arrays:
-    """Return the first input of the `example`, and that of a training `batch` if one of the same form is available."""
+    """Return the first input of the `example`, and that of a training `batch` if one of the same form is available.
+
+    They serve to check the value range that the Learner declares for images or sound.
+    """
     example = _first_input(module, learner.example_input())
     with suppress(Exception):  # a user's loader may raise any exception, and this node need not have the data
         batch = _first_input(module, batch_inputs(module, next(iter(getattr(learner, "train_loader", ())))))
@@ -228,7 +249,7 @@ def _without_transformers_checks() -> Iterator[None]:
 
 @contextmanager
 def _without_fast_path() -> Iterator[None]:
-    """Compute nn.Transformer as in training. Its fused kernels have no ONNX form, and give zeros for padded positions."""
+    """Compute nn.Transformer as in training. Its fused kernels have no ONNX form, and zero the padded positions."""
     previous = torch.backends.mha.get_fastpath_enabled()
     torch.backends.mha.set_fastpath_enabled(False)
     try:
@@ -354,7 +375,7 @@ def _randomised_inputs(flat_module: _FlatModule, inputs: Inputs, rows: int) -> I
     random_inputs = dict(zip(inputs, _repeat_rows(inputs, RANDOM_ROWS), strict=True))
     for index, key in enumerate(constant_inputs):
         random_inputs[key] = _random_like(random_inputs[key]).roll(index, 0)
-    with suppress(Exception):  # the module may insist on values of its own kind
+    with suppress(Exception):  # the module may accept only certain values
         flat_module.raw_output(*_repeat_rows(random_inputs, rows))
         return random_inputs
     return None
@@ -400,9 +421,8 @@ def _export_flat_module(
             )
         )
     batch_axis = {0: dim.DYNAMIC} if rows > 1 else {}
-    axes = tuple(
-        batch_axis | ({1: dim.AUTO} if key in sequence_inputs else {}) for key in inputs
-    )  # AUTO: free unless the module fixes it
+    # AUTO leaves the sequence length free unless the module needs a particular one.
+    axes = tuple(batch_axis | ({1: dim.AUTO} if key in sequence_inputs else {}) for key in inputs)
     proto = export_to_onnx(flat_module, _repeat_rows(inputs, rows), (axes,), title, opset, list(inputs), outputs)
     if rows > 1 and any(each.type.tensor_type.shape.dim[0].dim_value for each in proto.graph.input):
         raise ConfigError(

@@ -1,6 +1,7 @@
-"""Supports models whose output length depends on a request's values.
+"""Supports serving ONNX models whose output length depends on a request's values.
 
-These models select by a mask, as a detector does when it keeps the boxes above a threshold.
+These models select by a boolean mask, as an object detector does when it keeps the boxes above a threshold. This module
+builds their worst case for a test run, and adds outputs that give the actual lengths. A row is one example of a batch.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ MASK_INPUT_INDEX: Final = {"NonZero": 0, "Compress": 1}
 def with_all_true_masks(content: bytes) -> bytes | None:
     """Return the model with all-true masks, which is its costliest case, or None if it has no mask.
 
-    The file must have passed `screen_model`.
+    The file must have passed the safety checks of `screening.screen_model`.
     """
     if not any(operator.encode() in content for operator in MASK_INPUT_INDEX):
         return None
@@ -56,7 +57,7 @@ def with_all_true_masks(content: bytes) -> bytes | None:
 def add_length_outputs(proto: ModelProto) -> None:
     """Add an output NAME.length for each output of shape [1, any, …], if the model takes one row of fixed size.
 
-    A node can then pad the outputs of several rows to one length.
+    The server can then pad the outputs of several rows to one length.
     """
     graph = proto.graph
     inputs, outputs = (

@@ -1,6 +1,11 @@
-"""The part of a Learner's export that runs in the Learner's own process.
+"""Writes the model of a Learner (the user's own training code) as an ONNX file, for serving.
 
-It imports only parts of foglearn that need no more than numpy.
+This is the part of the export that runs in the Learner's own process, so it imports only parts of foglearn that need no
+more than numpy. Another process then checks the file against the test cases recorded here.
+
+A Learner's "module" is its model: a torch module, a scikit-learn estimator or an ONNX model. It may also declare the
+names of its `classes` and `features`, and how an `image` or `sound` file is preprocessed. Error texts are marked
+`public` because they quote no training data, and so may leave the node.
 """
 
 from __future__ import annotations
@@ -22,7 +27,7 @@ from fog_learning.training.process.child import as_arrays
 
 NO_MODULE_MESSAGE: Final = "the Learner has no method module(weights) that returns a model"
 REAL_ROWS_PREFIX: Final = "real rows of the "
-"""With `example` or `batch` appended, this names an array against which a declared input scale is checked."""
+"""With `example` or `batch` appended, this names real inputs, against which a declared value range is checked."""
 
 
 def write(
@@ -39,7 +44,7 @@ def write(
 
     Args:
         learner: Provides the module, the example input and the declarations.
-        weights: The arrays of its result.
+        weights: The trained weights.
         file: Where the model is written.
         opset: The version of ONNX's operator set.
         sizes: The batch sizes on which the file will be compared with the module.
@@ -47,7 +52,8 @@ def write(
         synthetic: Use only the shapes and types of the example, whose values may be private.
 
     Returns:
-        The inputs and expected outputs of each test case, keyed `TITLE/NAME`, and the fields of `learner.ExportReport`.
+        The inputs and expected outputs of each test case, keyed `TITLE/NAME`, and a report with the fields of
+        `learner.ExportReport`. In it, `trials` are the titles of the test cases, and `texts` their arrays of strings.
 
     Raises:
         ConfigError: The Learner gives no module or no example, or they cannot be exported.
@@ -81,7 +87,7 @@ def write(
     string_arrays: dict[str, Any] = {}
     for title, test_case in converted.test_cases.items():
         for key, array in test_case.items():
-            if array.dtype.kind in "OU":  # only numbers travel as arrays
+            if array.dtype.kind in "OU":  # only numeric arrays can be sent to the other process
                 string_arrays[f"{title}/{key}"] = array.astype(str).tolist()
             else:
                 arrays[f"{title}/{key}"] = array
@@ -95,9 +101,8 @@ def write(
     }
     features = converted.features or _parse_names(getattr(learner, "features", None)) or []
     classes = getattr(learner, "classes", None)
-    if library == "sklearn" and isinstance(
-        classes, Integral
-    ):  # an estimator has its own labels, which need not count from 0
+    # A mere number of classes would name them 0, 1, …, but an estimator has its own labels.
+    if library == "sklearn" and isinstance(classes, Integral):
         classes = None
     return arrays, {**report, "classes": _parse_classes(classes, converted.notes), "features": features}
 

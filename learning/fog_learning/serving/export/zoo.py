@@ -1,4 +1,12 @@
-"""Writes the built-in models as ONNX nodes, directly from their spec and weights. Does not import torch."""
+"""Writes the built-in models as ONNX operators, directly from their weights, for serving. Does not import torch.
+
+A spec describes a model as blocks of layers. Each block ends in a cut point, where inference can be split between
+machines. A `value` is the name of a tensor in the graph, and a row is one example of a batch.
+
+A joint model has several data sources that see different features of the same examples. Each source runs its own first
+blocks, called its branch. The branches' outputs are concatenated, pass an optional linear layer (the junction), and go
+through the shared blocks.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +26,7 @@ from fog_learning.serving.export.graph import GraphWriter
 def write_blocks(
     writer: GraphWriter, value: str, spec: ModelSpec, weights: Mapping[str, Array], prefix: str = ""
 ) -> str:
-    """Add all blocks after the (B, *spec.input_shape) tensor `value`, and return the name of their output.
+    """Add all blocks after the (batch, *spec.input_shape) tensor `value`, and return the name of their output.
 
     `prefix` is put before the names of blocks and weights.
     """
@@ -81,7 +89,8 @@ def _write_layer(
                 "pads": [layer.padding] * 2 * spatial_dims,
             }
             return writer.node("Conv", [value, parameter("weight"), parameter("bias")], name, **window)
-        case GroupNorm():  # the operator GroupNormalization has weights by channel only from opset 21 on
+        case GroupNorm():
+            # Built from InstanceNormalization, since GroupNormalization has per-channel weights only from opset 21.
             groups, broadcast_axes = (
                 writer.reshape(value, (layer.groups, prod(shape) // layer.groups), f"{name}.groups"),
                 (1,) * (len(shape) - 1),

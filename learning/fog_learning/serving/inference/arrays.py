@@ -1,6 +1,8 @@
-"""Converts request and answer tensors to and from numpy arrays, and validates their values.
+"""Converts the tensors of inference requests and answers to and from numpy arrays, and validates their values.
 
-A BYTES tensor becomes an array of `str` objects.
+A BYTES tensor becomes an array of `str` objects. A row is one example along the first axis. The model's `Signature`
+says which values it takes. It has `columns` if the input is a table with categories, times or optional values, and a
+`declared_input` if the model's author has given the range of its pixels or audio samples.
 """
 
 from __future__ import annotations
@@ -69,7 +71,7 @@ def values_problem(signature: Signature, name: str, array: NDArray[Any]) -> str 
 def _has_unscaled_row(array: NDArray[Any], low: float, high: float) -> bool:
     """Whether a row holds only integers and goes well beyond the range, as raw pixels or audio samples do.
 
-    Synthetic noise has fractions, so it passes.
+    Random test inputs are not integers, so they are accepted even outside the range.
     """
     rows = array.reshape(len(array), -1)
     out_of_range_rows = rows[np.isfinite(peaks := rows.max(1)) & (peaks > high + (high - low))]

@@ -1,6 +1,11 @@
-"""Validates the names, shapes and types of request tensors against a model's signature. Does no I/O.
+"""Validates the names, shapes and types of an inference request's tensors before a node runs it. Does no I/O.
 
-The values are checked in `arrays.py`. A free axis is one of variable length, written -1 in a shape.
+They are checked against the model's `Signature`, which describes its inputs and outputs. The values are checked in
+`arrays.py`. A `*_problem` function returns a message for the user, or None if all is well.
+
+A row is one example along the first axis, and `signature.batches` says that rows are independent and may be batched. A
+free axis is one of variable length, written -1 in a shape. A model with `length_outputs` takes one row and gives
+outputs of varying length, so the node runs a request's rows one by one and pads the outputs.
 """
 
 from __future__ import annotations
@@ -48,6 +53,8 @@ MAX_MEDIA_ITEMS: Final = 256
 """The most files or texts in one request."""
 IMAGE_MAGIC_BYTES: Final = (b"\xff\xd8\xff", b"\x89PNG")
 FILE_MAGIC_BYTES: Final = (*IMAGE_MAGIC_BYTES, b"RIFF", b"RF64")
+"""How JPEG, PNG and WAV files begin."""
+# A Learner is the user's own training code, and to push a file is to upload it to the model registry.
 HOW_TO_DECLARE: Final = (
     "to send files, give a Learner `image` or `sound`, or push an ONNX file with --image or --sound; "
     "see `fogctl docs photos-and-sound`"
@@ -167,7 +174,7 @@ def has_independent_rows(signature: Signature) -> bool:
 
 
 def labelling_problem(signature: Signature) -> str | None:
-    """Return why a model's requests cannot be captured and labelled, or None if they can."""
+    """Return why a model's requests cannot be stored and labelled for retraining, or None if they can."""
     if not is_classifier(signature):
         return "labels need a classifier with named classes (a Learner names them in its attribute `classes`)"
     if not has_independent_rows(signature) or (has_free_axes(signature) and not signature.text):

@@ -1,7 +1,9 @@
-"""Validates a user's declaration that a model takes an image or a sound. Does no I/O.
+"""Validates a user's declaration that a served model takes an image or a sound. Does no I/O.
 
-A declaration says how a file is preprocessed into the model's input. Keys that the user leaves out are inferred from
-the input's shape and type. All errors are ConfigError, and name the key.
+A declaration is a dict that says how a node preprocesses a file in a request into the model's input. Keys that the user
+leaves out are inferred from the input's shape and type. All errors are ConfigError, and name the key.
+
+A row is one example along the input's first axis. A free axis is one of variable length, written -1 in a shape.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ INT16_RANGE: Final = (-32768.0, 32767.0)
 _INTEGER_PIXEL_TYPES: Final = ("UINT8", "UINT16", "INT16", "INT32", "INT64")
 _Positive = Annotated[float, Meta(gt=0, le=1e6)]
 _Sides = Annotated[tuple[ImageSide, ...], Meta(min_length=2, max_length=2)]
-"""msgspec misreads a tuple of fixed length in a union with a bounded number."""
+"""Height and width. It is not `tuple[ImageSide, ImageSide]`, which msgspec misreads in a union with a bounded int."""
 _Keys = TypeVar("_Keys")
 
 
@@ -33,10 +35,13 @@ class ImageKeys(Struct, frozen=True, forbid_unknown_fields=True):
     """The keys of an image declaration. A key left at None is inferred from the input, or else is an error."""
 
     scale: tuple[Finite, Finite] | None = None
+    """The values of black and white, before `mean` and `std` are applied."""
     mean: Finite | tuple[Finite, ...] = ()
     std: _Positive | tuple[_Positive, ...] = ()
     fit: FitMode | None = None
+    """How an image of another aspect ratio is fitted: `stretch`, `crop` or `pad`."""
     resize: ImageSide | _Sides | None = None
+    """The size to which an image is resized before its centre of `size` is cut out."""
     resample: Resample = "bilinear"
     size: ImageSide | _Sides | None = None
     channels: Literal[1, 3] | None = None
@@ -45,6 +50,8 @@ class ImageKeys(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class SoundKeys(Struct, frozen=True, forbid_unknown_fields=True):
+    """The keys of a sound declaration: the sample rate, the number of samples, and the range of their values."""
+
     rate: SampleRate
     length: SampleCount | None = None
     scale: tuple[Finite, Finite] | None = None

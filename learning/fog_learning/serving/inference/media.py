@@ -1,4 +1,9 @@
-"""Decodes the image files, recordings or texts in a request into the model's input arrays."""
+"""Decodes the image files, recordings or texts in an inference request into the model's input array.
+
+Each becomes one row, that is, one example along the first axis. The model's `Signature` describes its input and the
+preprocessing. A `DeclaredImage` is preprocessing that the model's author has specified, including the `scale` (the
+range of the pixel values), the mean and the std. Nodes use this module, and so do clients that decode files themselves.
+"""
 
 from __future__ import annotations
 
@@ -81,8 +86,10 @@ def read_sound_file(file: Path) -> bytes:
 
 
 def _decode_file(source: Path | bytes, signature: Signature, *image_limits: Any) -> NDArray[Any]:
+    """Decode one file into a row. `image_limits` are the allowed formats and the most pixels, or empty for defaults."""
     spec = signature.inputs[0]
     if sound := signature.sound:
+        # Samples are decoded to the range -1 to 1, and the model's `scale` starts at -1 or at -32768.
         values = decode_sound(source if isinstance(source, bytes) else read_sound_file(source), sound) * -sound.scale[0]
         values = values.round().clip(*sound.scale) if spec.datatype == "INT16" else values
     else:
@@ -94,7 +101,7 @@ def _decode_file(source: Path | bytes, signature: Signature, *image_limits: Any)
 
 
 def scaled_pixels(pixels: NDArray[Any], image: DeclaredImage) -> NDArray[Any]:
-    """Convert RGB or grey bytes of `image.shape` to the model's scale and axis order, in float32 as torchvision does."""
+    """Convert RGB or grey bytes of `image.shape` to the model's scale and axis order, in float32 like torchvision."""
     low, high = image.scale
     values: NDArray[Any] = (pixels[::-1] if image.bgr else pixels).astype(np.float32) / np.float32(
         255 / (high - low)

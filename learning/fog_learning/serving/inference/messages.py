@@ -1,7 +1,7 @@
-"""The inference request and its two possible replies, an answer or a refusal (ADR 32).
+"""The inference request that a client sends to a serving node, and its two possible replies: an answer or a refusal.
 
-They are the same over HTTP and over the bus. Each may arrive twice, late or never, so a client takes the first reply
-that has the id and the digest of its request.
+They are the same over HTTP and over MQTT. Each may arrive twice, late or never, so a client takes the first reply that
+has the id and the digest of its request. The design is explained in docs/design/adr, record 32.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from fog_common.wire.types import (
 
 LENGTH_BYTES: Final = 4
 MAX_TEXTS: Final = 100_000
-"""The most strings in one input. Each becomes a Python object, and is checked on the state machines' thread."""
+"""The most strings in one input. Each becomes a Python object, and is checked on the thread that handles messages."""
 
 
 def pack_texts(texts: Iterable[str]) -> bytes:
@@ -96,17 +96,17 @@ InferTensors = Annotated[tuple[InferTensor, ...], Meta(max_length=MAX_ITEMS)]
 
 
 class InferRequest(Struct, frozen=True, tag="InferRequest", gc=False):
-    """A client's request to a serving task."""
+    """A client's request to a node that serves a model."""
 
     inputs: InferTensors
     id: ShortStr = ""
     """A retry with the same id and digest gets the same answer while it is cached. An empty id turns that off."""
     version: NonNegativeInt = 0
-    """The version of the model to use. 0 means the active one."""
+    """The version of the model to use. 0 means the one that the node currently serves by default."""
     outputs: ShortStrs = ()
     """The names of the outputs to return, in this order. If empty, all are returned."""
     deadline_s: NonNegativeFloat = 0.0
-    """Seconds from arrival at the node. 0 means the job's deadline, which is also the maximum."""
+    """Seconds from arrival at the node. 0 means the serving job's deadline, which is also the maximum."""
 
     def digest(self) -> str:
         """Return the BLAKE3 hash of everything that determines the answer."""

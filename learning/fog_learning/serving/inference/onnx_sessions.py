@@ -1,4 +1,9 @@
-"""Sessions of ONNX Runtime that read no other file and log nothing. Imports neither torch nor the package `onnx`."""
+"""Opens and runs the ONNX Runtime sessions in which a node serves models.
+
+The sessions read no other file, because a model may be untrusted, and log nothing, because inputs may be private. A
+`Feed` is the input arrays by name, and a `BadRun` is a failure whose message quotes none of their values. This module
+imports neither torch nor the package `onnx`.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +29,7 @@ RUNTIME_NAMES: Final = {
     "cuda": "CUDAExecutionProvider",
     "openvino": "OpenVINOExecutionProvider",
 }
+"""The runtime's name for each accelerator (execution provider)."""
 
 
 def built_providers() -> list[str]:
@@ -41,9 +47,8 @@ def session_options(threads: int, memory_bytes: int = 0) -> Any:
     onnxruntime.set_default_logger_severity(LOG_LEVEL_FATAL)
     options = onnxruntime.SessionOptions()
     options.intra_op_num_threads, options.inter_op_num_threads, options.log_severity_level = threads, 1, LOG_LEVEL_FATAL
-    options.add_session_config_entry(
-        "session.intra_op.allow_spinning", "0"
-    )  # a node that waits for requests uses no CPU
+    # Without spinning, a node that waits for requests uses no CPU.
+    options.add_session_config_entry("session.intra_op.allow_spinning", "0")
     options.add_session_config_entry("session.load_model_format", "ONNX")
     options.add_session_config_entry("session.model_external_initializers_file_folder_path", os.devnull)
     if memory_bytes:
@@ -56,7 +61,7 @@ def session_options(threads: int, memory_bytes: int = 0) -> Any:
             cpu, onnxruntime.OrtArenaCfg(memory_bytes, 0, min(memory_bytes, 1 << 30), 1 << 20)
         )
         options.add_session_config_entry("session.use_env_allocators", "1")
-        options.enable_mem_pattern = False  # it keeps a plan for every size that was asked
+        options.enable_mem_pattern = False  # it would cache an allocation plan for every input size
     return options
 
 
@@ -76,7 +81,10 @@ def runtime_session(
 
 
 class CpuGraph:
-    """A Runnable on the CPU. If `modelled_s` is given, `seconds` returns it instead of timing a run."""
+    """A loaded ONNX graph that runs on the CPU. It implements the protocol `Runnable`.
+
+    In a simulation, `modelled_s` is the assumed duration of a run, which `seconds` returns instead of timing one.
+    """
 
     def __init__(self, session: Any, modelled_s: float | None = None) -> None:
         self._session, self._modelled_s = session, modelled_s

@@ -1,16 +1,24 @@
-"""Declares the ops of serving. A task runs one with RunOpOnMessage, passing an `argument` and getting a `result`.
+"""Declares the ops of serving, the computations that a node's state machine requests by name.
 
-| op          | refs            | argument               | outputs | result                            |
+It requests one with the command RunOpOnMessage, passing an `argument` and getting a `result`. A session is a loaded
+model, which stays in the worker and is passed by a ref (a handle). A Release is one version of a model as this node
+must run it. The last three ops serve a model that is split between nodes into blocks of layers, and PackedRows are the
+encoded rows (examples) that enter a block.
+
+| op          | input refs      | argument               | new ref | result                            |
 |-------------|-----------------|------------------------|---------|-----------------------------------|
 | load        |                 | Release                | session | why it cannot run, or ''          |
 | infer       | session         | inputs of each request |         | outputs or InferRefusal, for each |
-| decode      |                 | Signature, inputs      |         | pixels or InferRefusal, for each  |
+| decode      |                 | Signature, image files |         | pixels or InferRefusal, for each  |
 | shadow      | active, standby | ShadowRequest          |         | ShadowResult                      |
 | load_blocks |                 | Release                | session | why they cannot run, or ''        |
 | advance     | session         | lists of PackedRows    |         | an AdvanceResult for each list    |
 | time_blocks | session         | number of runs         |         |                                   |
 
-`interrupt` takes a session and the number of a batch, and ends that batch before its next operator.
+`shadow` compares the version that answers requests (active) with another loaded one (standby). `advance` runs rows
+through this node's blocks. `interrupt` takes a session and the number of a batch, and ends that batch before its next
+operator.
+
 A model's errors are returned as results and never raised, because the worker logs exceptions and a runtime's message
 may quote an input.
 """
@@ -29,14 +37,15 @@ AgreeBy = Literal["auto", "class", "value"]
 
 
 class ShadowRequest(Struct, frozen=True):
-    """One request for both versions, and the keys of the job that say when they agree."""
+    """One request for both versions, and the job's settings that say when they agree."""
 
     inputs: InferTensors
     agree_by: AgreeBy
+    """Whether to compare the predicted classes, or the output values within `rtol` and `atol`."""
     rtol: float
     atol: float
     standby_first: bool = False
-    """The first run of a pair is the slower one, so requests take turns."""
+    """Whether the standby version runs first. The first run of a pair is slower, so the order alternates."""
 
 
 class ShadowResult(Struct, frozen=True):
@@ -48,12 +57,12 @@ class ShadowResult(Struct, frozen=True):
 
 
 class AdvanceResult(Struct, frozen=True, gc=False):
-    """The outcomes of rows after one node's blocks, and the activations of those still pending."""
+    """The outcomes of rows after one node's blocks, and the activations of those that need further blocks."""
 
     outcomes: RowOutcomes
     pending_rows: PackedRows
     byte_inputs: bool | None = None
-    """Whether the inputs can be sent as bytes without loss, or None if that was not checked."""
+    """Whether the inputs can be sent as uint8 without loss, or None if that was not checked."""
 
 
 def _flops(work: Workload, params: Arguments) -> float:
@@ -62,6 +71,7 @@ def _flops(work: Workload, params: Arguments) -> float:
 
 _MODEL_OPS_MODULE: Final = "fog_learning.serving.runtime.model_ops"
 _BLOCK_OPS_MODULE: Final = "fog_learning.serving.runtime.block_ops"
+# `family` groups the ops in telemetry, `engine` chooses their backend, and `files` gives them the node's file store.
 INFERENCE_OPS: Final = (
     Op(name="load", function=f"{_MODEL_OPS_MODULE}:load", family="load", engine="onnx", flops=_flops, files=True),
     Op(name="infer", function=f"{_MODEL_OPS_MODULE}:infer", family="infer", engine="onnx", flops=_flops),

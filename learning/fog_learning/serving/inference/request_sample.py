@@ -1,4 +1,7 @@
-"""Keeps a small uniform sample of the requests that a task has answered. Does no I/O."""
+"""Keeps a small uniform sample of the inference requests that a serving node has answered. Does no I/O.
+
+The node uses it to detect drift, and to store examples that can be labelled for retraining.
+"""
 
 from __future__ import annotations
 
@@ -15,15 +18,17 @@ MAX_SAMPLED_REQUESTS: Final = 4096
 MAX_SAMPLE_BYTES: Final = 8 << 20
 """The size limit of the sample. One request is kept even if it alone is larger."""
 MAX_IDS: Final = 20_000
+"""The most request ids that are remembered."""
 
 
 class AnsweredRequest(Struct, frozen=True, gc=False):
-    """A request with all of its outputs, for drift and capture. It never leaves the node."""
+    """A request with the outputs that this `version` of the model gave. It never leaves the node."""
 
     version: int
     device: str
     """The device that sent the request over MQTT, or an empty string for any other client."""
     id: str
+    """The id that the client gave the request, or an empty string."""
     inputs: InferTensors
     outputs: InferTensors
 
@@ -33,8 +38,9 @@ class RequestSample(Struct):
 
     max_requests: int = field(default=0, name="most")
     serial: int = 0
+    """The number of requests offered so far, which is also the serial number of the newest."""
     heap: list[tuple[int, int, int, AnsweredRequest]] = field(default=[], name="kept")
-    """A heap of (priority, serial, bytes, request)."""
+    """A heap of (priority, serial number, size in bytes, request)."""
     size_bytes: int = 0
     evicted_priority: int = field(default=-1, name="least")
     """The highest priority evicted so far. A new request must exceed it."""
@@ -73,4 +79,5 @@ def _hash_priority(serial: int) -> int:
     return (value ^ value >> 30) * 0xBF58476D1CE4E5B9 % (1 << 64)
 
 
+# Renamed classes can still be imported under their old names.
 keep_old_names(__name__)

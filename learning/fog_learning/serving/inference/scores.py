@@ -1,4 +1,7 @@
-"""Converts a classifier's scores to probabilities and confidences. Needs only numpy."""
+"""Converts a served classifier's scores to probabilities and confidences. Needs only numpy.
+
+Scores have one row for each example and one column for each class. They may be logits or already probabilities.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from numpy.typing import NDArray
 
 
 def are_probabilities(scores: NDArray[Any]) -> bool:
-    """Whether each row of (rows, classes) has no negative value and sums to 1, as far as its type can tell."""
+    """Whether each row of (rows, classes) has no negative value and sums to 1, within the rounding of its dtype."""
     if scores.dtype.kind != "f":
         return False
     tolerance = 4e-3 if scores.dtype == np.float16 else 1e-4

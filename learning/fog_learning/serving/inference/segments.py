@@ -1,7 +1,12 @@
-"""Runs one segment of a split model, and encodes rows for sending between nodes.
+"""Runs one node's segment of a model that is split between nodes, and encodes rows for sending to the next node.
 
-A segment is a range of consecutive blocks. A block may have a side head, a small classifier at which confident rows
-exit early. The entry is the node that receives the requests.
+A model is a sequence of blocks of layers, and a segment is a range of consecutive blocks. A block may have a side head,
+a small classifier at which confident rows (examples) exit early. A row is pending while it needs further blocks. The
+entry is the node that receives the requests.
+
+A `Release` is one version of the model as this node must run it, with the enabled `exits`. Its `Export` describes the
+ONNX files, and `export.borders` holds each block's cut point, the tensor that it outputs. A `Runnable` is a loaded
+graph, and a `Feed` its input arrays by name.
 """
 
 from __future__ import annotations
@@ -45,7 +50,7 @@ Larger blocks stay separate, so that sessions can share them.
 MAX_FUSED_MODEL_BYTES: Final = 16 << 20
 """The limit for fusing when the segment is the full model, of which a node has at most one session.
 
-Fusing pays because the runtime reorders each image's layout between two graphs.
+Fusing is faster even at this size, because the runtime converts each image's memory layout between two graphs.
 """
 
 
@@ -144,7 +149,8 @@ class BlockGraphs:
     def advance(self, rows: Rows, extra_inputs: Feed, options: Terminable | None = None) -> SegmentOutput:
         """Run rows through the blocks, taking out those that exit early.
 
-        `extra_inputs` go to the first block only. Raises BadRun or an error of the runtime.
+        `extra_inputs` (the node's normalisation parameters, if the model takes any) go to the first block only. Raises
+        BadRun if an operator fails or an output has the wrong shape or type, or else an error of the runtime.
         """
         if self._has_no_exits:
             return self._advance_without_exits(rows, extra_inputs, options)
@@ -209,6 +215,8 @@ class BlockGraphs:
 
 
 class _NoOptions:
+    """Stands in for the run options of a segment without blocks."""
+
     terminate = False
 
 
@@ -222,6 +230,7 @@ class SegmentSession(ModelSession):
     def __init__(self, graphs: BlockGraphs, release: Release, blocks: range, max_batch: int) -> None:
         export, self.graphs, self.blocks = release.export, graphs, blocks
         self.input_spec = tensor_before(export, blocks.start)
+        # Only the first block takes the node's normalisation parameters (`own_scale`).
         signature = replace(
             export.signature, inputs=(self.input_spec,), own_scale=export.signature.own_scale and 0 in blocks
         )
@@ -276,7 +285,8 @@ def to_uint8_if_lossless(rows: Rows) -> Rows | None:
 def pack_rows(rows: Rows, activations: str | None) -> PackedRows:
     """Encode rows for sending. Values that the codec cannot represent are sent unchanged.
 
-    `activations` is the `cut_name` of the job's codec, or None for a model's inputs, which are sent without loss.
+    `activations` names the job's codec for activations: "float32", "float16", "int8", or a compression scheme such as
+    top-k. It is None for a model's inputs, which are sent without loss.
     """
     count = len(rows)
     if rows.dtype == np.float32 and count and activations != "float32":

@@ -1,4 +1,10 @@
-"""Runs a loaded version of a model, and checks its outputs against its signature."""
+"""Runs a loaded version of a model on a serving node, and checks its outputs against its signature.
+
+A `Release` is the version as this node must run it. Its `export.signature` describes the inputs and outputs of its ONNX
+file. A row is one example along the first axis, and `signature.batches` says that rows are independent and may be
+batched. A model with `length_outputs` takes one row and gives outputs of varying length, so its rows run one by one and
+the outputs are padded.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +60,7 @@ def feed_of(inputs: Sequence[InferTensor]) -> Feed:
 
 
 def scale_feed(release: Release) -> Feed:
-    """Return the node's scaling parameters as extra inputs, if the model is scaled per node (`own_scale`)."""
+    """Return the node's normalisation parameters as extra inputs, if each node has different ones (`own_scale`)."""
     if not release.export.signature.own_scale or release.scale is None:
         return {}
     return {"shift": np.array(release.scale.shift, np.float64), "divide": np.array(release.scale.divide, np.float64)}
@@ -160,7 +166,10 @@ class ModelSession:
         ]
 
     def _self_test(self) -> None:
-        """Run synthetic inputs, with two rows if the model batches. Other free axes get `trial_length`."""
+        """Run synthetic inputs, with two rows if the model batches.
+
+        Other axes of variable length get `trial_length`, a length that the model is known to accept.
+        """
         feed, size = {}, 0
         for spec in self.signature.inputs:
             shape = spec.concrete_shape(1, self.signature.trial_length)
@@ -168,7 +177,7 @@ class ModelSession:
                 raise OpError(f"its smallest request has more than {MAX_TENSOR_BYTES >> 20} MB")
             if self.signature.batches:
                 shape[:1] = [2]
-            # From 1 towards 0: valid as indices, and as floats also for a logarithm or a division.
+            # Values from 1 to 0.1 are valid indices once cast to integers, and are safe in a logarithm or a division.
             values = np.linspace(1.0, 0.1, prod(shape), dtype=np.float32).reshape(shape)
             feed[spec.name] = (
                 np.full(shape, SELF_TEST_STRING, object)

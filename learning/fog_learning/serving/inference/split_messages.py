@@ -1,13 +1,16 @@
-"""The messages of split inference (ADR 33). Does no I/O.
+"""The messages between nodes that each compute a part of one model for inference. Does no I/O.
 
-The entry is the task that receives requests. It sends each batch along a chain of segments, which are tasks that
-compute later blocks of the model.
+The entry is the node that receives requests. It sends each batch of rows (examples) along a chain of segments, which
+are nodes that compute later blocks of layers. A row may finish before the last block at a side head, a small classifier
+for early exit. An entry may have several alternative chains, each identified by a key.
+
 - ForwardedRows carries a batch from the entry to a segment, and on to the next.
 - ChainResult returns to the entry from the first segment at which all rows have finished.
 - LinkPing goes from the entry to a segment, which replies with LinkPong. A segment also sends LinkPong unasked when its
   chains change.
 
-Each message may arrive twice, late or never. On the wire, a batch's id is called `flight`.
+Each message may arrive twice, late or never. `tag=` and `name=` give the names on the wire, which must not change. The
+design is explained in docs/design/adr, record 33.
 """
 
 from __future__ import annotations
@@ -34,13 +37,14 @@ RowValues = Annotated[bytes, Meta(max_length=MAX_TENSOR_BYTES)]
 
 
 class PackedRows(Struct, frozen=True, array_like=True, gc=False):
-    """Encoded input rows for a block. The shape of a row is not sent, since the export gives it."""
+    """Encoded input rows for a block. The shape of a row is not sent, since both nodes know it from the model."""
 
     count: NonNegativeInt
     coding: Coding
     data: RowValues
 
     def fits(self, tensor: TensorSpec, activations: CutCodec = "float32") -> bool:
+        """Whether the data is the right size for `count` rows of this tensor, given the job's codec for activations."""
         decodable = self.coding == "plain" or tensor.datatype == "FP32"
         size_bytes = self.count * row_bytes(tensor, self.coding, activations)
         return decodable and 0 < self.count * row_bytes(tensor) <= MAX_TENSOR_BYTES and 0 < len(self.data) == size_bytes
@@ -104,7 +108,7 @@ class RowOutcomes(Struct, frozen=True, array_like=True, gc=False):
 
 
 class ForwardedRows(FrequentMessage, frozen=True, tag="Onward", gc=False):
-    """The pending rows of a batch, sent to the next task in its chain.
+    """The pending rows of a batch, sent to the next segment in its chain.
 
     `outcomes` covers all rows that have left the entry, and is empty on the first hop.
     """
@@ -130,7 +134,7 @@ class BatchDeclined(Struct, frozen=True, tag="Declined", gc=False):
 
 
 class LinkPing(Struct, frozen=True, tag="LinkPing", gc=False):
-    """A probe of the link to a segment. `number` is 0 if the round trip is not timed."""
+    """A probe of the link to a segment. `number` is 0 if the round trip is not timed, and `filler` sets its size."""
 
     number: NonNegativeInt = 0
     filler: Annotated[bytes, Meta(max_length=MAX_PING_BYTES)] = b""

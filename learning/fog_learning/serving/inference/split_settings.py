@@ -1,7 +1,12 @@
-"""The job keys that split a served model between nodes, and the sizes of the resulting parts.
+"""The keys of a serving job's file that split its model between nodes, and the sizes of the resulting parts.
 
-Both the coordinator and the nodes use this module, which does no I/O. `Export.borders` holds the cut point after each
-block.
+A model is a sequence of blocks of layers, and can be cut between any two. The entry node receives the requests and
+computes the first blocks. Helper nodes compute the later segments, each a range of blocks. A side head is a small
+classifier after a block, at which a confident row (example) can exit early.
+
+An `Export` describes the model's ONNX files: `whole` is the full model, `blocks` has the file of each block, and
+`borders` the cut point (the output tensor) of each. Both the coordinator and the nodes use this module, which does no
+I/O.
 """
 
 from __future__ import annotations
@@ -144,7 +149,7 @@ def tensor_before(export: Export, block: int) -> TensorSpec:
 
 
 def coding_before(export: Export, block: int, activations: CutCodec, byte_inputs: bool) -> Coding:
-    """Return how the input of a block is usually encoded for sending."""
+    """Return how a block's input is usually encoded. `byte_inputs` says that the model's inputs fit into uint8."""
     if tensor_before(export, block).datatype != "FP32":
         return "plain"
     if block == 0:
