@@ -52,13 +52,12 @@ def adaptation_metrics(adaptation: Adaptation, evaluations: Mapping[int, Metrics
         slot: {name: value for name, value in evaluation.items() if not name.startswith(ADAPTED_PREFIX)}
         for slot, evaluation in evaluations.items()
     }
+    reported_slots = list(evaluations)[: MAX_REPORTED_SLOTS // len(adaptation.steps)]
     adapted = {
         adapted_metric_name(steps, slot): evaluations[slot][adapted_metric_name(steps)]
-        for slot in list(evaluations)[: MAX_REPORTED_SLOTS // len(adaptation.steps)]
+        for slot in reported_slots
         for steps in adaptation.steps
         if is_plausible(evaluations[slot].get(adapted_metric_name(steps)), 0.0)
     }
-    return (
-        federated_metrics({slot: metrics for slot, metrics in unadapted.items() if slot >= adaptation.held_out})
-        | adapted
-    )
+    of_trained_slots = {slot: metrics for slot, metrics in unadapted.items() if slot >= adaptation.held_out}
+    return federated_metrics(of_trained_slots) | adapted

@@ -51,28 +51,20 @@ class ContributionEstimator(Struct):
             updates: Each update's model, and its number of examples by slot.
             examples: The weight of each update in the mean. By default it is the sum over its slots.
         """
-        self.rows, self.op_metrics = [], {}
+        self.rows = []
+        self.op_metrics = {}
         if (round_number - 1) % self.settings.every:
             return []
-        slot_count = sum(len(rows) for _, rows in updates)
+        slot_count = sum(len(examples_by_slot) for _, examples_by_slot in updates)
         if not 0 < slot_count <= MAX_REPORTED_SLOTS:
             return []
-        self.rows = [rows for _, rows in updates]
-        weighted = zip(
-            (model for model, _ in updates), examples or [sum(rows.values()) for rows in self.rows], strict=True
-        )
-        run = merge_updates_op(self.aggregation, list(weighted), weights, None, ("valued", round_number))
-        return [
-            replace(
-                run,
-                op="value_updates",
-                numbers={
-                    **run.numbers,
-                    "round": round_number,
-                    "evaluations": self.settings.max_evaluations(len(updates)),
-                },
-            )
-        ]
+        self.rows = [examples_by_slot for _, examples_by_slot in updates]
+        models = [model for model, _ in updates]
+        update_examples = examples or [sum(examples_by_slot.values()) for examples_by_slot in self.rows]
+        weighted_models = list(zip(models, update_examples, strict=True))
+        merge_op = merge_updates_op(self.aggregation, weighted_models, weights, None, ("valued", round_number))
+        params = {**merge_op.numbers, "round": round_number, "evaluations": self.settings.max_evaluations(len(updates))}
+        return [replace(merge_op, op="value_updates", numbers=params)]
 
     def take_gains(self) -> Metrics:
         """Return each slot's gain, and reset.
@@ -85,5 +77,6 @@ class ContributionEstimator(Struct):
             if (value := self.op_metrics.get(f"value{index}")) is not None:
                 metrics |= {f"{GAIN_PREFIX}{slot}": value * count / sum(rows.values()) for slot, count in rows.items()}
                 metrics |= {f"{POOLED_PREFIX}{slot}": 1.0 for slot in rows if len(rows) > 1}
-        self.rows, self.op_metrics = [], {}
+        self.rows = []
+        self.op_metrics = {}
         return metrics

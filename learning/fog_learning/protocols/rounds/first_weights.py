@@ -38,7 +38,8 @@ from fog_common.wire.text import printable
 from fog_common.wire.types import Text
 from fog_learning.job.sections import JobFile
 
-ROOT, TRAINER = "server", "trainer"
+ROOT = "server"
+TRAINER = "trainer"
 INIT_TAG: Final = ("init",)
 """Tag of the root's op that makes its first weights."""
 TRAINER_INIT_TAG: Final = ("initial weights",)
@@ -47,6 +48,7 @@ ANSWER_TIMEOUT_S: Final = 120.0
 """How long to wait for an answer before asking one more trainer."""
 MAX_ATTEMPTS: Final = 3
 """The most trainers that are asked at once, and also the number of unusable answers that fails the job."""
+MAX_REASON_CHARS: Final = 2000
 
 _Step = TypeVar("_Step", bound=Callable[[Any, Event, float], list[Command]])
 
@@ -94,7 +96,7 @@ class FirstWeightsRequest(Struct):
                     return []
                 self.awaited_trainers.remove(sender)
                 if weights is None:
-                    self.refusal_reasons[sender] = printable(reason, 2000)
+                    self.refusal_reasons[sender] = printable(reason, MAX_REASON_CHARS)
                 else:
                     self.answers[sender] = weights
                     commands = self._check_next_answer() if len(self.answers) == 1 else []
@@ -106,11 +108,10 @@ class FirstWeightsRequest(Struct):
             case _:
                 self._track_trainers(event, now)
                 commands = step(event)
-                if op := next(
-                    (command for command in commands if isinstance(command, RunOp) and command.tag == INIT_TAG), None
-                ):
-                    self.init_op = op
-                    commands.remove(op)
+                init_ops = (command for command in commands if isinstance(command, RunOp) and command.tag == INIT_TAG)
+                if init_op := next(init_ops, None):
+                    self.init_op = init_op
+                    commands.remove(init_op)
         return [*commands, *self._ask_next_trainer(step, now)]
 
     def waiting(self) -> Waiting | None:
@@ -148,11 +149,8 @@ class FirstWeightsRequest(Struct):
         if self.refusal_reasons and (len(self.refusal_reasons) >= MAX_ATTEMPTS or nobody_is_left):
             task, reason = next(iter(self.refusal_reasons.items()))
             return step(OpFailed(INIT_TAG, f"{task}: {reason}"))
-        if (
-            not candidates
-            or len(self.awaited_trainers) >= MAX_ATTEMPTS
-            or (self.awaited_trainers and now < self.asked_at + ANSWER_TIMEOUT_S)
-        ):
+        may_still_answer = self.awaited_trainers and now < self.asked_at + ANSWER_TIMEOUT_S
+        if not candidates or len(self.awaited_trainers) >= MAX_ATTEMPTS or may_still_answer:
             return []
         self.awaited_trainers.append(min(candidates, key=self.live.__getitem__))
         self.asked_at = now
@@ -188,7 +186,7 @@ def gives_first_weights(step: _Step) -> _Step:
             case OpCompleted(tag, refs) if tag == TRAINER_INIT_TAG:
                 return [Send(ROOT, FirstWeights(refs["weights"]), latest=True)]
             case OpFailed(tag, reason) if tag == TRAINER_INIT_TAG:
-                return [Send(ROOT, FirstWeights(reason=reason[:2000]), latest=True)]
+                return [Send(ROOT, FirstWeights(reason=reason[:MAX_REASON_CHARS]), latest=True)]
         return step(trainer, event, now)
 
     return cast(_Step, stepped)

@@ -64,10 +64,8 @@ class LearnerState(Struct):
 
     def inputs_before(self, round_number: int, subround: int = 0) -> dict[str, Ref]:
         """Return the state from which that training begins, as extra inputs for an op."""
-        state = next(
-            (training.state_before for training in self.history[self._count_earlier(round_number, subround) :]),
-            self.latest,
-        )
+        repeated_trainings = self.history[self._count_earlier(round_number, subround) :]
+        state = repeated_trainings[0].state_before if repeated_trainings else self.latest
         return {} if state is None else {"own": state}
 
     def on_trained(self, outputs: Mapping[str, Ref]) -> None:
@@ -87,7 +85,8 @@ class LearnerState(Struct):
         """
         if self.uncommitted is None:
             return
-        (finished, self.latest), self.uncommitted = self.uncommitted, None
+        finished, self.latest = self.uncommitted
+        self.uncommitted = None
         history = [*self.history[: self._count_earlier(finished.round, finished.subround)], finished]
         first_by_round = {training.round: training for training in reversed(history)}  # newest round first
         first_of_each_round = list(first_by_round.values())[: self.max_undo_rounds]
@@ -97,5 +96,6 @@ class LearnerState(Struct):
 
     def _count_earlier(self, round_number: int, subround: int) -> int:
         """Count the recorded trainings that precede this one. Only the newest round can be repeated from its middle."""
-        start = (round_number, subround if self.history and self.history[-1].round == round_number else 0)
+        is_newest_round = self.history and self.history[-1].round == round_number
+        start = (round_number, subround if is_newest_round else 0)
         return sum((training.round, training.subround) < start for training in self.history)

@@ -37,9 +37,9 @@ class GrantAnswer(Struct, frozen=True):
     garbled: frozenset[int] = frozenset()
 
     def to_metrics(self) -> Metrics:
-        return {f"silent{slot}": 1.0 for slot in sorted(self.silent)} | {
-            f"garbled{slot}": 1.0 for slot in sorted(self.garbled)
-        }
+        silent = {f"silent{slot}": 1.0 for slot in sorted(self.silent)}
+        garbled = {f"garbled{slot}": 1.0 for slot in sorted(self.garbled)}
+        return silent | garbled
 
 
 class LinkGrants(Struct):
@@ -70,8 +70,7 @@ class LinkGrants(Struct):
         """Record the result of the op, and return the slots that may send."""
         granted = Slots.of(*(slot for slot in self.requested or () if f"silent{slot}" not in metrics))
         self.requested = None
-        self.garbled[round_number] = Slots.of(
-            *self.garbled.get(round_number, ()), *(slot for slot in granted if f"garbled{slot}" in metrics)
-        )
+        newly_garbled = [slot for slot in granted if f"garbled{slot}" in metrics]
+        self.garbled[round_number] = Slots.of(*self.garbled.get(round_number, ()), *newly_garbled)
         self.all_denied = not granted
         return granted

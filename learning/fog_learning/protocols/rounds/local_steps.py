@@ -30,6 +30,8 @@ HORIZON_SCALE: Final = 700.0
 """h = HORIZON_SCALE · (mean loss of a round / starting loss of the next)³. Constant and exponent are empirical."""
 TIMING_WINDOW_ROUNDS: Final = 3
 """Times are the median over this many rounds, so that a single outage decides nothing."""
+DEADLINE_FRACTION: Final = 0.8
+"""How much of the job's deadline for a round the chosen steps and the model exchange may take."""
 
 
 def step_params(steps: int | UnsetType, default_steps: int) -> dict[str, int]:
@@ -50,11 +52,12 @@ def pacing_metrics(updates: Iterable[tuple[int, Metrics]]) -> Metrics:
 
     The result is empty if no update was timed.
     """
-    if not (timed_updates := [(n, metrics) for n, metrics in updates if is_plausible(metrics.get(TRAINING_S), 0.0)]):
+    timed_updates = [(n, metrics) for n, metrics in updates if is_plausible(metrics.get(TRAINING_S), 0.0)]
+    if not timed_updates:
         return {}
     return {
-        TRAINING_S: max(each[TRAINING_S] for _, each in timed_updates),
-        START_LOSS: weighted_mean((n, each.get(START_LOSS)) for n, each in timed_updates),
+        TRAINING_S: max(metrics[TRAINING_S] for _, metrics in timed_updates),
+        START_LOSS: weighted_mean((n, metrics.get(START_LOSS)) for n, metrics in timed_updates),
     }
 
 
@@ -115,7 +118,9 @@ class StepChooser(Struct):
         steps_taken = self.steps
         loss = metrics.get("loss", 0.0)
         start_loss = metrics.get(START_LOSS, 0.0)
-        retained_progress = min(1.0, max(0.01, (self.last_loss or loss) / start_loss)) if start_loss > 0 else 1.0
+        loss_ratio = (self.last_loss or loss) / start_loss if start_loss > 0 else 1.0
+        retained_progress = min(1.0, max(0.01, loss_ratio))
+        # Smooth it by the geometric mean with the previous value.
         self.retained_progress = sqrt(retained_progress * (self.retained_progress or retained_progress))
         self.last_loss = loss
         if (training_s := min(round_s, metrics.get(TRAINING_S, 0.0))) > 1e-9:
@@ -134,16 +139,14 @@ class StepChooser(Struct):
         budgets = self.budgets
         step_limits = []
         if self.deadline_s is not None:
-            step_limits.append((0.8 * self.deadline_s - exchange_s) / step_s)
+            step_limits.append((DEADLINE_FRACTION * self.deadline_s - exchange_s) / step_s)
         if budgets.time_s is not None:
             # A round that a budget cuts off is lost, so it may use only half of what is left.
             step_limits.append(((budgets.time_s - now) / 2 - exchange_s) / step_s)
         idle_w, core_w, byte_j = self.power
-        if idle_w and (
-            energy_budgets := [
-                joules for joules in (budgets.node_joules, budgets.joules and budgets.joules / nodes) if joules
-            ]
-        ):
+        job_joules_per_node = budgets.joules / nodes if budgets.joules else None
+        energy_budgets = [joules for joules in (budgets.node_joules, job_joules_per_node) if joules]
+        if idle_w and energy_budgets:
             step_cost = (idle_w + core_w) * step_s
             exchange_cost = idle_w * exchange_s + 2 * self.model_bytes * byte_j
             self.spent_j += exchange_cost + self.steps * step_cost

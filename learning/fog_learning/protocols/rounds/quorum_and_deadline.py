@@ -22,7 +22,8 @@ ClosingDecision = Literal["open", "late", "close"]
 """Whether the round stays "open", closes and leaves the missing members "late", or can "close" with all of them."""
 
 MIN_RECENT_ARRIVALS: Final = 16
-"""At least this many arrival times are remembered, or those of four rounds if that is more."""
+"""At least this many arrival times are remembered, or those of RECENT_ROUNDS rounds if that is more."""
+RECENT_ROUNDS: Final = 4
 
 
 class RoundClosingPolicy(Struct):
@@ -45,11 +46,13 @@ class RoundClosingPolicy(Struct):
 
     def open(self, now: float, member_count: int, called_count: int | None = None) -> None:
         """Open a round. `called_count` is the number of members that take part, or None if all do."""
-        self.previous_opened_at, self.opened_at = self.opened_at, now
-        self.adaptive_deadline_passed, self.fixed_deadline_passed = False, False
-        del self.recent_arrivals[: -max(MIN_RECENT_ARRIVALS, 4 * member_count)]
+        self.previous_opened_at = self.opened_at
+        self.opened_at = now
+        self.adaptive_deadline_passed = False
+        self.fixed_deadline_passed = False
+        del self.recent_arrivals[: -max(MIN_RECENT_ARRIVALS, RECENT_ROUNDS * member_count)]
         participant_count = member_count if called_count is None else called_count
-        window = max(MIN_RECENT_ARRIVALS, 4 * participant_count)
+        window = max(MIN_RECENT_ARRIVALS, RECENT_ROUNDS * participant_count)
         delay_s = adaptive_deadline_s(self.stragglers, self.recent_arrivals[-window:])
         self.adaptive_deadline_at = None if delay_s is None else now + delay_s
 
@@ -67,8 +70,10 @@ class RoundClosingPolicy(Struct):
             all_answered: Whether no live member is still awaited.
         """
         if self.adaptive_deadline_at is not None and now >= self.adaptive_deadline_at:
-            self.adaptive_deadline_at, self.adaptive_deadline_passed = None, True
-        if (fixed_deadline_at := self.fixed_deadline_at()) is not None and now >= fixed_deadline_at - 1e-9:
+            self.adaptive_deadline_at = None
+            self.adaptive_deadline_passed = True
+        fixed_deadline_at = self.fixed_deadline_at()
+        if fixed_deadline_at is not None and now >= fixed_deadline_at - 1e-9:
             self.fixed_deadline_passed = True
         if received_count and all_answered:
             return "close"

@@ -38,8 +38,8 @@ def encode_peer_parts(parts: Mapping[int, PeerModelOutcome]) -> Metrics:
     `parts` maps each slot to its outcome, such as "averaged" (it is in the result) or "away" (its node was offline).
     """
     metrics: Metrics = {}
-    for slot, part in sorted(parts.items()):
-        name = f"{part}/{slot // SLOTS_PER_VALUE}"
+    for slot, outcome in sorted(parts.items()):
+        name = f"{outcome}/{slot // SLOTS_PER_VALUE}"
         metrics[name] = metrics.get(name, 0.0) + 2.0 ** (slot % SLOTS_PER_VALUE)
     return metrics
 
@@ -50,11 +50,12 @@ def decode_peer_parts(metrics: Metrics, slots: Iterable[int]) -> dict[int, PeerM
     The dict is empty unless the job's result is a mean of peers' models.
     """
 
-    def has_part(part: PeerModelOutcome, slot: int) -> bool:
-        bits = metrics.get(f"{part}/{slot // SLOTS_PER_VALUE}", 0.0)
-        return is_plausible(bits, 0.0, 2.0**SLOTS_PER_VALUE) and bool(int(bits) >> slot % SLOTS_PER_VALUE & 1)
+    def has_outcome(slot: int, outcome: PeerModelOutcome) -> bool:
+        bits = metrics.get(f"{outcome}/{slot // SLOTS_PER_VALUE}", 0.0)
+        return is_plausible(bits, 0.0, 2.0**SLOTS_PER_VALUE) and bool((int(bits) >> (slot % SLOTS_PER_VALUE)) & 1)
 
-    parts: dict[int, PeerModelOutcome] = {
-        slot: next((part for part in get_args(PeerModelOutcome) if has_part(part, slot)), "away") for slot in slots
+    outcomes: dict[int, PeerModelOutcome] = {
+        slot: next((outcome for outcome in get_args(PeerModelOutcome) if has_outcome(slot, outcome)), "away")
+        for slot in slots
     }
-    return parts if "averaged" in parts.values() else {}
+    return outcomes if "averaged" in outcomes.values() else {}

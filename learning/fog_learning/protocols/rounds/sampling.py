@@ -50,12 +50,11 @@ def inclusion_probabilities(rows: Mapping[int, int], norms: Mapping[int, float],
         norm_ratio = norms.get(slot, median_norm) / median_norm if median_norm else 1.0
         importance[slot] = row_count * min(max(norm_ratio, 1 / MAX_NORM_RATIO), MAX_NORM_RATIO)
     order = sorted(importance, key=lambda slot: (importance[slot], slot))
+    cumulative_importance = accumulate(importance[slot] for slot in order)
     remaining_count = float(count)
     shares = {}
     # Go from the most important slot down, so that any probability above 1 passes to the smaller ones.
-    for slot, remaining_importance in reversed(
-        list(zip(order, accumulate(importance[slot] for slot in order), strict=True))
-    ):
+    for slot, remaining_importance in reversed(list(zip(order, cumulative_importance, strict=True))):
         shares[slot] = min(1.0, remaining_count * importance[slot] / remaining_importance)
         remaining_count = max(0.0, remaining_count - shares[slot])
     return {slot: UNIFORM_SHARE * count / len(rows) + (1 - UNIFORM_SHARE) * share for slot, share in shares.items()}
@@ -114,9 +113,8 @@ def reported_metrics(metrics: Metrics) -> Metrics:
 
     "norm" is the norm of the update, and "gap" is the duality gap of a primal-dual method.
     """
-    return {
-        name: metrics[name] for name in ("loss", "norm", "gap", TRAINING_S, START_LOSS) if name in metrics
-    } | train_metrics(metrics)
+    standard_names = ("loss", "norm", "gap", TRAINING_S, START_LOSS)
+    return {name: metrics[name] for name in standard_names if name in metrics} | train_metrics(metrics)
 
 
 class ClientSampler(Struct, omit_defaults=True):
@@ -152,7 +150,8 @@ class ClientSampler(Struct, omit_defaults=True):
 
     def open_round(self, round_number: int) -> None:
         """Choose the slots of a round."""
-        self.round, self.chosen = round_number, Slots()
+        self.round = round_number
+        self.chosen = Slots()
         if self.participation.rule.reweights_updates and self.live:
             self._draw_by_importance()
         else:
@@ -167,14 +166,19 @@ class ClientSampler(Struct, omit_defaults=True):
             return
         observations = {} if observations is UNSET else observations
         slowest_s = max((observation.seconds for observation in observations.values()), default=0.0)
-        for slot in self.live if self.chosen is None else self.chosen:
-            standing, observation = self.standings[slot], observations.get(slot)
-            standing.last_called_round = self.round
-            if self.participation.rule.needs_measurements:
-                standing.response_time_s = (
-                    max(standing.response_time_s, 2 * slowest_s) if observation is None else observation.seconds
-                )
-                standing.update_norm = None if observation is None else observation.norm
+        chosen_slots = self.live if self.chosen is None else self.chosen
+        for slot in chosen_slots:
+            stats = self.standings[slot]
+            observation = observations.get(slot)
+            stats.last_called_round = self.round
+            if not self.participation.rule.needs_measurements:
+                continue
+            if observation is None:
+                stats.response_time_s = max(stats.response_time_s, 2 * slowest_s)
+                stats.update_norm = None
+            else:
+                stats.response_time_s = observation.seconds
+                stats.update_norm = observation.norm
 
     def choose_more(self) -> bool:
         """Choose more slots for the open round, and return whether the choice has changed."""
@@ -191,11 +195,12 @@ class ClientSampler(Struct, omit_defaults=True):
         return Slots() if self.chosen is None else Slots.of(*self.live.keys() - set(self.chosen))
 
     def _ranked_unchosen(self) -> list[int]:
-        rank, default_standing = self.participation.rule.rank, SlotSamplingStats()
+        rank = self.participation.rule.rank
+        default_stats = SlotSamplingStats()
         return sorted(
             self.unchosen(),
             key=lambda slot: (
-                rank(self.standings.get(slot, default_standing), self.round),
+                rank(self.standings.get(slot, default_stats), self.round),
                 random_draw(self.seed, self.round, slot),
             ),
         )
@@ -207,7 +212,8 @@ class ClientSampler(Struct, omit_defaults=True):
         norms = {slot: norm for slot in rows if (norm := self.standings[slot].update_norm) is not None}
         probabilities = inclusion_probabilities(rows, norms, self.participation.sample_size(len(rows)))
         order = self._ranked_unchosen()
+        offset = random_draw(self.seed, self.round, -1)  # -1 is no slot's number, so this draw is independent of theirs
         # Rounding may leave the sum of the probabilities below the offset, so that nothing is drawn.
-        drawn = systematic_sample(order, probabilities, random_draw(self.seed, self.round, -1)) or order[-1:]
+        drawn = systematic_sample(order, probabilities, offset) or order[-1:]
         self.chosen = Slots.of(*drawn)
         self.gains = importance_gains(drawn, rows, probabilities)

@@ -33,6 +33,8 @@ It counts as only this fraction of a miss, because one near miss often causes th
 BACKOFF_AFTER_S: Final = 120.0
 """A minimum time is needed too, because a brief stall misses many rounds if they are short."""
 MAX_DOUBLINGS: Final = 5
+ADVICE_MARGIN: Final = 1.25
+"""The factor by which a setting that is suggested to the user exceeds what the slowest update needed."""
 
 Instance = tuple[int, int]
 """Identifies one run of a member, as `(Peer.since, Peer.incarnation)`. They change when it moves or restarts."""
@@ -45,7 +47,8 @@ def queue_length(previous_round: int, round_number: int, late_rounds: int = 0) -
     count. After a backoff the result is 1, which withdraws the updates that still wait for the uplink, since none of
     them can count.
     """
-    return 1 if previous_round and round_number > previous_round + late_rounds + 1 else MAX_SPOOLED_IN_FLIGHT
+    has_skipped_rounds = previous_round and round_number > previous_round + late_rounds + 1
+    return 1 if has_skipped_rounds else MAX_SPOOLED_IN_FLIGHT
 
 
 class Straggler(Struct, omit_defaults=True):
@@ -110,7 +113,9 @@ class StragglerBackoff(Struct, omit_defaults=True):
         return [task for task in self.in_backoff(tasks) if self.stragglers[task].round != self.round]
 
     def open_round(self, round_number: int, now: float) -> None:
-        self.round, self.opened_at, self.previous_round_s = round_number, now, now - self.opened_at
+        self.round = round_number
+        self.previous_round_s = now - self.opened_at
+        self.opened_at = now
 
     def select(self, tasks: Iterable[str]) -> list[str]:
         """Return those of these members that take part in the open round. The caller must then call them."""
@@ -119,7 +124,8 @@ class StragglerBackoff(Struct, omit_defaults=True):
     def _retry_if_due(self, straggler: Straggler) -> bool:
         if straggler.round != self.round and self.opened_at >= straggler.retry_at:
             if straggler.called_at is not None:  # it did not answer during a full backoff
-                straggler.tries, straggler.counts_late = 0, False
+                straggler.tries = 0
+                straggler.counts_late = False
             if not straggler.tries and not straggler.counts_late:
                 straggler.doublings = min(straggler.doublings + 1, MAX_DOUBLINGS)
             self._record_call(straggler)
@@ -168,11 +174,14 @@ class StragglerBackoff(Struct, omit_defaults=True):
     def record_late_count(self, task: str) -> None:
         """Record that a late update of the member was included in a round's model."""
         if task not in self:
-            return self.forget(task)
+            self.forget(task)
+            return
         straggler = self.stragglers[task]
-        straggler.counts_late, straggler.doublings = True, 0
+        straggler.counts_late = True
+        straggler.doublings = 0
         if straggler.called_at is None:
-            straggler.tries, straggler.retry_at = 0, 0.0
+            straggler.tries = 0
+            straggler.retry_at = 0.0
         else:
             straggler.tries = 1
 
@@ -196,7 +205,7 @@ class StragglerBackoff(Struct, omit_defaults=True):
         if task in self or straggler.round == self.round:
             return
         straggler.round = self.round
-        straggler.missed_rounds = straggler.missed_rounds + 1
+        straggler.missed_rounds += 1
         weighted_misses = straggler.missed_rounds - (1 - NEAR_MISS_SHARE) * straggler.near_misses
         if weighted_misses >= BACKOFF_AFTER_ROUNDS + late_rounds and now - straggler.first_missed_at >= BACKOFF_AFTER_S:
             straggler.base_backoff_s = now - straggler.first_missed_at
@@ -226,10 +235,8 @@ class StragglerBackoff(Struct, omit_defaults=True):
                 "Repair it, or add `compression` to make updates smaller"
             )
         reason = f"an update takes {slowest.took_s:.0f} s and arrives" if slowest.took_s else "updates arrive"
-        remedies = [
-            *([_accept_late_advice(settings, slowest)] if may_accept_late else []),
-            _wait_longer_advice(settings, slowest),
-        ]
+        remedies = [_accept_late_advice(settings, slowest)] if may_accept_late else []
+        remedies.append(_wait_longer_advice(settings, slowest))
         return (
             f"{subject}: {reason} too late to count. To learn from that data, {', or '.join(remedies)}, "
             "or add `compression` to make updates smaller"
@@ -238,23 +245,23 @@ class StragglerBackoff(Struct, omit_defaults=True):
 
 def _accept_late_advice(settings: Stragglers, slowest: Straggler) -> str:
     """Advise on `late_rounds`, given that a round which expects a late update lasts until its deadline."""
-    rounds = (
-        slowest.took_rounds
-        if settings.deadline_s is None or settings.quorum < 1.0
-        else math.ceil(slowest.took_s / settings.deadline_s)
-    )
-    needed_rounds = math.ceil(1.25 * rounds) + 1
+    if settings.deadline_s is None or settings.quorum < 1.0:
+        rounds = slowest.took_rounds
+    else:
+        rounds = math.ceil(slowest.took_s / settings.deadline_s)
+    needed_rounds = math.ceil(ADVICE_MARGIN * rounds) + 1
+    needs_more_rounds = needed_rounds > settings.late_rounds
     if settings.late == "accept":
-        return f"raise `stragglers.late_rounds`{f' to {needed_rounds}' if needed_rounds > settings.late_rounds else ''}"
-    return (
-        "set `stragglers.late: "
-        f"accept`{f' with `late_rounds: {needed_rounds}`' if needed_rounds > settings.late_rounds else ''}"
-    )
+        target = f" to {needed_rounds}" if needs_more_rounds else ""
+        return f"raise `stragglers.late_rounds`{target}"
+    extra_setting = f" with `late_rounds: {needed_rounds}`" if needs_more_rounds else ""
+    return f"set `stragglers.late: accept`{extra_setting}"
 
 
 def _wait_longer_advice(settings: Stragglers, slowest: Straggler) -> str:
     changes = ["set `stragglers.quorum: 1`"] if settings.quorum < 1.0 else []
     if settings.deadline_s is not None:
-        needed_s = math.ceil(1.25 * slowest.took_s)
-        changes.append(f"raise `stragglers.deadline_s`{f' to {needed_s}' if needed_s > settings.deadline_s else ''}")
+        needed_s = math.ceil(ADVICE_MARGIN * slowest.took_s)
+        target = f" to {needed_s}" if needed_s > settings.deadline_s else ""
+        changes.append(f"raise `stragglers.deadline_s`{target}")
     return f"{' and '.join(changes)} so that rounds wait longer"

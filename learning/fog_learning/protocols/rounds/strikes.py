@@ -54,9 +54,9 @@ class StrikeCounter(Struct):
             max_examples = sum(self.declared_rows.values()) or MAX_EXAMPLES
         if not examples:
             return "it has no examples"
-        return (
-            f"it claims {examples} examples, the node has {max_examples}" if not 0 < examples <= max_examples else None
-        )
+        if not 0 < examples <= max_examples:
+            return f"it claims {examples} examples, the node has {max_examples}"
+        return None
 
     def record_refusal(self, task: str, reason: str) -> bool:
         """Count a refused update, and return whether the task's node is now excluded."""
@@ -70,11 +70,9 @@ class StrikeCounter(Struct):
 
     def status_note(self) -> str:
         """Describe the refused updates to the user. The text is empty if there were none."""
-        return "; ".join(
-            (
-                f"{node} {'is out of the job' if count >= self.max_strikes else 'sent an update that was refused'}: "
-                f"{self.last_reasons[node]}"
-            )
-            + (f" ({count} refused updates)" if count > 1 else "")
-            for node, count in sorted(self.refusal_counts.items())
-        )
+        notes = []
+        for node, count in sorted(self.refusal_counts.items()):
+            verdict = "is out of the job" if count >= self.max_strikes else "sent an update that was refused"
+            count_text = f" ({count} refused updates)" if count > 1 else ""
+            notes.append(f"{node} {verdict}: {self.last_reasons[node]}{count_text}")
+        return "; ".join(notes)

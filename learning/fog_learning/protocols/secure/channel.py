@@ -49,6 +49,7 @@ from fog_learning.protocols.secure.messages import (
     MaskedUpdate,
     MaskingGroup,
     MaskRequest,
+    MemberKeys,
     Request,
     RevealedShares,
     SealedShares,
@@ -120,6 +121,10 @@ class Member(Struct):
         )
 
 
+def _slots_of(group_keys: tuple[MemberKeys, ...]) -> set[int]:
+    return {keys.slot for keys in group_keys}
+
+
 class SecureServerChannel(Struct):
     """The head's side of secure aggregation. It runs one attempt at a time, and keeps the outcome until it is taken.
 
@@ -184,6 +189,10 @@ class SecureServerChannel(Struct):
         """Whether the set of members in the sum can no longer change."""
         return self.step in ("reveal", "unmask")
 
+    @property
+    def _attempt_counter(self) -> int:
+        return self.attempt[-1]
+
     def begin_attempt(
         self, round_number: int, instance: tuple[int, int], label: int, ready: Mapping[str, tuple[int, int]], now: float
     ) -> list[Command]:
@@ -195,7 +204,7 @@ class SecureServerChannel(Struct):
             ready: The (slot, examples) of each task that has an update. There must be at least MIN_GROUP_SIZE.
         """
         self.reset()
-        self.attempt = (round_number, *instance, self.attempt[-1] + 1)
+        self.attempt = (round_number, *instance, self._attempt_counter + 1)
         self.checkpoint_label = label
         self.members = {task: Member(*ready[task]) for task in sorted(ready, key=ready.__getitem__)}
         return self._begin_step("keys", dict.fromkeys(self.members, KeyRequest(self.attempt)), now)
@@ -214,7 +223,8 @@ class SecureServerChannel(Struct):
         self.busy_members = {}
 
     def take_outcome(self) -> SumUnmasked | AttemptAbandoned | AggregationFailed | None:
-        outcome, self.outcome = self.outcome, None
+        outcome = self.outcome
+        self.outcome = None
         return outcome
 
     @staticmethod
@@ -235,9 +245,11 @@ class SecureServerChannel(Struct):
         match event:
             case Delivered(sender, answer) if answer.attempt == self.attempt and sender in self.pending_requests:
                 return [*self._receive_answer(sender, answer, refs, now), *self._advance(now)]
-            case OpCompleted((_, count, *_)) | OpFailed((_, count, *_)) if count != self.attempt[-1] or not self.busy:
-                pass
-            case OpCompleted((_, _), outputs, _, _, metrics):
+            case OpCompleted((_, counter, *_)) | OpFailed((_, counter, *_)) if (
+                counter != self._attempt_counter or not self.busy
+            ):
+                pass  # the op belongs to an attempt that has ended
+            case OpCompleted((_, _), refs=outputs, result=metrics):
                 if CLIPPED_COUNT_METRIC in metrics.training:
                     self.last_clipped_round = self.attempt[0]
                 self.declined = {
@@ -298,16 +310,12 @@ class SecureServerChannel(Struct):
         )
 
     def status_note(self) -> str:
-        clipping_notes = (
-            [
-                (
-                    f"round {self.last_clipped_round} had changes above {self.bound:g}, which were cut; "
-                    "raise privacy.secure_aggregation.bound"
-                )
-            ]
-            if self.last_clipped_round
-            else []
-        )
+        clipping_notes = []
+        if self.last_clipped_round:
+            clipping_notes.append(
+                f"round {self.last_clipped_round} had changes above {self.bound:g}, which were cut; "
+                "raise privacy.secure_aggregation.bound"
+            )
         busy_notes = [
             f"{task}: {reason}" for task, reason in self.busy_members.items() if task in self.pending_requests
         ]
@@ -317,35 +325,34 @@ class SecureServerChannel(Struct):
     # -- answers ---------------------------------------------------------------------------
 
     def _receive_answer(self, task: str, answer: Answer, refs: dict[str, Ref], now: float) -> list[Command]:
-        member, commands = self.members[task], list[Command]()
+        member = self.members[task]
+        commands: list[Command] = []
         match self.pending_requests[task], answer:
             case _, Declined():
                 self._on_declined(task, answer, now)
                 return []
             case KeyRequest(), KeyOffer() if answer.keys.slot == member.slot:
                 member.offer = answer
-            case ShareRequest(group=keys), SealedShares(shares=shares) if shares.keys() == {each.slot for each in keys}:
+            case ShareRequest(group=group_keys), SealedShares(shares=shares) if shares.keys() == _slots_of(group_keys):
                 member.shares = shares
             case MaskRequest(scale=scale), MaskedUpdate(masked=masked):
-                self.sum = total = Handle(f"masked{self.attempt[-1]}")
+                self.sum = total = Handle(f"masked{self._attempt_counter}")
                 self.running_additions += 1
                 commands = [
                     RunOpOnMessage(
                         "add_masked",
                         {"sum": total, "add": masked, **refs},
-                        ("secure", self.attempt[-1], task),
-                        {},
-                        {"sum": total},
-                        scale,
+                        ("secure", self._attempt_counter, task),
+                        into={"sum": total},
+                        argument=scale,
                     )
                 ]
             case UnmaskRequest(), RevealedShares(shares=shares) if shares.keys() == {
                 *self.groups[member.group].sharing_slots
             }:
                 self.groups[member.group].revealed_shares[member.slot] = shares
-                if self.step == "reveal" and all(
-                    len(group.revealed_shares) >= group.threshold for group in self.groups
-                ):
+                has_enough_shares = all(len(group.revealed_shares) >= group.threshold for group in self.groups)
+                if self.step == "reveal" and has_enough_shares:
                     commands = [self._unmask_op(refs)]
             case (KeyRequest(), KeyOffer()) | (ShareRequest(), SealedShares()) | (UnmaskRequest(), RevealedShares()):
                 self._drop_member(task, "its answer names the wrong slots")
@@ -402,17 +409,13 @@ class SecureServerChannel(Struct):
             self._end_attempt(AttemptAbandoned(self.dropped))
             return []
         answered = {task: member for task, member in self.members.items() if task not in self.pending_requests}
-        if (
-            self.closing_policy.decide(now, len(answered), len(self.members), not self.pending_requests) == "open"
-            or self.running_additions
-            or not self._has_enough_members(answered)
-        ):
+        all_answered = not self.pending_requests
+        decision = self.closing_policy.decide(now, len(answered), len(self.members), all_answered)
+        if decision == "open" or self.running_additions or not self._has_enough_members(answered):
             return []
         self.members = answered
-        next_step = {"keys": self._form_groups, "shares": self._forward_shares, "updates": self._finalise_set}[
-            self.step
-        ]
-        return next_step(now)
+        next_step_after = {"keys": self._form_groups, "shares": self._forward_shares, "updates": self._finalise_set}
+        return next_step_after[self.step](now)
 
     def _begin_step(self, step: AttemptStep, requests: Mapping[str, Request], now: float) -> list[Command]:
         self.step = step
@@ -428,6 +431,7 @@ class SecureServerChannel(Struct):
         That way the loss of one local network takes only a few members from each group, and the members that evaluate
         are spread evenly.
         """
+        # The members that evaluate come first.
         self.members = dict(sorted(self.members.items(), key=lambda item: not item[1].as_contributor(None).evaluates))
         offers = {task: member.offer for task, member in self.members.items() if member.offer is not None}
         self.model = Counter(offer.model for offer in offers.values()).most_common(1)[0][0]
@@ -440,18 +444,17 @@ class SecureServerChannel(Struct):
         self.groups = [MaskingGroup(keys[index::count]) for index in range(count)]
         for index, member in enumerate(self.members.values()):
             member.group = index % count
-        return self._begin_step(
-            "shares",
-            {task: ShareRequest(self.attempt, self.groups[member.group].keys) for task, member in self.members.items()},
-            now,
-        )
+        requests = {
+            task: ShareRequest(self.attempt, self.groups[member.group].keys) for task, member in self.members.items()
+        }
+        return self._begin_step("shares", requests, now)
 
     def _forward_shares(self, now: float) -> list[Command]:
         by_slot = {member.slot: member for member in self.members.values()}
         metrics = safe_metrics(self._contributors(None))
         self.scale = EncodingScale(len(by_slot), max(1, sum(member.examples for member in by_slot.values())), metrics)
         for group in self.groups:
-            group.sharing_slots = tuple(each.slot for each in group.keys if each.slot in by_slot)
+            group.sharing_slots = tuple(keys.slot for keys in group.keys if keys.slot in by_slot)
         examples = [{slot: by_slot[slot].examples for slot in group.sharing_slots} for group in self.groups]
         requests = {}
         for task, member in self.members.items():
@@ -474,7 +477,8 @@ class SecureServerChannel(Struct):
         if any(member.offer is None for member in self.members.values()):
             return False
         groups = self._contributors(frozenset(self.scale.metrics))
-        return {name for group in groups for member in group for name in member.metrics} == set(safe_metrics(groups))
+        summed_metrics = {name for group in groups for member in group for name in member.metrics}
+        return summed_metrics == set(safe_metrics(groups))
 
     def _restart(self, now: float) -> list[Command]:
         """Start a new attempt among the members that have sent their updates.
@@ -482,7 +486,8 @@ class SecureServerChannel(Struct):
         No share was revealed, so the masked updates of this attempt can never be unmasked.
         """
         ready = {task: (member.slot, member.examples) for task, member in self.members.items() if member.live}
-        dropped, (round_number, view, incarnation, _) = self.dropped, self.attempt
+        dropped = self.dropped
+        round_number, view, incarnation, _ = self.attempt
         requests = self.begin_attempt(round_number, (view, incarnation), self.checkpoint_label, ready, now)
         self.dropped = dropped
         return requests
@@ -518,7 +523,7 @@ class SecureServerChannel(Struct):
         return RunOpOnMessage(
             "unmask",
             {"sum": self.sum, **refs},
-            ("secure", self.attempt[-1]),
+            ("secure", self._attempt_counter),
             params,
             argument=(self.attempt, self.scale, groups),
         )
@@ -549,7 +554,8 @@ class SecureClientChannel(Struct):
         self.tensors = {} if trained is None else {"weights": trained, "like": base}
 
     def release(self) -> None:
-        self.update, self.tensors = None, {}
+        self.update = None
+        self.tensors = {}
 
     def handle(self, event: Event) -> list[Command] | None:
         """Handle a request or the result of its op. Return None for any other event."""
@@ -567,10 +573,11 @@ class SecureClientChannel(Struct):
                     )
                 ]
             case OpCompleted(
-                ("answered", str(head), int(round_number), int(view), int(incarnation), int(count)), refs, _, _, answer
+                ("answered", str(head), int(round_number), int(view), int(incarnation), int(count)), refs, result=answer
             ):
                 if isinstance(answer, RevealedShares) and self.update is not None and self.update.round == round_number:
                     self.release()
+                # The op returns a masked update as its output `masked`, and any other answer as its result.
                 return [Send(head, answer or MaskedUpdate((round_number, view, incarnation, count), refs["masked"]))]
             case OpFailed(("answered", str(head), int(round_number), int(view), int(incarnation), int(count)), reason):
                 return [Send(head, Declined((round_number, view, incarnation, count), "failed", reason))]

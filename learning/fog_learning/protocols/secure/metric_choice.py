@@ -39,7 +39,8 @@ def safe_metrics(groups: Sequence[Sequence[Contributor]]) -> tuple[str, ...]:
     rare = {name for counts in by_group for name, count in counts.items() if count < MIN_GROUP_SIZE}
     if not all(_hides_class_counts(group, CLASS_TABLES - rare) for group in groups):
         rare |= CLASS_TABLES
-    return tuple(name for name, _ in sum(by_group, Counter[str]()).most_common() if name not in rare)[:MAX_ITEMS]
+    total_counts = sum(by_group, Counter[str]())
+    return tuple(name for name, _ in total_counts.most_common() if name not in rare)[:MAX_ITEMS]
 
 
 def _hides_class_counts(group: Sequence[Contributor], tables: frozenset[str]) -> bool:

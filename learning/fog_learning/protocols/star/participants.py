@@ -104,9 +104,9 @@ class TrainerPool(Struct):
         return self.live.pop(task, None) is not None
 
     def is_chosen(self, slot: int, round_number: int) -> bool:
-        return not self.is_held_out(slot) and (
-            round_number not in self.chosen_by_round or Slots.in_bits(slot, self.chosen_by_round[round_number])
-        )
+        if self.is_held_out(slot):
+            return False
+        return round_number not in self.chosen_by_round or Slots.in_bits(slot, self.chosen_by_round[round_number])
 
     def open_round(self, call: RoundCall, channel: Channel, oldest_round: int) -> list[Command]:
         """Choose and call the trainers of a round. A round that only evaluates calls all of them.
@@ -152,7 +152,8 @@ class TrainerPool(Struct):
         """Return whether the link has corrupted an update that has just arrived, and record it for the open round."""
         if self.link_grants is UNSET or slot not in self.link_grants.garbled.get(round_number, ()):
             return False
-        self.link_grants.received_garbled |= round_number == open_round
+        if round_number == open_round:
+            self.link_grants.received_garbled = True
         return True
 
     def is_blocked_by_link(self, has_stuck_trainer: bool) -> bool:
@@ -182,7 +183,10 @@ class TrainerPool(Struct):
             return []
         if self.link_grants is UNSET:
             return self._call_chosen(self.sampler.chosen, call, channel) if self.sampler.choose_more() else []
-        if self.link_grants.all_denied or self.backed_off or not (uncalled_slots := self._uncalled_slots()):
+        if self.link_grants.all_denied or self.backed_off:
+            return []
+        uncalled_slots = self._uncalled_slots()
+        if not uncalled_slots:
             return []
         self.sampler.gains = {}
         return [self.link_grants.request_op(call.round_number, uncalled_slots)]

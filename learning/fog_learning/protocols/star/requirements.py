@@ -75,43 +75,45 @@ def requirements(
     slots = max(1, slots - job.held_out)
     # The size of the local state and its undo history, in copies of the model.
     if keeps:
-        local_share = 1.0
+        local_fraction = 1.0
     elif plan.layers and parameters:
-        local_share = 1.0 - shared_value_count / parameters
+        local_fraction = 1.0 - shared_value_count / parameters
     else:
-        local_share = 0.0
-    local_state_copies = (MAX_UNDO_ROUNDS + 1) * local_share
+        local_fraction = 0.0
+    local_state_copies = (MAX_UNDO_ROUNDS + 1) * local_fraction
     blocks = (len(spec.facts()) + len(spec.exits)) * _block_overhead(job, spec) + 1  # drawing a batch counts as a block
     # A node's overhead per step is measured on a benchmark model, so count in steps of that model.
-    standard_steps = passes * steps * blocks / BENCHMARK_MODEL_BLOCKS
+    benchmark_steps = passes * steps * blocks / BENCHMARK_MODEL_BLOCKS
     sample_size = None if job.participation is None else job.participation.sample_size(slots)
     updates = sample_size or slots
     up_bytes, down_bytes = link_bytes(job, spec, updates, plan.layers) or (weight_bytes, weight_bytes)
-    compresses = int(job.compression is not None)
+    compresses = job.compression is not None
+    codec_passes = 1 if compresses else 0
+    codec_flops = codec_passes * CODEC_FLOPS * parameters
+    compression_copies = COMPRESSION_MODEL_COPIES if compresses else 0
     # A trainer saves checkpoints only if it has state that the server's request cannot restore (ADR 27).
     trainer_checkpoints = (
         compresses or job.stragglers.late == "accept" or keeps or bool(plan.layers) or job.data.shared is not None
     )
     step_flops = TRAINING_STEP_COST * spec.flops * batch + UPDATE_FLOPS * parameters
-    trainer_flops = step_flops * passes * steps + compresses * CODEC_FLOPS * parameters
+    trainer_flops = step_flops * passes * steps + codec_flops
     trainer_phase = Phase(
         "trainer",
         trainer_flops,
-        1 + 2 * compresses,
+        ops=1 + 2 * codec_passes,
         to="server",
         bytes=up_bytes,
-        steps=standard_steps,
+        steps=benchmark_steps,
         saves=int(trainer_checkpoints),
     )
     # Unless it can sum updates as they arrive, the server holds them until the round closes.
     held_updates = 0 if job.root_averaging.is_streaming else updates
-    server_flops = UPDATE_FLOPS * parameters * (updates + 1) + (
-        robust_rule_flops(parameters, updates, job.averaging.rule) if held_updates else 0.0
-    )
+    robust_flops = robust_rule_flops(parameters, updates, job.averaging.rule) if held_updates else 0.0
+    server_flops = UPDATE_FLOPS * parameters * (updates + 1) + robust_flops
     server_phase = Phase(
         "server",
-        server_flops + compresses * CODEC_FLOPS * parameters,
-        updates + 1 + compresses,
+        server_flops + codec_flops,
+        ops=updates + 1 + codec_passes,
         to="trainer",
         bytes=down_bytes,
         cast=sample_size is None,
@@ -121,16 +123,22 @@ def requirements(
     trainer_copies = 4.0
     server_copies = 7.0 + max(held_updates, updates * up_bytes / max(1.0, weight_bytes))
     if large_model_bytes(job, spec):
-        holds_call = (
+        keeps_received_model = (
             (trainer_checkpoints and not compresses)
             or passes > 1
             or job.checkpoint_every_s
             or job.stragglers.quorum < 1
         )
-        trainer_copies = training_copies(job, spec) + bool(holds_call) + 2 * (passes > 1)
-        server_copies = (
-            averaging_copies(job, spec, updates) + held_updates * (compresses or job.strategy is not UNSET) - compresses
-        )
+        trainer_copies = training_copies(job, spec)
+        if keeps_received_model:
+            trainer_copies += 1
+        if passes > 1:
+            trainer_copies += 2
+        server_copies = averaging_copies(job, spec, updates)
+        if compresses or job.strategy is not UNSET:
+            server_copies += held_updates
+        if compresses:
+            server_copies -= 1
     return (
         Requirements(
             title="",
@@ -141,12 +149,12 @@ def requirements(
             waits_for=job.stragglers.quorum,
             memory={
                 "trainer": role_memory_bytes(
-                    job, spec, trainer_copies + local_state_copies + compresses * COMPRESSION_MODEL_COPIES, trains=True
+                    job, spec, trainer_copies + local_state_copies + compression_copies, trains=True
                 ),
                 "server": role_memory_bytes(
                     job,
                     spec,
-                    server_copies + compresses * COMPRESSION_MODEL_COPIES,
+                    server_copies + compression_copies,
                     torch_free=not job.evaluation.at_root,
                 ),
             },

@@ -260,7 +260,7 @@ class Server(ServerWithChannel):
                 if metrics.get("median"):  # too few updates for the job's rule, so the op took the median
                     self.last_underfilled_round = int(round_number)
                 if self.custom_strategy and self.strategy and self.phase == "averaging" and round_number == self.round:
-                    return [self._custom_strategy_op(self.strategy, metrics.get("n"))]
+                    return [self._custom_strategy_op(self.strategy, examples=metrics.get("n"))]
             case OpCompleted(("weights", round_number), refs, metrics) if (
                 self.phase == "averaging" and round_number == self.round
             ):
@@ -288,10 +288,9 @@ class Server(ServerWithChannel):
             case OpFailed(("weights", _), reason) if self.custom_strategy:
                 return self.round_log.fail(f"round {self.round}: {reason}")
             case OpFailed((op_kind, *_), reason):
-                return self.round_log.fail(
-                    f"{_OP_DESCRIPTIONS.get(str(op_kind), str(op_kind))} failed in round {self.round}: "
-                    f"{self.tally.first_error or reason}"
-                )
+                activity = _OP_DESCRIPTIONS.get(str(op_kind), str(op_kind))
+                cause = self.tally.first_error or reason
+                return self.round_log.fail(f"{activity} failed in round {self.round}: {cause}")
         return []
 
     def waiting(self, now: float) -> Waiting | None:
@@ -329,9 +328,8 @@ class Server(ServerWithChannel):
                 tuple(self.trainers.task_by_slot[slot] for slot in self.tally.refused_slots),
                 self.closing_policy.opened_at,
             )
-        until = self.closing_policy.latest_close_at(
-            received_count, len(self.trainers.called) + len(self.trainers.backed_off)
-        )
+        member_count = len(self.trainers.called) + len(self.trainers.backed_off)
+        until = self.closing_policy.latest_close_at(received_count, member_count)
         return Waiting(
             "updates",
             received_count,
@@ -345,7 +343,8 @@ class Server(ServerWithChannel):
         skipped_evaluations = self.round_log.skip_evaluations() if self.remote_evaluation else []
         if not self.channel.rebuilds_models:
             return [*skipped_evaluations, *super().stop(reason, roster, now)]
-        self.phase, self.round_log.over = "stopping", False
+        self.phase = "stopping"
+        self.round_log.over = False
         return [*skipped_evaluations, *(self._rebuild_weights() or self.round_log.finish(self.model))]
 
     def state_for_replica(self) -> Self | None:
@@ -378,21 +377,22 @@ class Server(ServerWithChannel):
             and self.round_log.is_evaluated_centrally(label)
             and self.round_log.awaits_evaluation(label)
         )
-        return [*self._rebuild_weights(), *([self._evaluation_op(label)] if evaluates else [])]
+        rebuild_ops = self._rebuild_weights()
+        return [*rebuild_ops, self._evaluation_op(label)] if evaluates else rebuild_ops
 
     def status_note(self) -> str:
         live = self.trainers.live
         backoff_note = self.trainers.backoff.status_note(
             live, self.strikes.node_by_task, self.stragglers, self._may_accept_late
         )
-        parts = (
+        notes = (
             self.strikes.status_note(),
             self.channel.status_note(live.values()),
             too_few_updates_note(self.aggregation, self.last_underfilled_round),
             self.remote_evaluation and self.remote_evaluation.status_note,
             backoff_note,
         )
-        return "; ".join(part for part in parts if part)
+        return "; ".join(note for note in notes if note)
 
     @property
     def _may_accept_late(self) -> bool:
@@ -430,7 +430,8 @@ class Server(ServerWithChannel):
         if self.phase != "open" or peer.slot in self.received_slots[self.round]:
             return []
         had_error = self.tally.errors_by_slot.pop(peer.slot, None) is not None
-        return [self._call_trainer(peer.task, peer.slot)] if had_error or not self._is_still_working(peer) else []
+        needs_call = had_error or not self._is_still_working(peer)
+        return [self._call_trainer(peer.task, peer.slot)] if needs_call else []
 
     def _on_trainer_left(self, peer: Peer, now: float) -> list[Command]:
         if self.phase == "open" and peer.task in self.trainers.called and not self._has_answered(peer.slot):
@@ -527,22 +528,24 @@ class Server(ServerWithChannel):
         )
 
     def _receive_update(self, update: Update, now: float) -> list[Command]:
-        task = self.trainers.task_by_slot[update.slots.members[0]]
+        slot = update.slots.members[0]
+        task = self.trainers.task_by_slot[slot]
         is_late = update.round < self.round or self.phase != "open"
         if self.channel.defers_updates and task not in self.trainers.live:
             return [ReportMetric("updates", 1, "late")]
         # The weights stay on the trainer, so only the number of examples can be checked.
-        if self.channel.defers_updates and self._must_have_weights(update) and (reason := self._refusal_reason(update)):
-            return [
-                ReportMetric("updates", 1, "bad"),
-                *self._refuse_update(update.slots.members[0], reason, update.round, now),
-            ]
+        if self.channel.defers_updates and self._must_have_weights(update):
+            reason = self._refusal_reason(update)
+            if reason:
+                return [ReportMetric("updates", 1, "bad"), *self._refuse_update(slot, reason, update.round, now)]
         was_expected = is_late and self.trainers.backoff.record_late_arrival(task, update.round, now)
-        return [*self._process_update(update, now), *(self._close_if_ready(now) if was_expected else ())]
+        commands = self._process_update(update, now)
+        return [*commands, *self._close_if_ready(now)] if was_expected else commands
 
     def _process_update(self, update: Update, now: float) -> list[Command]:
         """Store, drop, refuse or count an update, and close the round if it is then complete."""
-        round_number, slot = update.round, update.slots.members[0]
+        round_number = update.round
+        slot = update.slots.members[0]
         self.channel.record_update_id(slot, update_id_of(update))
         if round_number > self.round:
             return self._store_early_update(update)
@@ -577,12 +580,9 @@ class Server(ServerWithChannel):
         self.tally.updates.append(ReceivedUpdate(update.slots, update.examples, update.metrics, update.evaluation))
         add_commands: list[Command] = []
         if update.weights is not None and must_have_weights:
-            add_commands = [
-                *self._add_late_updates(),
-                *self.tally.batches.add(
-                    self._add_update_op(update, update.examples, len(self.tally.updates) - 1), len(self.trainers.called)
-                ),
-            ]
+            late_commands = self._add_late_updates()
+            add_op = self._add_update_op(update, update.examples, len(self.tally.updates) - 1)
+            add_commands = [*late_commands, *self.tally.batches.add(add_op, len(self.trainers.called))]
         return [*add_commands, *self._close_if_ready(now)]
 
     def _refusal_reason(self, update: Update) -> str | None:
@@ -634,16 +634,21 @@ class Server(ServerWithChannel):
         assert update.weights is not None
         self.tally.sum = Handle(f"sum{self.round}")
         slot = update.slots.members[0]
-        into = self.tally.sum if self.aggregation.is_streaming else Handle(f"update{self.round}-{index}")
+        target_handle = self.tally.sum if self.aggregation.is_streaming else Handle(f"update{self.round}-{index}")
         if (update_id := update_id_of(update)) is not None:
             self.tally.update_ids[slot, update.round] = update_id
         tag = ("added", self.round, index, slot)
-        run, model = self.channel.add_update_op(
-            self.aggregation, (update.weights, weight), self.weights, into, tag, self.channel.base_model_of(update)
+        add_op, model = self.channel.add_update_op(
+            self.aggregation,
+            (update.weights, weight),
+            self.weights,
+            target_handle,
+            tag,
+            self.channel.base_model_of(update),
         )
         if index >= 0:
             self.tally.updates[index].weights = model
-        return run
+        return add_op
 
     def _add_late_updates(self) -> list[Command]:
         """Return the ops that add the waiting late updates, weighted down by their staleness.
@@ -664,11 +669,12 @@ class Server(ServerWithChannel):
         ]
 
     def _on_add_failed(self, round_number: int, index: int, slot: int, reason: str, now: float) -> list[Command]:
+        """Refuse an update that its op has rejected. A negative `index` says how many rounds late it was."""
         if round_number == self.round and index < 0:
             self.tally.late_updates = [
-                update_key
-                for update_key in self.tally.late_updates
-                if update_key[:2] != (round_number + index, (slot,))
+                (late_round, slots, branch)
+                for late_round, slots, branch in self.tally.late_updates
+                if (late_round, slots) != (round_number + index, (slot,))
             ]
         elif round_number == self.round:
             self.tally.updates[index].refusal_reason = reason
@@ -725,12 +731,10 @@ class Server(ServerWithChannel):
 
     def _expects_late_update(self, received_count: int, member_count: int) -> bool:
         """Whether to wait until the deadline for a straggler's update, which faster rounds would make too stale."""
-        has_deadline = self.stragglers.deadline_s is not None or self.closing_policy.has_quorum(
-            received_count, member_count
-        )
-        return has_deadline and self.trainers.backoff.expects_late_update(
-            self.trainers.live, self.round + 1 - self.stragglers.max_lateness
-        )
+        has_quorum = self.closing_policy.has_quorum(received_count, member_count)
+        has_deadline = self.stragglers.deadline_s is not None or has_quorum
+        oldest_round = self.round + 1 - self.stragglers.max_lateness
+        return has_deadline and self.trainers.backoff.expects_late_update(self.trainers.live, oldest_round)
 
     def _start_aggregation(self, now: float) -> list[Command]:
         self.closing_policy.close()
@@ -816,7 +820,9 @@ class Server(ServerWithChannel):
         metric_commands = self.channel.adapt_codecs(
             self.round, self.tally.mean_loss(), self.trainers.live.values(), missed_slots
         )
-        return [*(self.channel.publish(self.weights, self.round) or self._close_round(now)), *metric_commands]
+        # If the channel needs ops to compress the weights, the round closes once they have finished.
+        commands = self.channel.publish(self.weights, self.round) or self._close_round(now)
+        return [*commands, *metric_commands]
 
     def _close_round(self, now: float) -> list[Command]:
         """Close the round whose weights are ready, save a checkpoint, and open the next round or finish the job."""
@@ -832,11 +838,11 @@ class Server(ServerWithChannel):
         if not self.remote_evaluation:
             evaluation_commands = round_log.record_evaluation(round_number - 1, self._federated_metrics())
             previous_round_closes = [command for command in evaluation_commands if isinstance(command, CloseRound)]
+        full_record = self._extend_record(record)
+        should_evaluate = round_log.is_evaluated(round_number)
         close_commands = [
             *previous_round_closes,
-            *round_log.close(
-                self._extend_record(record), rate=round_log.is_evaluated(round_number), weights=self.model
-            ),
+            *round_log.close(full_record, rate=should_evaluate, weights=self.model),
         ]
         metric_commands = [
             *report_loss(record.numbers),
@@ -844,7 +850,8 @@ class Server(ServerWithChannel):
         ]
         checkpoint_commands: list[Command] = [*close_commands, SaveCheckpoint(round_number), *metric_commands]
         if not round_log.awaits_evaluation(round_number):
-            return [*checkpoint_commands, *(round_log.finish(self.model) if is_last_round else self._open_round(now))]
+            next_commands = round_log.finish(self.model) if is_last_round else self._open_round(now)
+            return [*checkpoint_commands, *next_commands]
         if round_log.evaluation.where == "federated":
             return [*checkpoint_commands, *self._open_round(now)]
         if is_last_round:
@@ -868,13 +875,11 @@ class Server(ServerWithChannel):
             *((self.round, received.slots.members, self.branch) for received in accepted),
         ]
         self.branch = next_branch(self.branch, update_keys)
-        self.channel.close_round(
-            self.round,
-            (
-                (slot, update_round, self.tally.update_ids.get((slot, update_round)))
-                for update_round, (slot,), _ in update_keys
-            ),
+        counted_updates = (
+            (slot, update_round, self.tally.update_ids.get((slot, update_round)))
+            for update_round, (slot,), _ in update_keys
         )
+        self.channel.close_round(self.round, counted_updates)
         reports = [(received.examples, received.metrics) for received in accepted]
         training_metrics = mean_metrics(reports) if self.loss_is_optional else {"loss": self.tally.mean_loss()}
         metrics = training_metrics | self.channel.round_metrics
@@ -935,7 +940,10 @@ class Server(ServerWithChannel):
 
     def _forget_deferred_update(self, slot: int) -> None:
         """Forget the update that a trainer held back, which is lost because the trainer has left or restarted."""
-        if self.channel.defers_updates and self.phase == "open" and self.received_slots[self.round].pop(slot, False):
+        if not self.channel.defers_updates or self.phase != "open":
+            return
+        had_update = self.received_slots[self.round].pop(slot, False)
+        if had_update:
             self.tally.updates = [received for received in self.tally.updates if received.slot != slot]
 
     def _reopen_without(self, dropped: dict[str, str], now: float) -> list[Command]:
@@ -957,14 +965,15 @@ class Server(ServerWithChannel):
     def _on_secure_sum(self, result: SumUnmasked, now: float) -> list[Command]:
         """Continue the round with the unmasked mean. The summed metrics stand in for those of each trainer."""
         assert self.weights is not None
-        owners, member_tasks = self.trainers.task_by_slot, set(result.members)
+        task_by_slot = self.trainers.task_by_slot
+        member_tasks = set(result.members)
         self.tally.errors_by_slot |= {
-            slot: result.declined[task] for slot, task in owners.items() if task in result.declined
+            slot: result.declined[task] for slot, task in task_by_slot.items() if task in result.declined
         }
         self.tally.updates = [
             replace(received, metrics=result.metrics.training)
             for received in self.tally.updates
-            if owners[received.slot] in member_tasks
+            if task_by_slot[received.slot] in member_tasks
         ]
         if result.weights is None:
             return self._on_evaluated(self.round_log.rounds, self._federated_metrics())

@@ -189,7 +189,8 @@ class CompressedStarServerChannel(CompressedServerChannel, PlainStarServerChanne
     def call(self, task: str, slot: int, call: RoundCall) -> Send:
         """Return the call for one trainer. If its model is unknown, it gets the last change and may ask for more."""
         is_model_unknown = task == self.event_sender
-        model = self.delivery_for(slot, self.reference_for(slot).previous_digest if is_model_unknown else None)
+        assumed_digest = self.reference_for(slot).previous_digest if is_model_unknown else None
+        model = self.delivery_for(slot, assumed_digest)
         self.held_digests[slot] = model.digest
         self.record_call_size([slot], None if is_model_unknown else model)
         coded_call = CodedCall.from_call(call, model, self.up_scheme_for(slot))
@@ -200,7 +201,8 @@ class CompressedStarServerChannel(CompressedServerChannel, PlainStarServerChanne
         model = self.broadcast_delivery(live.values())
         if model is None:
             return [self.call(task, slot, call) for task, slot in live.items()]
-        up_scheme = self.up_scheme_for(next(iter(live.values()), -1))
+        any_slot = next(iter(live.values()), -1)
+        up_scheme = self.up_scheme_for(any_slot)
         coded_call = replace(CodedCall.from_call(call, model, up_scheme), receipts=self.receipts.newest)
         return [Broadcast("trainer", coded_call, latest=True)]
 
@@ -225,7 +227,9 @@ class CompressedStarServerChannel(CompressedServerChannel, PlainStarServerChanne
         self.held_digests[slot] = model.digest
         self.record_call_size([slot], None)
         answer = Send(task, CatchUp(request.calls_received, model, self.receipts.receipt_for(slot)), latest=True)
-        return [answer], [] if model.digest == request.wanted_digest else [CallAgain(task)]
+        if model.digest == request.wanted_digest:
+            return [answer], []
+        return [answer], [CallAgain(task)]
 
     def is_current(self, update: Update, branch: Branch, is_open: bool) -> bool:
         """Whether the update's reference model is current.
@@ -265,9 +269,8 @@ class SecureStarServerChannel:
         commands, events = self.inner.receive(event, live, template, now)
         match event:
             case Started(roster) | Restored(_, roster):
-                self.state.instance = next(
-                    ((peer.since, peer.incarnation) for peer in roster if peer.role == "server"), self.state.instance
-                )
+                server_instances = ((peer.since, peer.incarnation) for peer in roster if peer.role == "server")
+                self.state.instance = next(server_instances, self.state.instance)
             # Strip the update to a ready notice, so that no single trainer's values can enter the round.
             case Delivered(sender, Update() as update) if events:
                 return [], [Delivered(sender, update.as_ready_notice())]
@@ -295,9 +298,9 @@ class SecureStarServerChannel:
 
     def collect(self, round_number: int, ready_trainers: Iterable[tuple[str, int, int]], now: float) -> list[Command]:
         members = {task: (slot, examples) for task, slot, examples in ready_trainers}
-        requests = self.secure_sum.begin_attempt(
-            round_number, self.state.instance or (0, 0), round_number - 1, members, now
-        )
+        instance = self.state.instance or (0, 0)
+        last_closed_round = round_number - 1
+        requests = self.secure_sum.begin_attempt(round_number, instance, last_closed_round, members, now)
         return [*requests, *self._timer_commands()]
 
     def federated_evaluation(
@@ -314,9 +317,8 @@ class SecureStarServerChannel:
     @property
     def round_metrics(self) -> Metrics:
         training = self.state.summed_metrics.training if self.state.summed_metrics else {}
-        return self.inner.round_metrics | (
-            {CLIPPED_COUNT_METRIC: training[CLIPPED_COUNT_METRIC]} if CLIPPED_COUNT_METRIC in training else {}
-        )
+        clipping = {CLIPPED_COUNT_METRIC: training[CLIPPED_COUNT_METRIC]} if CLIPPED_COUNT_METRIC in training else {}
+        return self.inner.round_metrics | clipping
 
     def status_note(self, live: Iterable[int] = ()) -> str:
         return "; ".join(part for part in (self.inner.status_note(live), self.secure_sum.status_note()) if part)

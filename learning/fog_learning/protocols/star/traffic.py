@@ -57,11 +57,11 @@ def traffic(
     `plan` is the job's `method` section. `stored` belongs to the signature that all methods share, and is not used
     here.
     """
-    slots = job.nodes.count or max(
-        (record.updates + int.from_bytes(record.unchosen).bit_count() for record in records), default=1
-    )
+    # `record.unchosen` is a bitmap of the trainers that a round left out.
+    trainer_counts = (record.updates + int.from_bytes(record.unchosen).bit_count() for record in records)
+    trainer_count = job.nodes.count or max(trainer_counts, default=1)
     bytes_per_value = job_value_bytes(job)
-    steps = expected_steps(job, plan.nominal_steps, slots)
+    steps = expected_steps(job, plan.nominal_steps, trainer_count)
     rounds_by_updates = Counter(record.updates for record in records).items()  # (updates, number of such rounds)
     formula_bytes = sum(
         round_count
@@ -69,16 +69,18 @@ def traffic(
         * traffic_per_step(spec, updates, steps, bytes_per_value, plan.layers, job.participation is not None).total
         for updates, round_count in rounds_by_updates
     )
-    if coded_rounds := [
+    compressed_rounds = [
         (updates, round_count, sizes)
         for updates, round_count in rounds_by_updates
         if (sizes := link_bytes(job, spec, updates, plan.layers))
-    ]:
+    ]
+    if compressed_rounds:
         formula_bytes = sum(
-            round_count * (updates * up + (updates if job.participation else 1) * down)
-            for updates, round_count, (up, down) in coded_rounds
+            round_count * (updates * up_bytes + (updates if job.participation else 1) * down_bytes)
+            for updates, round_count, (up_bytes, down_bytes) in compressed_rounds
         )
     if job.evaluation.by == "data_node":
+        # Each evaluated model is sent to the node that evaluates it. `spec.exchanged` is its number of values.
         evaluation_count = sum(
             record.round % job.evaluation.every == 0 or record.round >= job.train.rounds for record in records
         )

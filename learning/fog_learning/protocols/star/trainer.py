@@ -98,6 +98,10 @@ class UndoEntry(Struct, frozen=True, array_like=True):
     state_before: Ref | None
 
 
+def _is_call_to_train(event: Event) -> bool:
+    return isinstance(event, Delivered) and isinstance(event.message, AnyCall) and event.message.train
+
+
 class Trainer(TrainerWithChannel):
     """Answers the server's calls. A *call* is a request to train or evaluate the weights of one round.
 
@@ -170,12 +174,7 @@ class Trainer(TrainerWithChannel):
 
     @gives_first_weights
     def step(self, event: Event, now: float) -> list[Command]:
-        if (
-            self.is_held_out
-            and isinstance(event, Delivered)
-            and isinstance(event.message, AnyCall)
-            and event.message.train
-        ):
+        if self.is_held_out and _is_call_to_train(event):
             return []
         sharing_commands = [] if self.sharer is None else self.sharer.step(event)
         commands, events = self.channel.receive(event, self.current_call, ",".join(self.plan.layers), now)
@@ -202,18 +201,16 @@ class Trainer(TrainerWithChannel):
                 return self._begin_next_call(now)
             case SentUpdate():
                 return self._on_encoded(event, now)
-            case OpCompleted(("adapted", round_number, steps), _, metrics) if (
-                self._is_running_round(round_number) and (metric := primary_metric_value(metrics)) is not None
-            ):
-                self.evaluation_metrics = {**self.evaluation_metrics, adapted_metric_name(int(steps)): metric}
+            case OpCompleted(("adapted", round_number, steps), _, metrics) if self._is_running_round(round_number):
+                if (metric := primary_metric_value(metrics)) is not None:
+                    self.evaluation_metrics = {**self.evaluation_metrics, adapted_metric_name(int(steps)): metric}
             case OpCompleted(("scored", round_number), _, metrics) if self._is_running_round(round_number):
                 return self._on_evaluated(metrics, now)
             case OpCompleted(("trained", round_number), refs, metrics, seconds) if (
                 self.current_call and self._is_running_round(round_number)
             ):
-                return self._on_trained(
-                    refs, with_training_time(metrics, seconds, self.current_call.message.steps), now
-                )
+                timed_metrics = with_training_time(metrics, seconds, self.current_call.message.steps)
+                return self._on_trained(refs, timed_metrics, now)
             case OpFailed((op_kind, round_number, *_), reason) if self._is_running_round(round_number):
                 return self._on_op_failed(str(op_kind), reason, now)
         return []
@@ -303,8 +300,8 @@ class Trainer(TrainerWithChannel):
         """Start the current call's ops if its model is available, and otherwise take the next step to obtain it."""
         assert self.current_call is not None
         match self.channel.resolve_model(self.current_call):
-            case RunOp() as run:
-                return [run]
+            case RunOp() as rebuild_op:
+                return [rebuild_op]
             case ModelUnavailable(request):
                 return request if self.next_call is None else [*request, *self._begin_next_call(self.waiting_since)]
             case SentUpdate() as sent:
@@ -316,20 +313,20 @@ class Trainer(TrainerWithChannel):
                 return self._start_ops(self.current_call, model)
 
     def _start_ops(self, call: ReceivedCall, model: Ref) -> list[Command]:
-        round_number, ops = call.message.round_number, self.ops or FEDAVG_OPS
+        round_number = call.message.round_number
+        ops = self.ops or FEDAVG_OPS
         inputs: dict[str, Ref] = {"weights": model}
         self.state_in_use = self.state_before_round(round_number)
         if self.state_in_use is not None:
             inputs["own"] = self.state_in_use
-        commands = (
-            []
-            if call.message.train
-            else adaptation_ops(self.adaptation, inputs, ("adapted", round_number), self._op_params)
-        )
+        commands: list[Command] = []
+        if not call.message.train:
+            commands = adaptation_ops(self.adaptation, inputs, ("adapted", round_number), self._op_params)
         if call.message.evaluate or not call.message.train:
             final_params = {} if call.message.train else {FINAL_PARAM: 1}
             commands.append(RunOp(ops.rate, inputs, ("scored", round_number), {**self._op_params, **final_params}))
         if call.message.train:
+            # The channel may decide to send only what compression has left out of earlier updates, without training.
             residual_only_op = self.channel.skip_training_op(
                 round_number, call.message.model, ("encoded", round_number), call.message.up_scheme
             )
@@ -362,13 +359,13 @@ class Trainer(TrainerWithChannel):
         if self.current_call.message.train:
             return []
         update = Update(
-            self.current_call.message.round_number,
-            None,
-            0,
-            Slots.of(self.slot),
-            {},
-            self.current_call.message.branch,
-            self.evaluation_metrics,
+            round=self.current_call.message.round_number,
+            weights=None,
+            examples=0,
+            slots=Slots.of(self.slot),
+            metrics={},
+            branch=self.current_call.message.branch,
+            evaluation=self.evaluation_metrics,
         )
         answer = Send(self.current_call.sender, self.channel.prepare_update(update), latest=True)
         return [answer, *self._begin_next_call(now)]
@@ -379,7 +376,8 @@ class Trainer(TrainerWithChannel):
         sender = self.current_call.sender
         branch = self.current_call.message.branch
         self._commit_local_state(round_number, branch, refs.get("own"))
-        call, examples = self.current_call.message, int(metrics["examples"])
+        call = self.current_call.message
+        examples = int(metrics["examples"])
         weights = refs["weights"] if examples else None
         if weights:
             tag = ("encoded", round_number)
@@ -401,16 +399,10 @@ class Trainer(TrainerWithChannel):
         )
         update = self.channel.prepare_update(update)
         next_call_commands = self._begin_next_call(now)
-        if (
-            self.late_policy == "drop"
-            and next_call_commands
-            and (self.newest_round, self.branch) != (round_number, branch)
-        ):
+        has_moved_on = next_call_commands and (self.newest_round, self.branch) != (round_number, branch)
+        if self.late_policy == "drop" and has_moved_on:
             # The round has closed or has restarted from other weights, so the update would not count.
-            return [
-                ReportMetric("updates", 1, "late"),
-                *next_call_commands,
-            ]
+            return [ReportMetric("updates", 1, "late"), *next_call_commands]
         keep_until_round = round_number + self.late_rounds if self.late_policy == "accept" else round_number
         if self._is_repeatable and call.model == CONSUMED:
             # With `once`, the large update is sent without being hashed or stored.
@@ -452,11 +444,9 @@ class Trainer(TrainerWithChannel):
         assert self.current_call is not None
         round_number = self.current_call.message.round_number
         sender = self.current_call.sender
-        error_message = Send(
-            sender,
-            NoUpdate(round_number, Slots.of(self.slot), f"{_OP_DESCRIPTIONS.get(op_kind, op_kind)} failed: {reason}"),
-            latest=True,
-        )
+        activity = _OP_DESCRIPTIONS.get(op_kind, op_kind)
+        no_update = NoUpdate(round_number, Slots.of(self.slot), f"{activity} failed: {reason}")
+        error_message = Send(sender, no_update, latest=True)
         self.newest_round = round_number - 1  # another call of this round tries again
         return [
             Cancel(("trained", round_number)),
@@ -482,11 +472,12 @@ class Trainer(TrainerWithChannel):
         assert self.current_call is not None
         sent.evaluation = self.evaluation_metrics
         is_late = sent.status == "returned" and self.next_call is not None
-        send_or_count = (
-            ReportMetric("updates", 1, "late")
-            if is_late
-            else Send(self.current_call.sender, self._coded_update(sent), newest=self._next_queue_length(sent.round))
-        )
+        send_or_count: Command
+        if is_late:
+            send_or_count = ReportMetric("updates", 1, "late")
+        else:
+            update = self._coded_update(sent)
+            send_or_count = Send(self.current_call.sender, update, newest=self._next_queue_length(sent.round))
         next_call_commands = self._begin_next_call(now)
         return [
             SaveCheckpoint(self._checkpoint_label(sent.round)),
@@ -496,7 +487,8 @@ class Trainer(TrainerWithChannel):
         ]
 
     def _coded_update(self, sent: SentUpdate) -> CodedUpdate:
-        slots, branch = Slots.of(self.slot), branch_from_digest(sent.base_digest)
+        slots = Slots.of(self.slot)
+        branch = branch_from_digest(sent.base_digest)
         return CodedUpdate(
             sent.round,
             sent.coded,

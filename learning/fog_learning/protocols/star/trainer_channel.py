@@ -156,7 +156,9 @@ class CompressedTrainerChannel(CompressedClientChannel, PlainTrainerChannel):
             case Delivered(_, CatchUp() as answer):
                 self.record_delivery(answer.model, answer.receipt)
                 self.pending_request_round = 0
-                return [], [self._event_after_catch_up(answer, current_call)] if self.blocked else []
+                if not self.blocked:
+                    return [], []
+                return [], [self._event_after_catch_up(answer, current_call)]
             case OpCompleted(("encoded", round_number)):
                 return [], [self.on_encoded(int(round_number), event, now)]
         return [], [event]
@@ -185,12 +187,14 @@ class CompressedTrainerChannel(CompressedClientChannel, PlainTrainerChannel):
 
     def resolve_model(self, call: ReceivedCall) -> Ref | RunOp | ModelUnavailable | SentUpdate:
         assert isinstance(call.message, CodedCall)
-        round_number, model = call.message.round_number, call.message.model
+        round_number = call.message.round_number
+        model = call.message.model
         self.blocked = False
         if sent_update := self.find_for_resend(round_number, model):
             return sent_update
         ready = self.first_model_done and (self.residual.has_fresh_receipt or not call.message.train)
-        if ready and (weights_or_op := self.fetch(model, ("followed", round_number))) is not None:
+        weights_or_op = self.fetch(model, ("followed", round_number)) if ready else None
+        if weights_or_op is not None:
             return weights_or_op
         self.blocked = True
         if self.pending_request_round or not self.first_model_done:
@@ -242,15 +246,13 @@ class SecureTrainerChannel:
         """Return no op, because secure aggregation allows models to be compressed but not updates."""
 
     def prepare_update(self, update: Update) -> Update:
-        base, self.state.base_weights = self.state.base_weights, None
+        base = self.state.base_weights
+        self.state.base_weights = None
         assert base
         # The server checks that all trainers began from the same weights. With compression, `branch` is their digest.
         model_digest = base.digest if isinstance(base, Blob) and self.inner is _PLAIN_CHANNEL else update.branch
-        self.secure_sum.hold(
-            LocalUpdate(update.round, model_digest, update.examples, SummedMetrics(update.metrics, update.evaluation)),
-            update.weights,
-            base,
-        )
+        metrics = SummedMetrics(update.metrics, update.evaluation)
+        self.secure_sum.hold(LocalUpdate(update.round, model_digest, update.examples, metrics), update.weights, base)
         self.state.ready_notice = update.as_ready_notice()
         return self.state.ready_notice
 

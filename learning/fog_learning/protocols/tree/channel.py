@@ -72,11 +72,11 @@ class HeadChannel(Struct):
         The model is None if the op adds the update to `running_sum`, so that the head need not keep it. The update must
         have the tensors of the weights `template`, except for the layers in `excluded_blocks`.
         """
-        run = accept_update_op(
+        accept_op = accept_update_op(
             aggregation, (update.weights, update.examples), template, running_sum, tag, excluded_blocks
         )
         model = None if aggregation.is_streaming else update.weights
-        return run, model
+        return accept_op, model
 
     def merge_op(
         self,

@@ -145,9 +145,10 @@ class CompressedHeadChannel(HeadChannel, dict=True):
         member_by_key = {sender_key(child.slot, name): name for name, child in children.items()}
         receipts_by_member: dict[str, dict[str, Receipt]] = {}
         for key, receipt in self.receipts.items():
-            member = member_by_key.get(key) or (
-                subtrees.member_of_slot(int(key)) if key.isascii() and key.isdigit() else subtrees.member_of_task(key)
-            )
+            member = member_by_key.get(key)
+            if not member:
+                is_slot = key.isascii() and key.isdigit()
+                member = subtrees.member_of_slot(int(key)) if is_slot else subtrees.member_of_task(key)
             receipts_by_member.setdefault(member, {})[key] = receipt
         return receipts_by_member
 
@@ -174,9 +175,8 @@ class CompressedHeadChannel(HeadChannel, dict=True):
 
     def _answer_catch_up(self, name: str, held_digest: int) -> Send:
         self._source.record_sent(name, None)
-        return Send(
-            name, ModelCatchUpReply(self._delivery_since(name, held_digest, self._source.downlink(name))), latest=True
-        )
+        delivery = self._delivery_since(name, held_digest, self._source.downlink(name))
+        return Send(name, ModelCatchUpReply(delivery), latest=True)
 
     def _delivery_since(self, name: str, held_digest: int, downlink: Downlink) -> ModelDelivery:
         self.sent_digests[name] = downlink.model.digest
@@ -197,10 +197,11 @@ class CompressedHeadChannel(HeadChannel, dict=True):
     ) -> tuple[RunOp, Ref | None]:
         """Return the op that decodes an update, and keep the update ids of the senders that the member may report."""
         slots = {str(slot) for slot in update.slots}
+        is_member_a_head = name in subtrees.parent_by_head
         self.update_ids[name] = {
             key: update_id
             for key, update_id in (update.update_ids or {}).items()
-            if key in slots or (key in subtrees.parent_by_head and name in subtrees.parent_by_head)
+            if key in slots or (is_member_a_head and key in subtrees.parent_by_head)
         }
         target_handle = running_sum if aggregation.is_streaming else Handle(f"{running_sum.name}-{name}")
         return decode_update_op(
@@ -286,15 +287,9 @@ class CompressedMemberChannel(MemberChannel):
                 self.is_rebuilding = False
                 if not self.client.on_fetch_failed(failed_call.model):
                     self.is_call_pending = False
-                    return [
-                        Send(
-                            self.head,
-                            NoUpdate(
-                                failed_call.round_number, failed_call.lineage, f"it cannot rebuild the model: {reason}"
-                            ),
-                            latest=True,
-                        )
-                    ]
+                    error = f"it cannot rebuild the model: {reason}"
+                    no_update = NoUpdate(failed_call.round_number, failed_call.lineage, error)
+                    return [Send(self.head, no_update, latest=True)]
             case _:
                 return super().receive(event, member, now)
         return self._follow_reference_model()
@@ -306,9 +301,10 @@ class CompressedMemberChannel(MemberChannel):
             return []
         if (held_model := self.client.follower.find_model(call.model.digest)) is not None:
             return self._to_plain_call(call, held_model)
-        if isinstance(run := self.client.fetch(call.model, ("followed",)), RunOp):
+        rebuild_op = self.client.fetch(call.model, ("followed",))
+        if isinstance(rebuild_op, RunOp):
             self.is_rebuilding = True
-            return [run]
+            return [rebuild_op]
         if self.awaits_catch_up:
             return []
         self.awaits_catch_up = True
@@ -340,11 +336,9 @@ class CompressedMemberChannel(MemberChannel):
         return self.client.skip_training_op(call.round_number, call.model, tag) if call.model else None
 
     def encode(self, call: Call, trained_weights: Ref, tag: Tag, examples: int, metrics: Metrics) -> RunOp | None:
-        return (
-            self.client.encode(call.round_number, call.model, trained_weights, tag, examples, metrics)
-            if call.model
-            else None
-        )
+        if not call.model:
+            return None
+        return self.client.encode(call.round_number, call.model, trained_weights, tag, examples, metrics)
 
     def on_encoded(self, call: Call, event: OpCompleted, now: float) -> SentUpdate:
         return self.client.on_encoded(call.round_number, event, now)

@@ -66,6 +66,15 @@ More iterations cannot reduce this error.
 """
 
 
+def _component_by_name(names: Sequence[str], connected_components: Iterable[Iterable[int]]) -> dict[str, int]:
+    """Map each member to the number of its component. A component lists indices into `names`."""
+    return {
+        names[index]: component_index
+        for component_index, component in enumerate(connected_components)
+        for index in component
+    }
+
+
 class ConsensusLeader(Struct):
     """The head's state of the newest consensus epoch. ClusterHead decides when an epoch starts.
 
@@ -136,11 +145,7 @@ class ConsensusLeader(Struct):
     def retry_needed_links(self, names: Sequence[str]) -> None:
         """Restore the broken links needed to connect the sorted `names`, so that no member stays out for ever."""
         connected_components = components(remove_edges(full_graph(len(names)), self._broken_edges(names)))
-        component_of = {
-            names[index]: component_index
-            for component_index, component in enumerate(connected_components)
-            for index in component
-        }
+        component_of = _component_by_name(names, connected_components)
         self.broken_links = [(a, b) for a, b in self.broken_links if component_of.get(a) == component_of.get(b)]
 
     def break_links(self, name: str, missing: tuple[str, ...]) -> None:
@@ -176,15 +181,15 @@ class ConsensusLeader(Struct):
         if self.contacts is not UNSET:
             for one, other in self.broken_links:
                 self.contacts.get(one, {}).pop(other, None)
-            graph = contact_graph(
-                names, self.contacts, now, lambda links: self.iterations_for(links) * max(map(len, links)) * share_s
-            )
-            if len(connected_components := components(graph)) > 1:
-                self.component_by_member = {
-                    names[index]: component_index
-                    for component_index, component in enumerate(connected_components)
-                    for index in component
-                }
+
+            def exchange_s(links: Graph) -> float:
+                max_neighbours = max(map(len, links))
+                return self.iterations_for(links) * max_neighbours * share_s
+
+            graph = contact_graph(names, self.contacts, now, exchange_s)
+            connected_components = components(graph)
+            if len(connected_components) > 1:
+                self.component_by_member = _component_by_name(names, connected_components)
         elif broken_edges & edges_of(graph):
             graph = remove_edges(graph, broken_edges)
             component = components(graph)[0]  # members outside the largest component miss this round
@@ -202,16 +207,12 @@ class ConsensusLeader(Struct):
         self.epoch = (*lineage, self.epoch_count, round_number)
         mixing_weights = metropolis_weights(graph)
         max_examples = max(examples[name] for name in names)
-        return [
-            Send(
-                name,
-                StartConsensus(
-                    self.epoch, self.iterations, {names[j]: mixing_weights[i][j] for j in graph[i]}, max_examples
-                ),
-                latest=True,
-            )
-            for i, name in enumerate(names)
-        ]
+        commands: list[Command] = []
+        for i, name in enumerate(names):
+            link_weights = {names[j]: mixing_weights[i][j] for j in graph[i]}
+            start = StartConsensus(self.epoch, self.iterations, link_weights, max_examples)
+            commands.append(Send(name, start, latest=True))
+        return commands
 
     def record_done(self, name: str, message: ConsensusDone) -> bool:
         """Record that a member has done its iterations, and return whether all members have."""
@@ -235,9 +236,10 @@ class ConsensusLeader(Struct):
         That length is the distance of the mean from `template`, the weights with which the round began.
         `excluded_blocks` names the layers that are not averaged, and ops get it as the param "without".
         """
-        error_op, base_sketch = self.error_op(), Handle("base-sketch")
+        error_op = self.error_op()
         if self.settings.turns != "auto":
             return [error_op]
+        base_sketch = Handle("base-sketch")
         sketch_params: OpParams = {
             "size": self.settings.sketch,
             "seed": sketch_seed(self.seed, self.epoch, self.iterations),
@@ -305,12 +307,11 @@ class ConsensusLeader(Struct):
         if 0.0 < settings.max_error < self.error:
             extra_iterations = self.iterations
         elif self.error_metrics and "step" in self.error_metrics:
-            error = self._combined_error(
-                self._choose_senders(self._slice_indices, len(self._slice_indices), self.epoch[-1])
-            )
-            allowed_error = max(
-                self._rounding_error, (settings.tolerance or DEFAULT_TOLERANCE) * self.error_metrics["step"]
-            )
+            round_number = self.epoch[-1]
+            senders = self._choose_senders(self._slice_indices, len(self._slice_indices), round_number)
+            error = self._combined_error(senders)
+            mean_update_norm = self.error_metrics["step"]
+            allowed_error = max(self._rounding_error, (settings.tolerance or DEFAULT_TOLERANCE) * mean_update_norm)
             if error <= allowed_error or self.error <= self._rounding_error:
                 return []
             extra_iterations = self.iterations // 4
@@ -350,15 +351,14 @@ class ConsensusLeader(Struct):
         self.slice_senders.update(
             zip(slice_indices, self._choose_senders(slice_indices, slice_count, round_number), strict=True)
         )
-        return [
-            Send(
-                self.slice_senders[slice_index],
-                ResultRequest(self.epoch)
-                if self.component_by_member
-                else ResultRequest(self.epoch, slice_index, slice_count),
-            )
-            for slice_index in slice_indices
-        ]
+        commands: list[Command] = []
+        for slice_index in slice_indices:
+            if self.component_by_member:
+                request = ResultRequest(self.epoch)
+            else:
+                request = ResultRequest(self.epoch, slice_index, slice_count)
+            commands.append(Send(self.slice_senders[slice_index], request))
+        return commands
 
     def _choose_senders(self, slice_indices: Iterable[int], slice_count: int, round_number: int) -> Iterator[str]:
         """Yield a sender for each slice: the member with the slice's index, or else a random one that holds it.
@@ -398,15 +398,8 @@ class ConsensusLeader(Struct):
         """
         if len(self.slices) == 1:
             return RunOp("vet", {"add": self.slices[0], "like": template}, tag, {"without": excluded_blocks})
-        return RunOp(
-            "join",
-            {
-                "like": template,
-                **{f"slice{slice_index}": self.slices[slice_index] for slice_index in sorted(self.slices)},
-            },
-            tag,
-            {"without": excluded_blocks},
-        )
+        slice_inputs = {f"slice{slice_index}": self.slices[slice_index] for slice_index in sorted(self.slices)}
+        return RunOp("join", {"like": template, **slice_inputs}, tag, {"without": excluded_blocks})
 
     def average_components(
         self, examples: Mapping[str, int], template: Ref, tag: Tag, excluded_blocks: str
@@ -454,4 +447,5 @@ class ConsensusLeader(Struct):
         self.slice_senders = {}
         self.error_metrics = UNSET
         self.component_by_member = UNSET
-        self.contacts = self.contacts and {}
+        if self.contacts:
+            self.contacts = {}

@@ -155,14 +155,8 @@ class ConsensusState(Struct):
         output_handles = {"value": Handle(f"y-{epoch_name}"), "sent": Handle(f"s-{epoch_name}")}
         if weights_before is None:
             return [RunOp("pair", {"weights": weights}, ("paired", *epoch), {"n": float(n)}, output_handles)]
-        return [
-            self.channel.pair_op(
-                {"weights": weights, "before": weights_before},
-                ("paired", *epoch),
-                {"n": float(n), "gain": gain},
-                output_handles,
-            )
-        ]
+        inputs = {"weights": weights, "before": weights_before}
+        return [self.channel.pair_op(inputs, ("paired", *epoch), {"n": float(n), "gain": gain}, output_handles)]
 
     def extend(self, iterations: int) -> list[Command]:
         """Continue until `iterations` iterations are done in total."""
@@ -200,7 +194,8 @@ class ConsensusState(Struct):
             ):
                 self.value = event.refs["value"]
                 self.sent_value = event.refs["sent"]
-                if invalid_position := int(event.numbers.get("bad", 0)):
+                metrics = event.numbers
+                if invalid_position := int(metrics.get("bad", 0)):
                     senders = [name for name in self.link_weights if self._current_share(name) is not None]
                     name = senders[invalid_position - 1]
                     self.inbox[name] = [
@@ -212,8 +207,7 @@ class ConsensusState(Struct):
                     self.got_invalid_share = True
                     return []
                 self.channel.on_op_completed(event)
-                self.last_change_norm = event.numbers.get("change", 0.0)
-                metrics = event.numbers
+                self.last_change_norm = metrics.get("change", 0.0)
                 self.mass += sum(
                     metrics.get(f"kept{i}", 1.0) * w * (share.mass - self.mass)
                     for i, (w, share) in enumerate(self._weighted_shares())

@@ -51,18 +51,17 @@ def plan_shared_sets(
     Returns:
         The owners and the class mask of each set, keyed by its `set_name`.
     """
-    groups: dict[tuple[frozenset[int], bytes], list[int]] = {}
+    receivers_by_need: dict[tuple[frozenset[int], bytes], list[int]] = {}
     for receiver in receiver_slots:
-        groups.setdefault((may_move.allowed_owners(receiver), missing_classes_of(receiver)), []).append(receiver)
-    candidate_sets = [
-        (receivers, [slot for slot in sample_slots if slot in allowed], missing_classes)
-        for (allowed, missing_classes), receivers in groups.items()
-    ]
-    return {
-        set_name(Slots.of(*receivers), Slots.of(*owners)): (Slots.of(*owners), missing_classes)
-        for receivers, owners, missing_classes in candidate_sets
-        if owners and not (len(owners) == 1 and owners == receivers)
-    }
+        need = (may_move.allowed_owners(receiver), missing_classes_of(receiver))
+        receivers_by_need.setdefault(need, []).append(receiver)
+    sets: dict[str, tuple[Slots, bytes]] = {}
+    for (allowed_owners, missing_classes), receivers in receivers_by_need.items():
+        owners = [slot for slot in sample_slots if slot in allowed_owners]
+        only_returns_rows_to_owner = len(owners) == 1 and owners == receivers
+        if owners and not only_returns_rows_to_owner:
+            sets[set_name(Slots.of(*receivers), Slots.of(*owners))] = (Slots.of(*owners), missing_classes)
+    return sets
 
 
 def set_name(receivers: Slots, owners: Slots) -> str:

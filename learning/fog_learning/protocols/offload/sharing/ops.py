@@ -50,12 +50,10 @@ def sample_rows(backend: TensorBackend, task: str, inputs: dict[str, Any], param
         for label in np.unique(y):
             rank_in_class[y == label] = np.arange((y == label).sum())
         order = order[np.lexsort((y, rank_in_class))]
-    value = pack_rows(backend, slot, torch.from_numpy(np.sort(order[:sample_size])))
-    sample = Weights({f"{slot}.{name}": tensor for name, tensor in value.items()})
-    return {"rows": sample, "labels": Weights({"counts": counts})}, {
-        "rows": float(sample_size),
-        "bytes": float(sample.size_bytes),
-    }
+    packed_rows = pack_rows(backend, slot, torch.from_numpy(np.sort(order[:sample_size])))
+    sample = Weights({f"{slot}.{name}": tensor for name, tensor in packed_rows.items()})
+    outputs = {"rows": sample, "labels": Weights({"counts": counts})}
+    return outputs, {"rows": float(sample_size), "bytes": float(sample.size_bytes)}
 
 
 def check_samples(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
@@ -67,14 +65,14 @@ def check_samples(backend: TensorBackend, task: str, inputs: dict[str, Any], par
     samples_by_owner = rows_by_owner(inputs["rows"])
     if set(samples_by_owner) != set(Slots.from_bits(bytes.fromhex(str(params["owners"])))):
         raise OpError(f"rows of the slots {sorted(samples_by_owner)} were received, but the message names others")
-    for slot, value in samples_by_owner.items():
-        x = value.get("x")
+    for slot, sample in samples_by_owner.items():
+        x = sample.get("x")
         if x is not None and x.dim() and len(x) > _max_shared_rows(backend, x):  # before anything is computed with them
             raise OpError(f"{len(x)} rows of slot {slot} were received, more than the job shares (data.shared.most_mb)")
-        validate_received_rows(backend, value)
+        validate_received_rows(backend, sample)
     if "labels" in inputs and getattr(inputs["labels"].get("counts"), "shape", None) != (backend.models.spec.classes,):
         raise OpError("the class counts received are for another model")
-    return {}, {"rows": float(sum(len(value["y"]) for value in samples_by_owner.values()))}
+    return {}, {"rows": float(sum(len(sample["y"]) for sample in samples_by_owner.values()))}
 
 
 def share_rows(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
@@ -99,9 +97,8 @@ def share_rows(backend: TensorBackend, task: str, inputs: dict[str, Any], params
     sets = plan_shared_sets(
         Slots.from_bits(bytes.fromhex(str(params["to"]))), samples, inputs["may_move"], missing_classes_of
     )
-    return {
-        name: _merge_samples(samples, owners, missing_classes) for name, (owners, missing_classes) in sets.items()
-    }, {}
+    outputs = {name: _merge_samples(samples, owners, class_mask) for name, (owners, class_mask) in sets.items()}
+    return outputs, {}
 
 
 def _sharing_settings(backend: TensorBackend) -> Any:
@@ -118,7 +115,10 @@ def _sharing_settings(backend: TensorBackend) -> Any:
 
 def _max_shared_rows(backend: TensorBackend, x: Tensor) -> int:
     """Return how many rows like those of `x` fit in one slot's equal part of the size limit, but at least one."""
-    return max(1, int(_sharing_settings(backend).most_mb * 1e6 / max(1, backend.roster_size) // max(1, x[:1].nbytes)))
+    slot_count = max(1, backend.roster_size)
+    max_bytes_per_slot = _sharing_settings(backend).most_mb * 1e6 / slot_count
+    row_bytes = max(1, x[:1].nbytes)
+    return max(1, int(max_bytes_per_slot // row_bytes))
 
 
 def _merge_samples(samples: dict[int, Weights], owners: Slots, missing_classes: bytes) -> Weights:
@@ -127,6 +127,7 @@ def _merge_samples(samples: dict[int, Weights], owners: Slots, missing_classes: 
     for slot in owners:
         merged.update(samples[slot])
         if missing_classes:
-            chosen = torch.frombuffer(bytearray(missing_classes), dtype=torch.bool)[samples[slot][f"{slot}.y"].long()]
+            is_class_missing = torch.frombuffer(bytearray(missing_classes), dtype=torch.bool)
+            chosen = is_class_missing[samples[slot][f"{slot}.y"].long()]
             merged.update({name: samples[slot][name][chosen] for name in (f"{slot}.x", f"{slot}.y")})
     return merged

@@ -65,16 +65,13 @@ class SampleSharer(Struct):
                 return [Send(str(keeper), self.own_sample)]
             case Delivered(sender, SharedRowSet() as message):
                 return self._check_set(message) if sender == self.keeper else [ReportMetric("updates", 1, "bad")]
-            case OpCompleted(("looked at", name)) if self.unchecked_set is not None and name == self._set_id(
-                self.unchecked_set
-            ):
-                self.set_number, self.shared_rows, self.unchecked_set = (
-                    self.unchecked_set.set_number,
-                    self.unchecked_set.rows,
-                    None,
-                )
-            case OpFailed(("looked at", name)):
-                if self.unchecked_set is not None and name == self._set_id(self.unchecked_set):
+            case OpCompleted(("looked at", set_id)):
+                if self.unchecked_set is not None and set_id == self._set_id(self.unchecked_set):
+                    self.set_number = self.unchecked_set.set_number
+                    self.shared_rows = self.unchecked_set.rows
+                    self.unchecked_set = None
+            case OpFailed(("looked at", set_id)):
+                if self.unchecked_set is not None and set_id == self._set_id(self.unchecked_set):
                     self.unchecked_set = None
                 return [ReportMetric("updates", 1, "bad")]
         return []
@@ -84,7 +81,8 @@ class SampleSharer(Struct):
         return {} if self.shared_rows is None else {"shared": self.shared_rows}
 
     def _check_set(self, message: SharedRowSet) -> list[Command]:
-        if message.set_number <= (self.set_number if self.unchecked_set is None else self.unchecked_set.set_number):
+        newest_number = self.set_number if self.unchecked_set is None else self.unchecked_set.set_number
+        if message.set_number <= newest_number:
             return []
         self.unchecked_set = message
         return [
@@ -101,7 +99,9 @@ class SampleSharer(Struct):
         if peer.role != KEEPER_ROLE:
             return []
         if peer.since != self.keeper_view:
-            self.keeper_view, self.set_number, self.unchecked_set = peer.since, 0, None
+            self.keeper_view = peer.since
+            self.set_number = 0
+            self.unchecked_set = None
         self.keeper = peer.task
         if self.own_sample is not None:
             return [Send(peer.task, self.own_sample)]

@@ -79,7 +79,8 @@ class FixedPointEncoding:
     def __init__(
         self, template: Mapping[str, Array], untrained: Container[str], scale: EncodingScale, bound: float = 1.0
     ) -> None:
-        self._template, self._scale = template, scale
+        self._template = template
+        self._scale = scale
         self._vector_by_tensor = {
             name: BUFFERS if name in untrained or template[name].dtype.kind != "f" else VALUES
             for name in sorted(template)
@@ -94,26 +95,21 @@ class FixedPointEncoding:
                 self._digit_bits |= {name: SUM_BITS, ROWS_PREFIX + name: COUNT_BITS}
 
     def zeros(self) -> Arrays:
-        values, buffers = (
-            sum(
-                self._template[name].size
-                for name, tensor_vector in self._vector_by_tensor.items()
-                if tensor_vector == vector
-            )
-            for vector in VECTORS
-        )
-        sizes = {
-            VALUES: ("<i4", values),
-            BUFFERS: ("<i8", buffers),
+        layout = {
+            VALUES: ("<i4", self._vector_length(VALUES)),
+            BUFFERS: ("<i8", self._vector_length(BUFFERS)),
             METRICS: ("u1", sum(self._digit_bits.values()) // 8),
         }
-        return Arrays.packed({name: (np.dtype(kind), (size,)) for name, (kind, size) in sizes.items()})
+        return Arrays.packed({name: (np.dtype(dtype), (length,)) for name, (dtype, length) in layout.items()})
+
+    def _vector_length(self, vector: str) -> int:
+        return sum(self._template[name].size for name in self._template if self._vector_by_tensor[name] == vector)
 
     def encode(self, weights: Mapping[str, Array], update: LocalUpdate, rng: np.random.Generator) -> Arrays:
         """Encode the change from the template to `weights`, and the metrics. Rounding is stochastic, to avoid bias."""
         encoded = self.zeros()
         clipped_count = 0
-        dither = rng.random(min(BLOCK_VALUES, sum(each.size for each in weights.values())))
+        dither = rng.random(min(BLOCK_VALUES, sum(tensor.size for tensor in weights.values())))
         for name, vector, span, block in self._blocks(encoded):
             new = weights[name].reshape(-1)[span]
             old = self._template[name].reshape(-1)[span]
@@ -146,10 +142,11 @@ class FixedPointEncoding:
 
     def decode_metrics(self, total: Arrays, members: int) -> SummedMetrics:
         """Return the metrics of an unmasked sum. Raise OpError if masks are left in it."""
-        packed, digits = int.from_bytes(total[METRICS].tobytes()), {}
+        packed = int.from_bytes(total[METRICS].tobytes())
+        digits = {}
         for name, bits in reversed(self._digit_bits.items()):
             half = 1 << (bits - 1)
-            digits[name] = ((packed + half) & (2 * half - 1)) - half
+            digits[name] = ((packed + half) & (2 * half - 1)) - half  # the lowest bits, read as a signed number
             packed = (packed - digits[name]) >> bits
         if digits[MEMBERS] != members:
             raise OpError(
@@ -175,25 +172,28 @@ def _is_mean(digit: str) -> bool:
     return digit != EVALUATION_PREFIX + EXAMPLES and not digit.startswith(EVALUATION_PREFIX + COUNT_PREFIX)
 
 
+def _squared_mean(variance_name: str, metrics: Mapping[str, Fraction]) -> Fraction | int:
+    """Return the square of the mean that belongs to a variance of regression targets, or 0 if it is missing."""
+    return metrics.get(variance_name.replace(VARIANCE_PREFIX, TARGET_PREFIX), 0) ** 2
+
+
 def _metric_digits(update: LocalUpdate) -> dict[str, int]:
     """Return an update's metrics as digits. A variance is sent as the mean square, which can be summed over nodes."""
-    digits, metrics = {}, update.metrics
-    held_out = metrics.evaluation.get(EXAMPLES, 0.0)
+    digits = {}
+    metrics = update.metrics
+    test_rows = metrics.evaluation.get(EXAMPLES, 0.0)
     for prefix, values, rows in (
         (TRAINING_PREFIX, metrics.training, update.examples),
-        (EVALUATION_PREFIX, metrics.evaluation, int(held_out) if is_plausible(held_out) else 0),
+        (EVALUATION_PREFIX, metrics.evaluation, int(test_rows) if is_plausible(test_rows) else 0),
     ):
         exact = {name: Fraction(value) for name, value in values.items() if rows > 0 and is_plausible(value)}
         for name, value in exact.items():
             if name in _TABLE_OF:
                 digits[name] = round(value)
                 continue
-            square = (
-                exact.get(name.replace(VARIANCE_PREFIX, TARGET_PREFIX), 0) ** 2
-                if name.startswith(VARIANCE_PREFIX)
-                else 0
-            )
-            digits[prefix + name] = round((value + square) * (rows if _is_mean(prefix + name) else 1) * SUM_UNIT)
+            squared_mean = _squared_mean(name, exact) if name.startswith(VARIANCE_PREFIX) else 0
+            weight = rows if _is_mean(prefix + name) else 1
+            digits[prefix + name] = round((value + squared_mean) * weight * SUM_UNIT)
             digits[ROWS_PREFIX + prefix + name] = rows
     return digits
 
@@ -206,14 +206,12 @@ def _metrics_from_digits(digits: Mapping[str, int]) -> SummedMetrics:
     }
     for name, value in exact.items():
         if name.startswith(EVALUATION_PREFIX + VARIANCE_PREFIX):
-            exact[name] = max(Fraction(0), value - exact.get(name.replace(VARIANCE_PREFIX, TARGET_PREFIX), 0) ** 2)
+            exact[name] = max(Fraction(0), value - _squared_mean(name, exact))
     training, evaluation = (
         {name.removeprefix(prefix): float(value) for name, value in exact.items() if name.startswith(prefix)}
         for prefix in (TRAINING_PREFIX, EVALUATION_PREFIX)
     )
     counts = {name: float(count) for name, count in digits.items() if count and name in _TABLE_OF}
-    return SummedMetrics(
-        training
-        | ({CLIPPED_COUNT_METRIC: float(digits[CLIPPED_COUNT_METRIC])} if digits[CLIPPED_COUNT_METRIC] else {}),
-        evaluation | counts,
-    )
+    if digits[CLIPPED_COUNT_METRIC]:
+        training[CLIPPED_COUNT_METRIC] = float(digits[CLIPPED_COUNT_METRIC])
+    return SummedMetrics(training, evaluation | counts)

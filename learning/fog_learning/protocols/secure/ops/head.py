@@ -28,10 +28,8 @@ def add_masked(backend: ArrayBackend, task: str, inputs: dict[str, Any], params:
     Raises:
         OpError: The update does not have the shapes and dtypes of an encoded update of these weights.
     """
-    total = (
-        inputs["sum"]
-        or FixedPointEncoding(inputs.get("like", {}), backend.untrained_tensors, inputs["argument"]).zeros()
-    )
+    template = inputs.get("like", {})
+    total = inputs["sum"] or FixedPointEncoding(template, backend.untrained_tensors, inputs["argument"]).zeros()
     masked_update = inputs["add"]
     layout = {name: (array.dtype, array.shape) for name, array in masked_update.items()}
     expected_layout = {name: (array.dtype, array.shape) for name, array in total.items()}
@@ -63,14 +61,13 @@ def unmask(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arg
         for owner in group.sharing_slots:
             secret = shamir.combine({holder: shares[owner] for holder, shares in group.revealed_shares.items()})
             if owner in group.counted_slots:
-                masks.append(keys.self_mask(secret, -1))
+                masks.append(keys.self_mask(secret, sign=-1))
             else:
                 masks += keys.pairwise_masks(owner, secret, group.counted_slots)
         keys.apply_masks(masks, total)
     encoding = FixedPointEncoding(inputs.get("like", {}), backend.untrained_tensors, scale, float(params["bound"]))
-    outputs: dict[str, Any] = {
-        "result": encoding.decode_metrics(total, sum(len(group.counted_slots) for group in groups))
-    }
+    member_count = sum(len(group.counted_slots) for group in groups)
+    outputs: dict[str, Any] = {"result": encoding.decode_metrics(total, member_count)}
     if "like" in inputs:
         outputs["weights"] = round_to_grid(encoding.decode_mean(total, int(params["examples"])))
     return outputs, {}

@@ -44,11 +44,8 @@ class GroupKeys:
     def __init__(self, job: str, attempt: Attempt, model_digest: str, members: Sequence[MemberKeys]) -> None:
         self._members = {member.slot: member for member in members}
         self._aes = all(member.aes for member in members)
-        self._context = sha256(
-            msgspec.msgpack.encode(
-                (job, attempt, model_digest, [(member.slot, member.mask_key, member.share_key) for member in members])
-            )
-        ).digest()
+        public_keys = [(member.slot, member.mask_key, member.share_key) for member in members]
+        self._context = sha256(msgspec.msgpack.encode((job, attempt, model_digest, public_keys))).digest()
 
     def self_mask(self, seed: bytes, sign: int) -> Mask:
         return Mask(self._derive_key(seed, "own mask"), sign)
@@ -85,11 +82,13 @@ class GroupKeys:
                 mask = np.frombuffer(buffer, block.dtype, len(block))
                 for stream, sign in streams:
                     stream.update_into(zeros, buffer)
-                    (np.add if sign > 0 else np.subtract)(block, mask, out=block)
-        add_to_big_int(
-            encoded[METRICS],
-            sum(sign * int.from_bytes(stream.update(bytes(len(encoded[METRICS])))) for stream, sign in streams),
-        )
+                    if sign > 0:
+                        np.add(block, mask, out=block)
+                    else:
+                        np.subtract(block, mask, out=block)
+        metric_zeros = bytes(len(encoded[METRICS]))
+        metrics_mask = sum(sign * int.from_bytes(stream.update(metric_zeros)) for stream, sign in streams)
+        add_to_big_int(encoded[METRICS], metrics_mask)
 
     def _agree_key(self, key: X25519PrivateKey, public: bytes, purpose: str) -> bytes:
         return self._derive_key(key.exchange(X25519PublicKey.from_public_bytes(public)), purpose)

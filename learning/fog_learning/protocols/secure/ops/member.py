@@ -111,16 +111,12 @@ def answer_head(backend: MemberBackend, task: str, inputs: dict[str, Any], param
     match request:
         case KeyRequest():
             if (head, request.attempt) != (state.head, state.attempt):
-                state = _with_keys(
-                    MemberState(head, request.attempt, state.last_revealed_round),
-                    int(params["slot"]),
-                    update,
-                    backend.examples,
-                    secrets,
-                )
+                new_state = MemberState(head, request.attempt, state.last_revealed_round)
+                state = _with_keys(new_state, int(params["slot"]), update, backend.examples, secrets)
             outputs = {"result": state.offer}
         case ShareRequest():
-            state = state if state.sealed_shares else _with_shares(state, request, secrets)
+            if not state.sealed_shares:
+                state = _with_shares(state, request, secrets)
             outputs = {"result": state.sealed_shares}
         case MaskRequest():
             if state.held_shares:
@@ -134,20 +130,19 @@ def answer_head(backend: MemberBackend, task: str, inputs: dict[str, Any], param
             template = inputs.get("like", Arrays())
             require_matching_tensors(weights, template)
             encoding = FixedPointEncoding(template, backend.untrained_tensors, request.scale, float(params["bound"]))
-            encoded = encoding.encode(weights, update, np.random.default_rng(int.from_bytes(secrets.random_bytes(16))))
+            rounding_rng = np.random.default_rng(int.from_bytes(secrets.random_bytes(16)))
+            encoded = encoding.encode(weights, update, rounding_rng)
             state = _with_masked(state, request, encoded, secrets)
             outputs = {"masked": encoded}
-        case _:
-            state = state if state.revealed_shares else _with_revealed(state, request)
+        case _:  # UnmaskRequest
+            if not state.revealed_shares:
+                state = _with_revealed(state, request)
             if state.counted_slots != request.counted_slots:
                 raise OpError("it has answered for another set of nodes, and a second answer would reveal an update")
             outputs = {"result": state.revealed_shares}
     if state is not previous_state and not store_state(log, state, outputs.get("masked")):
-        return {
-            "result": Declined(
-                request.attempt, "busy", "it cannot write to its disk; free some space, and the job will continue"
-            )
-        }, {}
+        reason = "it cannot write to its disk; free some space, and the job will continue"
+        return {"result": Declined(request.attempt, "busy", reason)}, {}
     return outputs, {}
 
 
@@ -182,7 +177,8 @@ def _newest_entry(log: TaskLog) -> int:
 def _refusal(state: MemberState, head: str, request: Request, update: LocalUpdate | None) -> Declined | None:
     """Return the answer with which to decline a request, or None if the member can go ahead."""
     attempt = request.attempt
-    has_update = update is not None and update.round == attempt[0]
+    round_number = attempt[0]
+    has_update = update is not None and update.round == round_number
     lost = Declined(attempt, "lost", LOST_REASON)
     if (head, attempt) == (state.head, state.attempt):
         if state.offer is None:  # it has revealed its shares, so any other request is a late copy
@@ -193,10 +189,11 @@ def _refusal(state: MemberState, head: str, request: Request, update: LocalUpdat
             and update is not None
             and (update.model, metric_names(update)) == (state.offer.model, state.offer.metrics)
         )
-        return lost if isinstance(request, MaskRequest) and not (state.held_shares or matches_offer) else None
+        can_send_masked_update = state.held_shares or matches_offer
+        return lost if isinstance(request, MaskRequest) and not can_send_masked_update else None
     if not isinstance(request, KeyRequest):
         return lost
-    if attempt[0] <= state.last_revealed_round:
+    if round_number <= state.last_revealed_round:
         # "opened" says that a sum of this round has already been unmasked.
         return Declined(attempt, "opened", ALREADY_UNMASKED_REASON.format(state.last_revealed_round, head))
     if head == state.head and attempt[1:] < state.attempt[1:]:
@@ -223,9 +220,8 @@ def _with_keys(
             signature=secrets.keys.sign(_bytes_to_sign(secrets.job, state.attempt, keys)),
         )
     metrics = metric_names(update)
-    class_counts = (
-        examples.class_counts.get(slot, ()) if examples is not None and CLASS_TABLES.intersection(metrics) else ()
-    )
+    has_class_metrics = not CLASS_TABLES.isdisjoint(metrics)
+    class_counts = examples.class_counts.get(slot, ()) if examples is not None and has_class_metrics else ()
     classes = tuple(label for label, count in enumerate(class_counts[:MAX_CLASSES]) if count)
     offer = KeyOffer(state.attempt, keys, metrics, update.model, classes)
     return replace(state, offer=offer, mask_secret=mask_secret, share_secret=share_secret, seed=seed)
@@ -233,22 +229,24 @@ def _with_keys(
 
 def _check_group(own_keys: MemberKeys, request: ShareRequest, secrets: NodeSecrets) -> None:
     """Raise OpError unless the group is valid. Signatures stop a head from filling it with invented members."""
-    group, nodes = request.group, set()
-    if own_keys not in group or not MIN_GROUP_SIZE <= len(group) == len({each.slot for each in group}):
+    group = request.group
+    has_distinct_slots = len({keys.slot for keys in group}) == len(group)
+    if own_keys not in group or len(group) < MIN_GROUP_SIZE or not has_distinct_slots:
         raise OpError(f"a group must have this node's keys, and at least {MIN_GROUP_SIZE} different slots")
     if (identity := secrets.keys) is None:
         return
+    nodes = set()
     for keys in group:
-        holder = identity.verify_certificate(keys.certificate)
+        signer = identity.verify_certificate(keys.certificate)
         if (
-            holder.kind != "node"
-            or holder.name in nodes
+            signer.kind != "node"
+            or signer.name in nodes
             or not identity.is_valid_signature(
-                _bytes_to_sign(secrets.job, request.attempt, keys), keys.signature, holder
+                _bytes_to_sign(secrets.job, request.attempt, keys), keys.signature, signer
             )
         ):
             raise OpError(f"the keys of slot {keys.slot} are not signed by a node of its own")
-        nodes.add(holder.name)
+        nodes.add(signer.name)
 
 
 def _with_shares(state: MemberState, request: ShareRequest, secrets: NodeSecrets) -> MemberState:
@@ -281,7 +279,8 @@ def _check_row_share(state: MemberState, request: MaskRequest, examples: int, li
             "and its head does not tell them; upgrade the head's agent"
         )
     other_rows = [rows for slot, rows in request.examples.items() if slot != state.offer.keys.slot]
-    if reason := row_share_refusal(max_row_share(examples, other_rows, share_threshold(len(state.group))), limit):
+    row_fraction = max_row_share(examples, other_rows, share_threshold(len(state.group)))
+    if reason := row_share_refusal(row_fraction, limit):
         raise OpError(reason)
 
 
@@ -301,7 +300,7 @@ def _with_masked(state: MemberState, request: MaskRequest, encoded: Arrays, secr
         except InvalidTag:
             raise OpError(f"the shares of slot {owner} were altered") from None
     keys.apply_masks(
-        [keys.self_mask(state.seed, 1), *keys.pairwise_masks(slot, state.mask_secret, held_shares)], encoded
+        [keys.self_mask(state.seed, sign=1), *keys.pairwise_masks(slot, state.mask_secret, held_shares)], encoded
     )
     return replace(state, held_shares=held_shares, mask_secret=b"", share_secret=b"", seed=b"")
 
@@ -323,7 +322,7 @@ def _with_revealed(state: MemberState, request: UnmaskRequest) -> MemberState:
     return MemberState(
         state.head,
         state.attempt,
-        state.attempt[0],
+        last_revealed_round=state.attempt[0],
         counted_slots=request.counted_slots,
         revealed_shares=RevealedShares(state.attempt, shares),
     )

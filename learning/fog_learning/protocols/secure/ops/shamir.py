@@ -43,9 +43,10 @@ def combine(shares: Mapping[int, bytes]) -> bytes:
 
 @lru_cache(maxsize=1)
 def _lagrange_weights(holders: tuple[int, ...]) -> list[int]:
-    return [
-        prod(x + 1 for x in holders if x != holder)
-        * pow(prod(x - holder for x in holders if x != holder), -1, PRIME)
-        % PRIME
-        for holder in holders
-    ]
+    """Return the factor of each holder's share in the polynomial's value at 0."""
+    weights = []
+    for holder in holders:
+        numerator = prod(other + 1 for other in holders if other != holder)
+        denominator = prod(other - holder for other in holders if other != holder)
+        weights.append(numerator * pow(denominator, -1, PRIME) % PRIME)
+    return weights
