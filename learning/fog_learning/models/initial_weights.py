@@ -43,20 +43,25 @@ def fill_initial_weights(
     for block in spec.span(first, last):
         rng = stream("weights", seed, block.name)
         for layer in block.layers:
-            sizes = layer.parameters(shape)
-            flat = {
-                kind: get_buffer(f"{block.name}.{layer.name}.{kind}", size).reshape(-1) for kind, size in sizes.items()
+            parameter_shapes = layer.parameters(shape)
+            buffers = {
+                kind: get_buffer(f"{block.name}.{layer.name}.{kind}", size).reshape(-1)
+                for kind, size in parameter_shapes.items()
             }
             if isinstance(layer, Linear | Conv):
-                fan_in = prod(sizes["weight"][1:])
-                bounds = (sqrt(6 / fan_in), 0.0) if layer.init == "he" else (1 / sqrt(fan_in), 1 / sqrt(fan_in))
-                for values, bound in zip((flat["weight"], flat["bias"]), bounds, strict=True):
+                fan_in = prod(parameter_shapes["weight"][1:])
+                if layer.init == "he":
+                    weight_bound, bias_bound = sqrt(6 / fan_in), 0.0
+                else:
+                    weight_bound = bias_bound = 1 / sqrt(fan_in)
+                for values, bound in ((buffers["weight"], weight_bound), (buffers["bias"], bias_bound)):
                     for offset in range(0, len(values), DRAW_CHUNK_VALUES):
-                        values[offset : offset + DRAW_CHUNK_VALUES] = rng.uniform(
-                            -bound, bound, min(DRAW_CHUNK_VALUES, len(values) - offset)
-                        )
+                        count = min(DRAW_CHUNK_VALUES, len(values) - offset)
+                        values[offset : offset + DRAW_CHUNK_VALUES] = rng.uniform(-bound, bound, count)
             elif isinstance(layer, GroupNorm):
-                flat["weight"][:], flat["bias"][:] = 1, 0
+                buffers["weight"][:] = 1
+                buffers["bias"][:] = 0
             shape = layer.output(shape)
-    for head in spec.exits if (first, last) == (0, None) else ():
-        fill_initial_weights(head.spec, get_buffer, seed=seed)
+    if (first, last) == (0, None):
+        for head in spec.exits:
+            fill_initial_weights(head.spec, get_buffer, seed=seed)

@@ -58,9 +58,8 @@ class Junction(nn.Module):
         """Return the joined features, with shape (B, *shape)."""
         slots = [slot for slot in self.columns if int(slot) in features]
         concatenated = torch.cat([features[int(slot)].flatten(1) for slot in slots], 1)
-        return linear(concatenated, torch.cat([self.columns[slot] for slot in slots], 1), self.bias).reshape(
-            -1, *self.shape
-        )
+        weight = torch.cat([self.columns[slot] for slot in slots], 1)
+        return linear(concatenated, weight, self.bias).reshape(-1, *self.shape)
 
 
 class Concatenation(nn.Module):
@@ -108,23 +107,16 @@ def build_shared_module(
     The weights of a junction layer start at 0. `training` is as in `build_branch_module`.
     """
     shared = spec.shared
-    join = (
-        Junction(tuple(map(prod, spec.feature_shapes)), shared.input_shape, dtype)
-        if spec.junction
-        else Concatenation(spec.feature_shapes)
-    )
+    join: nn.Module
+    if spec.junction:
+        join = Junction(tuple(map(prod, spec.feature_shapes)), shared.input_shape, dtype)
+    else:
+        join = Concatenation(spec.feature_shapes)
     if not shared.factory:
-        return nn.Sequential(
-            OrderedDict([("junction", join), *build_module(shared, 0, count, seed, dtype).named_children()])
-        )
-    module = build_module(
-        spec.full_model,
-        spec.first_shared_block,
-        None if count is None else spec.first_shared_block + count,
-        seed,
-        dtype,
-        training,
-    )
+        blocks = build_module(shared, 0, count, seed, dtype).named_children()
+        return nn.Sequential(OrderedDict([("junction", join), *blocks]))
+    last = None if count is None else spec.first_shared_block + count
+    module = build_module(spec.full_model, spec.first_shared_block, last, seed, dtype, training)
     if shared.input_shape != spec.full_model.shape_before(spec.first_shared_block):
         _widen_first_layer(module, spec, seed, dtype)
     return _prepend_module(module, "junction", join)
@@ -136,7 +128,10 @@ def build_joint_network(spec: JointSpec, dtype: torch.dtype = torch.float32) -> 
     Its tensors are named as in the job's result. A custom module is split in evaluation mode, and stays in it.
     """
     branches = Branches(
-        {str(slot): build_branch_module(each, dtype=dtype, training=False) for slot, each in enumerate(spec.branches)}
+        {
+            str(slot): build_branch_module(branch, dtype=dtype, training=False)
+            for slot, branch in enumerate(spec.branches)
+        }
     )
     shared = build_shared_module(spec, dtype=dtype, training=False)
     if spec.full_model.factory:
@@ -161,15 +156,11 @@ def _widen_first_layer(module: nn.Module, spec: JointSpec, seed: int, dtype: tor
     Its weights are redrawn from torch's default distribution. Raise `ConfigError` if the module still rejects the
     features.
     """
-    block, original_shape, widened_shape = (
-        spec.full_model.block_names[spec.first_shared_block],
-        spec.full_model.shape_before(spec.first_shared_block),
-        spec.shared.input_shape,
-    )
-    name, weight = next(
-        ((name, each) for name, each in module.get_submodule(block).named_parameters(block) if each.dim() > 1),
-        ("", None),
-    )
+    block = spec.full_model.block_names[spec.first_shared_block]
+    original_shape = spec.full_model.shape_before(spec.first_shared_block)
+    widened_shape = spec.shared.input_shape
+    parameters = module.get_submodule(block).named_parameters(block)
+    name, weight = next(((name, tensor) for name, tensor in parameters if tensor.dim() > 1), ("", None))
     try:
         if weight is None:
             raise ValueError("it has no matrix of weights")

@@ -52,15 +52,12 @@ class Conv(Struct, frozen=True, tag="conv"):
     init: str = "fan_in"
 
     def output(self, shape: Shape) -> Shape:
-        return (
-            self.channels,
-            *_window_output_shape(
-                shape, self.kernel, self.stride, self.padding, f"a {self.kernel}x{self.kernel} convolution"
-            ),
-        )
+        description = f"a {self.kernel}x{self.kernel} convolution"
+        return (self.channels, *_window_output_shape(shape, self.kernel, self.stride, self.padding, description))
 
     def parameters(self, shape: Shape) -> dict[str, Shape]:
-        return {"weight": (self.channels, shape[0], *(self.kernel,) * (len(shape) - 1)), "bias": (self.channels,)}
+        kernel_shape = (self.kernel,) * (len(shape) - 1)
+        return {"weight": (self.channels, shape[0], *kernel_shape), "bias": (self.channels,)}
 
     def flops(self, shape: Shape) -> int:
         return 2 * shape[0] * self.kernel ** (len(shape) - 1) * prod(self.output(shape))
@@ -133,10 +130,8 @@ Layer = Linear | Conv | MaxPool | GroupNorm | Relu | Flatten
 def _window_output_shape(shape: Shape, kernel: int, stride: int, padding: int, layer_description: str) -> Shape:
     if len(shape) == 2:
         if shape[1] + 2 * padding < kernel:
-            raise ConfigError(
-                f"{layer_description.replace(f'{kernel}x{kernel}', f'{kernel}-wide')} does not fit into a signal "
-                f"of length {shape[1]}"
-            )
+            description_1d = layer_description.replace(f"{kernel}x{kernel}", f"{kernel}-wide")
+            raise ConfigError(f"{description_1d} does not fit into a signal of length {shape[1]}")
         return ((shape[1] + 2 * padding - kernel) // stride + 1,)
     if len(shape) != 3:
         raise ConfigError(

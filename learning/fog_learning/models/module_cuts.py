@@ -38,6 +38,7 @@ _RECURRENT_OPS: Final = ("aten.lstm", "aten.gru", "aten.rnn_")
 def block_names(module: nn.Module, input_shape: Shape) -> tuple[str, ...]:
     """Return the block names in order of use. Raise `ConfigError` if the module rejects examples of this shape."""
     prefix, parent = "", module
+    # Descend for as long as a single child holds all the parameters.
     while True:
         children = [(name, child) for name, child in parent.named_children() if any(True for _ in child.parameters())]
         has_direct_parameters = any(True for _ in parent.parameters(recurse=False))
@@ -69,18 +70,20 @@ def outline_blocks(module: nn.Module, input_shape: Shape) -> tuple[BlockFacts, .
 
     This is far quicker than `measure_blocks`, which tries every cut. It raises the same errors as `block_names`.
     """
-    names, shapes = block_names(module, input_shape), list[Shape]()
+    names = block_names(module, input_shape)
+    shapes = list[Shape]()
 
     def record_shape(block: nn.Module, inputs: tuple[Any, ...]) -> None:
         shapes.append(tuple(inputs[0].shape[1:]) if inputs and isinstance(inputs[0], Tensor) else ())
 
     hooks = [module.get_submodule(name).register_forward_pre_hook(record_shape) for name in names]
     with torch.no_grad(), torch.random.fork_rng(devices=[]):
-        record_shape(module, (module(probe_examples(module, input_shape, PROBE_BATCH_SIZES[0])),))
+        output = module(probe_examples(module, input_shape, PROBE_BATCH_SIZES[0]))
+        record_shape(module, (output,))  # the last block's output shape
     for hook in hooks:
         hook.remove()
     return tuple(
-        BlockFacts(name, before, after, 0, 0, 0, 0)
+        BlockFacts(name, before, after, parameters=0, parameter_bytes=0, flops=0, activation_bytes=0)
         for name, (before, after) in zip(names, pairwise(shapes), strict=True)
     )
 
@@ -143,7 +146,9 @@ def measure_blocks(module: nn.Module, input_shape: Shape) -> tuple[tuple[BlockFa
     """
     names = block_names(module, input_shape)
     value_bytes = torch.empty(0, dtype=_dtype(module)).element_size()
-    total, blocks, cut_problems = _count_flops(module, input_shape), [], {}
+    total_flops = _count_flops(module, input_shape)
+    blocks = []
+    cut_problems = {}
     block_input_shape: Shape = tuple(input_shape)
     previous_flops = 0
     for index, name in enumerate(names):
@@ -151,7 +156,8 @@ def measure_blocks(module: nn.Module, input_shape: Shape) -> tuple[tuple[BlockFa
         flops = previous_flops
         if index + 1 == len(names):
             with torch.no_grad(), torch.random.fork_rng(devices=[]):
-                shape, flops = tuple(module(probe_examples(module, input_shape, PROBE_BATCH_SIZES[0])).shape[1:]), total
+                shape = tuple(module(probe_examples(module, input_shape, PROBE_BATCH_SIZES[0])).shape[1:])
+                flops = total_flops
         else:
             try:
                 first_stage = split_module(module, input_shape, [names[index + 1]])[0]
@@ -182,10 +188,8 @@ def measure_as_one_block(module: nn.Module, input_shape: Shape) -> BlockFacts:
     """Measure the entire module as a single block."""
     with torch.no_grad(), torch.random.fork_rng(devices=[]):
         shape = tuple(module(probe_examples(module, input_shape, PROBE_BATCH_SIZES[0])).shape[1:])
-    value_bytes, parameters = (
-        torch.empty(0, dtype=_dtype(module)).element_size(),
-        sum(parameter.numel() for parameter in module.parameters()),
-    )
+    value_bytes = torch.empty(0, dtype=_dtype(module)).element_size()
+    parameters = sum(parameter.numel() for parameter in module.parameters())
     return BlockFacts(
         "all",
         tuple(input_shape),
@@ -218,9 +222,10 @@ def _explain_split_failure(error: BaseException) -> str:
         cause: BaseException | None = error
         while cause is not None and "data-dependent" not in str(cause).lower():
             cause = cause.__cause__ or cause.__context__
-        problem = (
-            "its control flow depends on data" if cause is not None else "torch.export cannot capture it as one graph"
-        )
+        if cause is not None:
+            problem = "its control flow depends on data"
+        else:
+            problem = "torch.export cannot capture it as one graph"
         return (
             f"{problem}; write forward without Python branches on tensor values, "
             "or choose a method that trains it uncut"
@@ -253,8 +258,10 @@ def _check_not_recurrent(stages: list[nn.Module]) -> None:
     reads and writes out of bounds.
     """
     for stage in stages:
-        for part in stage.modules():
-            for node in _graph(part).nodes if hasattr(part, "graph") else ():
+        for submodule in stage.modules():
+            if not hasattr(submodule, "graph"):
+                continue
+            for node in _graph(submodule).nodes:
                 if str(node.target).startswith(_RECURRENT_OPS):
                     raise ConfigError(
                         "the module cannot be cut: a recurrent layer (nn.LSTM, nn.GRU, "
@@ -270,11 +277,11 @@ def _check_weights(full_module: nn.Module, stages: list[nn.Module], cut_descript
     """Raise `ConfigError` unless each parameter has one name and belongs to exactly one stage."""
     names_by_stage = [{name for name, _ in stage.named_parameters()} for stage in stages]
     all_names = {name for name, _ in full_module.named_parameters(remove_duplicate=False)}
-    if (
-        shared_names := sorted(set.intersection(*names_by_stage))
-        if len(names_by_stage) == 2
-        else sorted(name for name in all_names if sum(name in stage_names for stage_names in names_by_stage) > 1)
-    ):
+    if len(names_by_stage) == 2:
+        shared_names = sorted(set.intersection(*names_by_stage))
+    else:
+        shared_names = sorted(name for name in all_names if sum(name in names for names in names_by_stage) > 1)
+    if shared_names:
         raise ConfigError(f"the module cannot be cut before {cut_description}: {shared_names[0]} is used on both sides")
     tied = {name for name, _ in full_module.named_parameters()} ^ all_names
     if tied:
@@ -300,7 +307,8 @@ def _check_results(full_module: nn.Module, stages: list[nn.Module], input_shape:
                         f"the module cannot be cut before {cut_description}: with a batch of {size} it fails: {error}"
                     ) from None
             outputs.append(value)
-        if outputs[0].shape != outputs[1].shape or not torch.allclose(outputs[0], outputs[1], rtol=1e-4, atol=1e-5):
+        expected, actual = outputs
+        if expected.shape != actual.shape or not torch.allclose(expected, actual, rtol=1e-4, atol=1e-5):
             raise ConfigError(
                 f"the module cannot be cut before {cut_description}: "
                 f"with a batch of {size} its parts give another result than the whole"
@@ -324,13 +332,10 @@ def _check_batch_independence(module: nn.Module, input_shape: Shape) -> None:
                 "so parts of a batch would give other statistics; use GroupNorm or LayerNorm in the place of BatchNorm"
             )
         module_copy.eval()
-        if not torch.allclose(
-            module_copy(x)[: min(PROBE_BATCH_SIZES)],
-            module_copy(x[: min(PROBE_BATCH_SIZES)]),
-            rtol=1e-4,
-            atol=1e-5,
-            equal_nan=True,
-        ):
+        subset_size = min(PROBE_BATCH_SIZES)
+        output_in_batch = module_copy(x)[:subset_size]
+        output_alone = module_copy(x[:subset_size])
+        if not torch.allclose(output_in_batch, output_alone, rtol=1e-4, atol=1e-5, equal_nan=True):
             raise ConfigError(
                 "the module cannot be cut: what it gives for an example depends on the other examples of the batch"
             )

@@ -46,10 +46,12 @@ def source_input_shape(job: JobFile, spec: ModelSpec, slot: int) -> Shape | None
     view = job.data.view(slot)
     if declared_shape := view.model.get("input_shape"):
         return tuple(declared_shape)
-    if (known_facts := known_shape(job.data.for_slot(slot).name, view=view)) is not None:
-        return known_facts[0]
+    if (known := known_shape(job.data.for_slot(slot).name, view=view)) is not None:
+        example_shape, _ = known
+        return example_shape
     if view.channels:
         return (len(view.channels), *spec.input_shape[1:])
+    # If the default view selects channels, the model's input shape is not that of a full example.
     return spec.input_shape if not job.data.view(job.data.default_view_slot).channels else None
 
 
@@ -72,15 +74,12 @@ def branch_spec(view: View, model: dict[str, Any], spec: ModelSpec, shape: Shape
         return replace(spec, input_shape=shape, told=spec.told[:first_shared_block])
     source_model = view.model or model
     if source_model is not model or shape != spec.input_shape:
-        spec = resolve_model(
-            {key: value for key, value in source_model.items() if key not in ("input_shape", "classes")},
-            shape,
-            spec.classes,
-        )
+        settings = {key: value for key, value in source_model.items() if key not in ("input_shape", "classes")}
+        spec = resolve_model(settings, shape, spec.classes)
     if spec.factory:
         raise ConfigError(f"model {spec.factory} is a custom module, which only the job's section `model` can name")
     check_no_side_heads(spec)
-    blocks = spec.blocks[: -1 if view.model else first_shared_block]
+    blocks = spec.blocks[:-1] if view.model else spec.blocks[:first_shared_block]
     if not blocks:
         raise ConfigError(
             f"model {spec.name} has {', '.join(spec.block_names)}: "
@@ -106,27 +105,26 @@ class JointSpec(Struct, frozen=True):
         Raises:
             ConfigError: The module has different blocks for different shapes.
         """
-        shapes = dict.fromkeys(each.input_shape for each in self.branches if each.factory)
-        spec_by_shape = {
-            shape: self.full_model
-            if shape == self.full_model.input_shape
-            else outline(replace(self.full_model, input_shape=shape))
-            for shape in shapes
-        }
-        if mismatch := next(
-            (each for each in spec_by_shape.values() if each.block_names != self.full_model.block_names), None
-        ):
+        spec_by_shape = {}
+        for shape in dict.fromkeys(branch.input_shape for branch in self.branches if branch.factory):
+            if shape == self.full_model.input_shape:
+                spec_by_shape[shape] = self.full_model
+            else:
+                spec_by_shape[shape] = outline(replace(self.full_model, input_shape=shape))
+        mismatches = (spec for spec in spec_by_shape.values() if spec.block_names != self.full_model.block_names)
+        if mismatch := next(mismatches, None):
             raise ConfigError(
                 f"model {mismatch.name} has the blocks {', '.join(mismatch.block_names)} for examples "
                 f"of shape {mismatch.input_shape}, and {', '.join(self.full_model.block_names)} for "
                 f"{self.full_model.input_shape}; it needs the same blocks for all sources"
             )
-        branches = (
-            replace(each, told=spec_by_shape[each.input_shape].told[: self.first_shared_block])
-            if each.factory
-            else each
-            for each in self.branches
-        )
+        branches = []
+        for branch in self.branches:
+            if branch.factory:
+                measured_blocks = spec_by_shape[branch.input_shape].told[: self.first_shared_block]
+                branches.append(replace(branch, told=measured_blocks))
+            else:
+                branches.append(branch)
         return replace(self, branches=tuple(branches))
 
     @property
@@ -137,17 +135,19 @@ class JointSpec(Struct, frozen=True):
     @property
     def shared(self) -> ModelSpec:
         """The spec of the shared blocks. Raises `ConfigError` if the features cannot be concatenated."""
-        shape, features = self.full_model.shape_before(self.first_shared_block), self.feature_shapes
+        shape = self.full_model.shape_before(self.first_shared_block)
+        features = self.feature_shapes
         if not self.junction:
-            if len({each[1:] for each in features}) > 1:
+            if len({feature_shape[1:] for feature_shape in features}) > 1:
                 shapes_text = " and ".join(dict.fromkeys(map(str, features)))
                 raise ConfigError(
                     f"the sources have features of shape {shapes_text}, which cannot be concatenated; "
                     "join them after the last convolution"
                 )
-            shape = (sum(each[0] for each in features), *shape[1:])
+            shape = (sum(feature_shape[0] for feature_shape in features), *shape[1:])
         measured_blocks = self.full_model.told[self.first_shared_block :]
-        if measured_blocks and not self.junction:  # an estimate, as if the block were only the layer that is widened
+        if measured_blocks and not self.junction:
+            # Concatenation widens the first shared layer. Estimate its block as if it were only that layer.
             factor = shape[0] / self.full_model.shape_before(self.first_shared_block)[0]
             measured_blocks = (
                 replace(
@@ -170,12 +170,10 @@ class JointSpec(Struct, frozen=True):
         `init` says how the junction layer is initialised, and is empty if there is no such layer. "average" and "first"
         pass features through, so these must have the size of the shared blocks' input.
         """
-        size, widths = prod(self.shared.input_shape), list(map(prod, self.feature_shapes))
-        if (
-            init in ("average", "first")
-            and (mismatched_slot := next((slot for slot, width in enumerate(widths) if width != size), None))
-            is not None
-        ):
+        size = prod(self.shared.input_shape)
+        widths = list(map(prod, self.feature_shapes))
+        mismatched_slot = next((slot for slot, width in enumerate(widths) if width != size), None)
+        if init in ("average", "first") and mismatched_slot is not None:
             raise ConfigError(
                 f"method.junction.init: {init} needs features of {size} values from each source, "
                 f"slot {mismatched_slot} has {widths[mismatched_slot]}; use random"

@@ -96,9 +96,12 @@ class ModelSpec(Struct, frozen=True):
         """Return the sizes and costs of each block. Raise `ConfigError` naming a block whose input does not fit."""
         if self.told:
             return self.told
-        shape, facts = self.input_shape, []
+        shape = self.input_shape
+        facts = []
         for block in self.blocks:
-            block_input_shape, parameters, flops = shape, 0, 0
+            block_input_shape = shape
+            parameters = 0
+            flops = 0
             for layer in block.layers:
                 try:
                     layer_output_shape = layer.output(shape)
@@ -128,7 +131,8 @@ class ModelSpec(Struct, frozen=True):
 
     def parameter_shapes(self) -> dict[str, Shape]:
         """Map each `{block}.{layer}.{parameter}` to its shape, in order and including the side heads."""
-        shape, shapes = self.input_shape, {}
+        shape = self.input_shape
+        shapes = {}
         for block in self.span():
             for layer in block.layers:
                 for name, size in layer.parameters(shape).items():

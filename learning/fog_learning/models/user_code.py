@@ -24,7 +24,10 @@ from fog_common.errors import ConfigError, Refused
 from fog_common.wire.files.modules import MAX_MODULE_BYTES, ShippedModule
 from fog_learning.models.spec import ModelSpec
 
-NOT_SUBMITTED_MESSAGE: Final = 'model.module: only a job that is submitted gets a module of the registry; here, use `import: "FILE:Factory"` instead'
+NOT_SUBMITTED_MESSAGE: Final = (
+    "model.module: only a job that is submitted gets a module of the registry; "
+    'here, use `import: "FILE:Factory"` instead'
+)
 
 _trusted_sources: dict[tuple[str, str], bytes] = {}
 """The source code of each trusted module, keyed by `code_identity`, which is (file digest, factory name)."""
@@ -61,7 +64,8 @@ def run_module(module: ShippedModule) -> ModuleType:
         raise Refused(f"module {module.title} is not trusted here")
     name = f"_foglearn_module_{module.file.digest}"
     if name not in sys.modules:
-        source, filename = _trusted_sources[module.code_identity], f"<module {module.title}>"
+        source = _trusted_sources[module.code_identity]
+        filename = f"<module {module.title}>"
         # Register the module before it runs, because dataclasses and torch's tracers look up a class's module.
         namespace = sys.modules[name] = ModuleType(name)
         namespace.__file__ = filename

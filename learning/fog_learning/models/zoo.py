@@ -65,10 +65,12 @@ def autoencoder(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
             f"model.bottleneck must be less than the {values} values of an example, "
             f"or the model can copy anomalies too; got {width}"
         )
-    encoder, decoder = (
-        [Block(f"{name}{i}", (Linear("linear", each), Relu())) for i, each in enumerate(widths, 1)]
-        for name, widths in (("enc", parameters.hidden), ("dec", parameters.hidden[::-1]))
-    )
+
+    def hidden_blocks(prefix: str, widths: tuple[int, ...]) -> list[Block]:
+        return [Block(f"{prefix}{i}", (Linear("linear", units), Relu())) for i, units in enumerate(widths, 1)]
+
+    encoder = hidden_blocks("enc", parameters.hidden)
+    decoder = hidden_blocks("dec", parameters.hidden[::-1])
     blocks = [*encoder, Block("code", (Linear("linear", width),)), *decoder, Block("head", (Linear("linear", values),))]
     first, *rest = blocks
     return ModelSpec("autoencoder", input_shape, values, (Block(first.name, (Flatten(), *first.layers)), *rest))

@@ -26,7 +26,7 @@ def planned_evaluations(job: JobFile) -> dict[Purpose, Charge]:
     dp = job.privacy.per_row_dp
     if dp is None or not job.evaluates_privately:
         return {}
-    sigma = noise_multiplier(dp.epsilon, dp.delta, 1.0, 1) / sqrt(EVALUATION_BUDGET_SHARE)
+    sigma = noise_multiplier(dp.epsilon, dp.delta, sample_rate=1.0, steps=1) / sqrt(EVALUATION_BUDGET_SHARE)
     earlier_evaluations = (job.train.rounds - 1) // job.evaluation.every
     if not earlier_evaluations:
         return {"final_evaluation": Charge(sigma, 1.0, 1)}

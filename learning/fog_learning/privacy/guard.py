@@ -103,13 +103,14 @@ class PrivacyGuard:
         ledgers: LedgerStore,
         budgets: Mapping[str, PrivacyBudget] | None = None,
     ) -> None:
-        self._job, self._backend, self._roster_size, self._method = (
-            job,
-            cast(PrivateBackend, backend),
-            slots,
-            method_of(job),
-        )
-        self._secrets, self._open_log, self._ledgers, self._budgets = secrets, logs, ledgers, budgets or {}
+        self._job = job
+        self._backend = cast(PrivateBackend, backend)
+        self._slot_count = slots
+        self._method = method_of(job)
+        self._secrets = secrets
+        self._open_log = logs
+        self._ledgers = ledgers
+        self._budgets = budgets or {}
         # In an aggregation tree, `period` lists for each layer how many rounds it runs per round of the layer above.
         period = job.method.get("period")
         self._planned_trainings = job.train.rounds * (prod(period) if isinstance(period, list) else 1)
@@ -122,20 +123,20 @@ class PrivacyGuard:
 
         Return the reasons why it does not, or [] if it does.
         """
+        dp = self._job.privacy.dp
+        if not dp:
+            return []
         try:
-            for slot in slots if (dp := self._job.privacy.dp) else ():
-                assert dp
+            for slot in slots:
                 training_charge = self._training_entry(dp, slot, 0).charge
                 self._record_noise(training_charge, *self._planned_evaluations.values())
                 for dataset_name, entries in self._read_ledgers(slot).items():
-                    remaining_trainings = max(
-                        0, self._planned_trainings - len(self._entries_of_job(entries, "training"))
-                    )
+                    finished_trainings = len(self._entries_of_job(entries, "training"))
+                    remaining_trainings = max(0, self._planned_trainings - finished_trainings)
                     new_charges = [training_charge._replace(steps=training_charge.steps * remaining_trainings)]
                     for purpose, planned in self._planned_evaluations.items():
-                        new_charges.append(
-                            planned._replace(steps=max(0, planned.steps - len(self._entries_of_job(entries, purpose))))
-                        )
+                        finished_evaluations = len(self._entries_of_job(entries, purpose))
+                        new_charges.append(planned._replace(steps=max(0, planned.steps - finished_evaluations)))
                     self._check_budget(dataset_name, entries, new_charges)
         except FogError as error:
             return [problem_of(error, reads_rows=False)]
@@ -143,34 +144,27 @@ class PrivacyGuard:
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         """Run an op with the secrets, the noise and the ledger entries that it needs."""
-        job, dp = self._job, self._job.privacy.dp
+        job = self._job
+        dp = self._job.privacy.dp
         if self._method.op(op).secrets:
             inputs = {**inputs, "secrets": self._secrets}
         elif dp and op == "train":
             train = self._train_with_row_dp if dp.unit == "row" else self._train_with_node_dp
             outputs, metrics = train(dp, task, inputs, params)
-            epsilon_so_far = max(
-                self._committed_epsilon(dp, entries) for entries in self._read_ledgers(int(params["slot"])).values()
-            )
-            return outputs, {
-                **{name: metrics[name] for name in PUBLIC_METRICS if name in metrics},
-                EPSILON_SPENT: epsilon_so_far,
-            }
+            ledgers = self._read_ledgers(int(params["slot"]))
+            epsilon_so_far = max(self._committed_epsilon(dp, entries) for entries in ledgers.values())
+            public_metrics: Metrics = {name: metrics[name] for name in PUBLIC_METRICS if name in metrics}
+            return outputs, {**public_metrics, EPSILON_SPENT: epsilon_so_far}
         elif dp and op == "evaluate_local":
             return {}, self._evaluate(dp, task, inputs, params)
         elif dp and dp.unit == "node" and op == "combine":  # the server's aggregation of a round's updates
-            expected_updates = (
-                self._roster_size if job.participation is None else job.participation.sample_size(self._roster_size)
-            )
-            inputs = {
-                **inputs,
-                "rule": PrivateMean(
-                    dp.clip,
-                    self._training_entry(dp, 0, 0).sigma,
-                    expected_updates,
-                    SecretStream(self._secrets.random_bytes(32)).normal,
-                ),
-            }
+            if job.participation is None:
+                expected_updates = self._slot_count
+            else:
+                expected_updates = job.participation.sample_size(self._slot_count)
+            sigma = self._training_entry(dp, slot=0, round_number=0).sigma
+            draw_noise = SecretStream(self._secrets.random_bytes(32)).normal
+            inputs = {**inputs, "rule": PrivateMean(dp.clip, sigma, expected_updates, draw_noise)}
         return self._backend.run(op, task, inputs, params)
 
     def _train_with_node_dp(
@@ -188,26 +182,23 @@ class PrivacyGuard:
 
         Other inputs get new noise, because the old noise would cancel out between the two results.
         """
-        backend, log, digest = self._backend, self._open_log(f"{task}-dp"), self._input_digest(inputs, params)
+        backend = self._backend
+        log = self._open_log(f"{task}-dp")
+        digest = self._input_digest(inputs, params)
         for content in filter(None, map(log.read, log.entry_numbers())):
-            if (saved := msgspec.msgpack.decode(content, type=_SavedTraining)).input_digest == digest:
+            saved = msgspec.msgpack.decode(content, type=_SavedTraining)
+            if saved.input_digest == digest:
                 return {name: backend.decode(bytearray(value)) for name, value in saved.outputs.items()}, saved.metrics
         entry = self._charge_training(dp, params)
-        noise = (
-            (0.0, 0.0, backend.poisson_schedule(int(params["slot"]))[1])
-            if entry is None
-            else (entry.sigma, entry.rate, entry.steps)
-        )
-        outputs, metrics = backend.run(
-            "train",
-            task,
-            {**inputs, "mechanism": DpSgdMechanism(*noise, dp.clip, self._secrets.random_bytes(32).hex())},
-            params,
-        )
-        encoded, record_number = (
-            {name: memoryview(backend.encode(value)) for name, value in outputs.items()},
-            max(log.entry_numbers(), default=-1) + 1,
-        )
+        if entry is None:  # the budget is used up, so train at a rate of 0, which reads no row
+            sigma = rate = 0.0
+            _, steps = backend.poisson_schedule(int(params["slot"]))
+        else:
+            sigma, rate, steps = entry.sigma, entry.rate, entry.steps
+        mechanism = DpSgdMechanism(sigma, rate, steps, dp.clip, self._secrets.random_bytes(32).hex())
+        outputs, metrics = backend.run("train", task, {**inputs, "mechanism": mechanism}, params)
+        encoded = {name: memoryview(backend.encode(value)) for name, value in outputs.items()}
+        record_number = max(log.entry_numbers(), default=-1) + 1
         log.append(record_number, msgspec.msgpack.encode(_SavedTraining(digest, encoded, metrics)))
         log.trim(record_number + 1 - CACHED_RESULTS)
         return outputs, metrics
@@ -222,32 +213,29 @@ class PrivacyGuard:
         purpose: Purpose = "final_evaluation" if FINAL_PARAM in params else "evaluation"
         if (planned := self._planned_evaluations.get(purpose)) is None:
             return {"examples": 0.0}
-        log, digest = (
-            self._open_log(f"{task}-dp-evaluation"),
-            self._input_digest(inputs, {**params, FINAL_PARAM: purpose}),
-        )
+        log = self._open_log(f"{task}-dp-evaluation")
+        digest = self._input_digest(inputs, {**params, FINAL_PARAM: purpose})
         records = [
             msgspec.msgpack.decode(content, type=_SavedEvaluation)
             for content in map(log.read, log.entry_numbers())
             if content
         ]
-        saved = next((each for each in reversed(records) if each.input_digest == digest), None)
+        saved = next((record for record in reversed(records) if record.input_digest == digest), None)
         if saved is None:
-            if not self._charge(
-                dp, int(params["slot"]), LedgerEntry(self._secrets.job, 0, "row", planned.sigma, 1.0, 1, purpose)
-            ):
+            slot = int(params["slot"])
+            entry = LedgerEntry(self._secrets.job, 0, "row", planned.sigma, rate=1.0, steps=1, purpose=purpose)
+            if not self._charge(dp, slot, entry):
                 return {"examples": 0.0}
             saved = _SavedEvaluation(digest, float(SecretStream(self._secrets.random_bytes(32)).normal(1)[0]))
             _save_evaluation(log, saved)
         if saved.noisy_metrics is not None:
             return saved.noisy_metrics
-        counts = self._backend.run("evaluate_local", task, inputs, params)[1]
+        _, counts = self._backend.run("evaluate_local", task, inputs, params)
         examples = int(counts["examples"])
-        noisy_metrics = (
-            noisy_partial_result(int(counts["correct"]), examples, planned.sigma, saved.noise)
-            if examples
-            else {"examples": 0.0}
-        )
+        if examples:
+            noisy_metrics = noisy_partial_result(int(counts["correct"]), examples, planned.sigma, saved.noise)
+        else:
+            noisy_metrics = {"examples": 0.0}
         _save_evaluation(log, _SavedEvaluation(digest, saved.noise, noisy_metrics))
         return noisy_metrics
 
@@ -273,7 +261,8 @@ class PrivacyGuard:
 
         Return None if crashes have used up the job's ε, so that the node may not read its rows again.
         """
-        entry = self._training_entry(dp, slot := int(params["slot"]), int(params["round"]))
+        slot = int(params["slot"])
+        entry = self._training_entry(dp, slot, int(params["round"]))
         return entry if self._charge(dp, slot, entry) else None
 
     def _charge(self, dp: DifferentialPrivacy, slot: int, entry: LedgerEntry) -> bool:
@@ -298,7 +287,7 @@ class PrivacyGuard:
         return True
 
     def _record_noise(self, *charges: Charge) -> None:
-        self.noise = tuple(dict.fromkeys([*self.noise, *((each.sigma, each.sample_rate) for each in charges)]))
+        self.noise = tuple(dict.fromkeys([*self.noise, *((charge.sigma, charge.sample_rate) for charge in charges)]))
 
     def _fits_job_budget(self, dp: DifferentialPrivacy, entries: list[LedgerEntry], entry: LedgerEntry) -> bool:
         """Whether the entry fits its share of ε.
@@ -311,19 +300,18 @@ class PrivacyGuard:
 
     def _committed_epsilon(self, dp: DifferentialPrivacy, entries: list[LedgerEntry]) -> float:
         """Return the ε of the job's trainings so far and of all planned evaluations, which count as already spent."""
-        return compute_epsilon(
-            [*(each.charge for each in self._entries_of_job(entries, "training")), *self._planned_evaluations.values()],
-            dp.delta,
-        )
+        training_charges = [entry.charge for entry in self._entries_of_job(entries, "training")]
+        return compute_epsilon([*training_charges, *self._planned_evaluations.values()], dp.delta)
 
     def _entries_of_job(self, entries: list[LedgerEntry], purpose: Purpose) -> list[LedgerEntry]:
-        return [each for each in entries if each.job == self._secrets.job and each.purpose == purpose]
+        return [entry for entry in entries if entry.job == self._secrets.job and entry.purpose == purpose]
 
     def _read_ledgers(self, slot: int) -> dict[str, list[LedgerEntry]]:
         """Return the ledger of each data set of the slot. A Learner that names none may have read any with a budget."""
         ledgers = {}
         for dataset_name in sorted(self._backend.data_sets(slot) or self._budgets or [DEFAULT_LEDGER_NAME]):
-            if (entries := self._ledgers.read(dataset_name)) is None and dataset_name in self._budgets:
+            entries = self._ledgers.read(dataset_name)
+            if entries is None and dataset_name in self._budgets:
                 raise Refused(missing_ledger_message(dataset_name))
             ledgers[dataset_name] = entries or []
         return ledgers
@@ -331,10 +319,9 @@ class PrivacyGuard:
     def _check_budget(self, dataset_name: str, entries: list[LedgerEntry], new_charges: list[Charge]) -> None:
         if (budget := self._budgets.get(dataset_name)) is None:
             return
-        row_entries = [each for each in entries if each.unit == "row"]
-        if (
-            epsilon_after := compute_epsilon([*(each.charge for each in row_entries), *new_charges], budget.delta)
-        ) > budget.epsilon:
+        row_entries = [entry for entry in entries if entry.unit == "row"]
+        epsilon_after = compute_epsilon([*(entry.charge for entry in row_entries), *new_charges], budget.delta)
+        if epsilon_after > budget.epsilon:
             raise Refused(
                 f"data set {dataset_name} has spent ε {epsilon_spent(row_entries, budget.delta):.3g} of "
                 f"its budget of {budget.epsilon:g}, and this job would take it to {epsilon_after:.3g}; "

@@ -66,11 +66,10 @@ class SecretStream:
         values = np.empty(count + count % 2)
         for start in range(0, count, BLOCK_VALUES):
             pairs = values[start : start + BLOCK_VALUES].reshape(2, -1)
-            radius, angle = (
-                np.sqrt(-2.0 * np.log(1.0 - self.uniform(pairs.shape[1]))),
-                2.0 * np.pi * self.uniform(pairs.shape[1]),
-            )
-            pairs[0], pairs[1] = radius * np.cos(angle), radius * np.sin(angle)
+            radius = np.sqrt(-2.0 * np.log(1.0 - self.uniform(pairs.shape[1])))
+            angle = 2.0 * np.pi * self.uniform(pairs.shape[1])
+            pairs[0] = radius * np.cos(angle)
+            pairs[1] = radius * np.sin(angle)
         return values[:count]
 
 

@@ -86,7 +86,8 @@ def find_base(section: Pretrained, files: Mapping[str, str]) -> Path:
     Raises:
         ConfigError: The file is not on this machine.
     """
-    expected, (name, _, version) = section.pinned.file, section.source.partition(":")
+    expected = section.pinned.file
+    name, _, version = section.source.partition(":")
     configured_paths = [Path(files[key]).expanduser() for key in (section.source, name) if key in files]
     pulled_paths = [Path(f"{name}.v{version}.safetensors")] if section.in_registry else []
     for path in (*configured_paths, base_cache().path(expected.digest), *pulled_paths):
@@ -96,11 +97,10 @@ def find_base(section: Pretrained, files: Mapping[str, str]) -> Path:
         raise ConfigError(
             f"{configured_paths[0]} is missing, or is not the base {section.source} with which the model was trained"
         )
-    remedy = (
-        f"run `fogctl model pull {section.source}` in this folder"
-        if pulled_paths
-        else "simulate a job with that source here"
-    )
+    if pulled_paths:
+        remedy = f"run `fogctl model pull {section.source}` in this folder"
+    else:
+        remedy = "simulate a job with that source here"
     raise ConfigError(
         f"the pretrained base {section.source} is not on this machine; "
         f"{remedy}, or in Python pass weights={{{name!r}: PATH}}"
@@ -113,7 +113,7 @@ def read_description(file: Path, title: str) -> BaseDescription:
         content = memoryview(mmap.mmap(stream.fileno(), 0, access=mmap.ACCESS_READ))
     try:
         return msgspec.json.decode(
-            {each.name: each.buffer for each in tensors.unpack(content)}[DESCRIPTION_TENSOR], type=BaseDescription
+            {tensor.name: tensor.buffer for tensor in tensors.unpack(content)}[DESCRIPTION_TENSOR], type=BaseDescription
         )
     except (KeyError, WireError, msgspec.MsgspecError, RecursionError):
         raise ConfigError(

@@ -36,8 +36,13 @@ class HubCheckpoint:
     """
 
     def __init__(self, source: str, report_progress: Callable[[str], None] = lambda text: None) -> None:
-        self._source, self._report_progress, self._model_exists = source, report_progress, False
-        self._repository, _, self._revision = ("", "", "") if Path(source).is_dir() else source.partition("@")
+        self._source = source
+        self._report_progress = report_progress
+        self._model_exists = False
+        if Path(source).is_dir():
+            self._repository = self._revision = ""
+        else:
+            self._repository, _, self._revision = source.partition("@")
         if self._repository and not _HUB_NAME_PATTERN.fullmatch(source):
             raise ConfigError(f"{source} is neither a folder nor a name on the hub, such as facebook/dinov2-small")
         if (config := self.fetch_file("config.json")) is None:
@@ -45,14 +50,17 @@ class HubCheckpoint:
                 f"{source} has no config.json; give a model of the library transformers, "
                 "as its save_pretrained writes it"
             )
-        self.folder, self.config = config.parent, _read_json_object(config)
+        self.folder = config.parent
+        self.config = _read_json_object(config)
         # The hub's cache names the folder after the commit. Pin that commit, so that all files match.
-        self._revision, self._model_exists = self.folder.name, True
+        self._revision = self.folder.name
+        self._model_exists = True
 
     def fetch_file(self, name: str) -> Path | None:
         """Return a file's local path, downloading it if necessary, or None if the checkpoint has no such file."""
         if not self._repository:
-            return file if (file := Path(self._source, name)).is_file() else None
+            file = Path(self._source, name)
+            return file if file.is_file() else None
         import huggingface_hub as hub
 
         cached = hub.try_to_load_from_cache(self._repository, name, revision=self._revision or None)
@@ -61,8 +69,10 @@ class HubCheckpoint:
         if (size := self._remote_size(name)) is not None and name.endswith(".safetensors"):
             self._check_size(size)
             self._report_progress(f"downloading {self._source} ({size / 1e6:.0f} MB)")
-        found = self._call_hub(lambda: hub.hf_hub_download(self._repository, name, revision=self._revision or None))
-        return None if found is None else Path(found)
+        downloaded = self._call_hub(
+            lambda: hub.hf_hub_download(self._repository, name, revision=self._revision or None)
+        )
+        return None if downloaded is None else Path(downloaded)
 
     def weight_files(self) -> list[Path]:
         """Return the one file of weights, or its shards."""
@@ -73,13 +83,15 @@ class HubCheckpoint:
             names = sorted(set(map(str, _read_json_object(index).get("weight_map", {}).values())))
         files: list[Path] = []
         for name in names:
-            if "/" in name or not name.endswith(".safetensors") or (file := self.fetch_file(name)) is None:
+            is_valid_name = "/" not in name and name.endswith(".safetensors")
+            file = self.fetch_file(name) if is_valid_name else None
+            if file is None:
                 raise ConfigError(
                     f"{self._source} has no safetensors file {name[:80]!r}, which {SHARD_INDEX_FILE} names; "
                     "save the model again"
                 )
             files.append(file)
-            self._check_size(sum(each.stat().st_size for each in files))
+            self._check_size(sum(shard.stat().st_size for shard in files))
         return files
 
     def provenance(self) -> Provenance | UnsetType:
@@ -91,18 +103,20 @@ class HubCheckpoint:
             card = _card_metadata(self.fetch_file("README.md"))
         except FogError:  # the weights may be cached while the hub is out of reach
             card = {}
-        found = Provenance(
+        provenance = Provenance(
             repository=self._repository,
             commit=self._revision if self._repository else "",
             licence=_card_text(card.get("license_name") or card.get("license")),
             licence_link=_card_text(card.get("license_link")),
         )
-        return UNSET if found == Provenance() else found
+        return UNSET if provenance == Provenance() else provenance
 
     def _no_weights_error(self) -> ConfigError:
-        if any(
-            self._remote_size(name) is not None if self._repository else self.fetch_file(name) for name in PICKLE_FILES
-        ):
+        if self._repository:
+            has_pickle = any(self._remote_size(name) is not None for name in PICKLE_FILES)
+        else:
+            has_pickle = any(self.fetch_file(name) for name in PICKLE_FILES)
+        if has_pickle:
             return ConfigError(
                 f"{self._source} has its weights only as a pickle ({PICKLE_FILES[0]}), "
                 f"which can run code when it is opened; choose a model with {WEIGHTS_FILE}, or, "
@@ -121,12 +135,12 @@ class HubCheckpoint:
         """Return a file's size on the hub, or None if it is missing. Unlike a download, this does not retry."""
         import huggingface_hub as hub
 
-        found = self._call_hub(
+        metadata = self._call_hub(
             lambda: hub.get_hf_file_metadata(
                 hub.hf_hub_url(self._repository, name, revision=self._revision or None), timeout=30
             )
         )
-        return None if found is None else found.size or 0
+        return None if metadata is None else (metadata.size or 0)
 
     def _call_hub(self, request: Callable[[], Any]) -> Any:
         """Make a request to the hub, and translate its errors. Return None if the file does not exist."""
@@ -141,9 +155,7 @@ class HubCheckpoint:
                 f"{self._source} is gated; accept its terms on the hub, and set HF_TOKEN to your token"
             ) from None
         except Exception as error:  # the hub's HTTP client has exception types of its own
-            if isinstance(error, errors.HFValidationError) or getattr(
-                getattr(error, "response", None), "status_code", 0
-            ) in (401, 403, 404):
+            if isinstance(error, errors.HFValidationError) or _http_status(error) in (401, 403, 404):
                 if self._model_exists:  # a mirror may not say that only the file is missing
                     return None
                 raise ConfigError(
@@ -160,13 +172,18 @@ class HubCheckpoint:
             ) from None
 
 
+def _http_status(error: Exception) -> int:
+    return getattr(getattr(error, "response", None), "status_code", 0)
+
+
 def _card_metadata(file: Path | None) -> dict[str, Any]:
     """Read the YAML between the two lines `---` that begin a model card. A card without readable metadata gives {}."""
     if file is None:
         return {}
     try:
-        found = _FRONT_MATTER.match(file.read_text(encoding="utf-8-sig", errors="replace"))
-        metadata = yaml.load(found[1], yaml.BaseLoader) if found else None  # this loader gives every scalar as text
+        front_matter = _FRONT_MATTER.match(file.read_text(encoding="utf-8-sig", errors="replace"))
+        # This loader gives every scalar as text.
+        metadata = yaml.load(front_matter[1], yaml.BaseLoader) if front_matter else None
     except (OSError, yaml.YAMLError, RecursionError):
         return {}
     return metadata if isinstance(metadata, dict) else {}
@@ -174,7 +191,8 @@ def _card_metadata(file: Path | None) -> dict[str, Any]:
 
 def _card_text(value: Any) -> str:
     """Format a model card's string, or list of strings, as one line."""
-    texts = [each for each in (value if isinstance(value, list) else [value]) if isinstance(each, str)]
+    items = value if isinstance(value, list) else [value]
+    texts = [item for item in items if isinstance(item, str)]
     return " ".join(", ".join(texts).split())[:MAX_PROVENANCE_LENGTH]
 
 

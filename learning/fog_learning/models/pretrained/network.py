@@ -42,7 +42,8 @@ class Backbone(nn.Module):
         super().__init__()
         from transformers import MODEL_MAPPING
 
-        config, self._preprocessing = safe_config(description.config), description.preprocessing
+        config = safe_config(description.config)
+        self._preprocessing = description.preprocessing
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(0)
             model, report = MODEL_MAPPING[type(config)].from_pretrained(
@@ -54,7 +55,7 @@ class Backbone(nn.Module):
                 f"its weights lack {len(missing_required)} tensors of its config.json, such as {missing_required[0]}; "
                 "save the whole model"
             )
-        if missing or self._preprocessing is None:
+        if missing or self._preprocessing is None:  # the pooler has no weights, or is unused because this is text
             model.pooler = None
         self.model = getattr(model, "vision_model", model)
         if self._preprocessing is not None:
@@ -65,11 +66,10 @@ class Backbone(nn.Module):
         self.eval()
 
     def forward(self, x: Tensor) -> Tensor:
-        features = (
-            self._text_features(x.long())
-            if self._preprocessing is None
-            else self._image_features(x.flip(1) if self._preprocessing.bgr else x)
-        )
+        if self._preprocessing is None:
+            features = self._text_features(x.long())
+        else:
+            features = self._image_features(x.flip(1) if self._preprocessing.bgr else x)
         return FEATURE_NORM * nn.functional.normalize(features)
 
     def feature_width(self, shape: tuple[int, ...]) -> int:
@@ -82,15 +82,16 @@ class Backbone(nn.Module):
         output = self.model(pixel_values=(pixels - self.shift) / self.divide, return_dict=True)
         if (pooled := output.get("pooler_output")) is not None:
             return pooled.flatten(1)
-        return (
-            hidden_state[:, 0] if (hidden_state := output.last_hidden_state).dim() == 3 else hidden_state.mean((2, 3))
-        )
+        hidden_state = output.last_hidden_state
+        return hidden_state[:, 0] if hidden_state.dim() == 3 else hidden_state.mean((2, 3))
 
     def _text_features(self, ids: Tensor) -> Tensor:
         """Return the mean of the hidden states over the tokens that are not padding."""
         if not torch.compiler.is_compiling():  # an exported graph has a fixed length
-            ids = ids[:, : max(1, int((ids > PADDING_TOKEN).sum(1).max()))]
-        mask, clamped_ids = (ids > PADDING_TOKEN).long(), ids.clamp(0, self.model.config.vocab_size - 1)
+            longest_text = int((ids > PADDING_TOKEN).sum(1).max())
+            ids = ids[:, : max(1, longest_text)]
+        mask = (ids > PADDING_TOKEN).long()
+        clamped_ids = ids.clamp(0, self.model.config.vocab_size - 1)
         hidden_state = self.model(input_ids=clamped_ids, attention_mask=mask, return_dict=True).last_hidden_state
         return (hidden_state * mask[..., None]).sum(1) / mask.sum(1, keepdim=True).clamp(min=1)
 
@@ -110,7 +111,7 @@ class PretrainedNetwork(nn.Module):
         if section.train == "lora":
             with translate_transformers_errors(section.source):
                 _add_adapters(self.backbone.model, section.lora_rank)
-        trainable = {name for name, each in self.named_parameters(remove_duplicate=False) if each.requires_grad}
+        trainable = {name for name, tensor in self.named_parameters(remove_duplicate=False) if tensor.requires_grad}
         self.left_out = frozenset(self.state_dict().keys() - trainable if self._frozen else ())
         self.register_state_dict_post_hook(_drop_frozen_keys)
         self.register_load_state_dict_post_hook(_allow_missing_frozen_keys)
@@ -148,9 +149,8 @@ def _add_adapters(model: nn.Module, rank: int) -> None:
     from transformers.pytorch_utils import Conv1D
 
     targets = [name for name, layer in model.named_modules() if type(layer) in (nn.Linear, Conv1D)]
-    targets = targets or [
-        name for name, layer in model.named_modules() if type(layer) is nn.Conv2d and layer.groups == 1
-    ]
+    if not targets:
+        targets = [name for name, layer in model.named_modules() if type(layer) is nn.Conv2d and layer.groups == 1]
     inject_adapter_in_model(LoraConfig(r=rank, lora_alpha=rank, target_modules=targets), model)
 
 
@@ -195,11 +195,11 @@ def takes_images(config: Mapping[str, Any]) -> bool:
         raise ConfigError("its weights are quantised; choose the original model")
     if model_type in known.MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING_NAMES:
         return True
-    main_input = (
-        "input_ids"
-        if model_type in known.MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING_NAMES
-        else _input_of_bare_model(model_type)
-    )
+    main_input: str | None
+    if model_type in known.MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING_NAMES:
+        main_input = "input_ids"
+    else:
+        main_input = _input_of_bare_model(model_type)
     if main_input not in ("pixel_values", "input_ids") or config.get("is_encoder_decoder"):
         raise ConfigError(
             f"its architecture {model_type[:60]!r} is no image or text encoder that transformers has built in; "
@@ -238,12 +238,12 @@ def safe_config(config: Mapping[str, Any]) -> Any:
             "kernel_config",
         )
         return {
-            key: strip_unsafe_keys(each)
-            for key, each in value.items()
+            key: strip_unsafe_keys(item)
+            for key, item in value.items()
             if not key.startswith("_") and not any(word in key for word in unsafe_key_parts)
         }
 
-    takes_images(config)
+    takes_images(config)  # raises ConfigError for an unsupported architecture
     return AutoConfig.for_model(**strip_unsafe_keys({**config, "use_cache": False}))
 
 
@@ -256,7 +256,8 @@ def translate_transformers_errors(title: str) -> Iterator[None]:
         )
     from transformers.utils import logging
 
-    level, had_progress_bars = logging.get_verbosity(), logging.is_progress_bar_enabled()
+    level = logging.get_verbosity()
+    had_progress_bars = logging.is_progress_bar_enabled()
     logging.set_verbosity_error()
     logging.disable_progress_bar()
     try:
@@ -264,11 +265,10 @@ def translate_transformers_errors(title: str) -> Iterator[None]:
     except Exception as error:
         if type(error) in (FogError, MemoryError):
             raise
-        reason = (
-            str(error)
-            if isinstance(error, ConfigError)
-            else f"{type(error).__name__}: {' '.join(str(error).split())[:300]}"
-        )
+        if isinstance(error, ConfigError):
+            reason = str(error)
+        else:
+            reason = f"{type(error).__name__}: {' '.join(str(error).split())[:300]}"
         raise ConfigError(f"{title} cannot be used: {reason}") from None
     finally:
         logging.set_verbosity(level)

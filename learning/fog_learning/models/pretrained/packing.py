@@ -45,15 +45,15 @@ def pack_base(checkpoint: HubCheckpoint, title: str, provenance: Provenance | Un
         ConfigError: The model cannot be used. The message names it as `title`.
     """
     with translate_transformers_errors(title):
-        is_image_model, config = takes_images(checkpoint.config), safe_config(checkpoint.config)
+        is_image_model = takes_images(checkpoint.config)
+        config = safe_config(checkpoint.config)
     files = checkpoint.weight_files()
     with translate_transformers_errors(title):
         description = _describe_image_model(checkpoint) if is_image_model else _describe_text_model(checkpoint, config)
         state = {name: tensor for file in files for name, tensor in load_file(file).items()}
-        shape = description.preprocessing.image.shape if description.preprocessing else (8,)
-        description = replace(
-            description, width=_measure_feature_width(Backbone(description, state), shape), provenance=provenance
-        )
+        shape = description.preprocessing.image.shape if description.preprocessing else (8,)  # or 8 token ids
+        width = _measure_feature_width(Backbone(description, state), shape)
+        description = replace(description, width=width, provenance=provenance)
     state[DESCRIPTION_TENSOR] = torch.frombuffer(
         bytearray(msgspec.json.encode(description, order="sorted")), dtype=torch.uint8
     )
@@ -61,8 +61,10 @@ def pack_base(checkpoint: HubCheckpoint, title: str, provenance: Provenance | Un
     with translate_transformers_errors(f"the folder {cache.folder}"):
         cache.folder.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=cache.folder) as scratch:
-            save_file(state, temporary_file := Path(scratch, "base"))
-            temporary_file.replace(cache.path((stored := hash_file(temporary_file)).digest))
+            temporary_file = Path(scratch, "base")
+            save_file(state, temporary_file)
+            stored = hash_file(temporary_file)
+            temporary_file.replace(cache.path(stored.digest))
     return stored
 
 
@@ -102,10 +104,10 @@ def _image_processor(folder: Path) -> Any:
 def _describe_text_model(checkpoint: HubCheckpoint, config: Any) -> BaseDescription:
     if not (vocabulary := next(filter(checkpoint.fetch_file, VOCABULARY_FILES), "")):
         raise ConfigError("it has no tokenizer.json; save its tokenizer beside it")
-    legacy_files = (
-        () if vocabulary == "tokenizer.json" else ("special_tokens_map.json", "merges.txt", "added_tokens.json")
-    )
-    for name in ("tokenizer_config.json", *legacy_files):
+    tokenizer_files = ["tokenizer_config.json"]
+    if vocabulary != "tokenizer.json":
+        tokenizer_files += ["special_tokens_map.json", "merges.txt", "added_tokens.json"]
+    for name in tokenizer_files:
         checkpoint.fetch_file(name)
     tokenizer = transformers.AutoTokenizer.from_pretrained(checkpoint.folder, config=config, **LOCAL_ONLY_OPTIONS)
     if not hasattr(tokenizer, "backend_tokenizer"):

@@ -27,14 +27,17 @@ def infer_preprocessing(processor: Any) -> Preprocessing:
     def run_processor(image: Image.Image) -> np.ndarray[Any, Any]:
         return np.asarray(processor(images=image, return_tensors="np")["pixel_values"][0], np.float64)
 
+    # Plain colours reveal the normalisation and the order of the channels.
     black, white, red = (run_processor(Image.new("RGB", (64, 64), colour)) for colour in ("black", "white", "red"))
     divide = 255 / (white - black)[:, :1, :1]
-    shift, bgr = -black[:, :1, :1] * divide, bool(red[0, 0, 0] == black[0, 0, 0])
+    shift = -black[:, :1, :1] * divide
+    bgr = bool(red[0, 0, 0] == black[0, 0, 0])
+    # A landscape and a portrait image of noise reveal how it resizes and crops.
     noise = Image.frombytes("RGB", (48, 48), np.random.RandomState(0).bytes(48 * 48 * 3))
-    test_cases = [
-        (image, (run_processor(image) * divide + shift)[:: -1 if bgr else 1])
-        for image in map(noise.resize, ((500, 375), (300, 451)))
-    ]
+    test_cases = []
+    for image in map(noise.resize, ((500, 375), (300, 451))):
+        expected_pixels = run_processor(image) * divide + shift
+        test_cases.append((image, expected_pixels[::-1] if bgr else expected_pixels))
     for candidate in _candidates(processor.to_dict(), black.shape[1], black.shape[2]):
         if all(
             pixels.shape == candidate.shape and np.abs(fit_image(image, candidate) - pixels).mean() < TOLERANCE
@@ -50,7 +53,8 @@ def infer_preprocessing(processor: Any) -> Preprocessing:
 
 def _candidates(settings: dict[str, Any], height: int, width: int) -> Iterator[ImageInput]:
     """Yield the ways of resizing and cropping to height x width that the processor's `settings` may mean."""
-    size, resample = settings.get("size") or {}, get_args(Resample)[int(settings.get("resample", 2))]
+    size = settings.get("size") or {}
+    resample = get_args(Resample)[int(settings.get("resample", 2))]
     resized_height, resized_width = (size.get(key) or size.get("shortest_edge") or 0 for key in ("height", "width"))
     crop_fraction = settings.get("crop_pct") or 0.875
     for resize in (

@@ -49,10 +49,10 @@ def _bytes_per_update(
 
     With compression a trainer gets the changes of all rounds since it last trained, or the model if that is smaller.
     """
-    full_bytes, coded_bytes = _model_bytes(job, plan, spec, buffer_size)
-    if coded_bytes is None:
+    full_bytes, compressed_bytes = _model_bytes(job, plan, spec, buffer_size)
+    if compressed_bytes is None:
         return full_bytes, full_bytes
-    up_bytes, down_bytes = coded_bytes
+    up_bytes, down_bytes = compressed_bytes
     return up_bytes, min(full_bytes, slots / buffer_size * down_bytes)
 
 
@@ -61,12 +61,13 @@ def _bytes_per_evaluation(job: JobFile, plan: StarSettings, spec: ModelSpec, buf
 
     That is the model, or the changes since the previous evaluation if they are smaller.
     """
-    full_bytes, coded_bytes = _model_bytes(job, plan, spec, buffer_size)
+    full_bytes, compressed_bytes = _model_bytes(job, plan, spec, buffer_size)
     if job.evaluation.where != "federated":
         return 0.0
-    if coded_bytes is None or job.evaluation.every > MAX_KEPT_CHANGES:
+    if compressed_bytes is None or job.evaluation.every > MAX_KEPT_CHANGES:
         return full_bytes
-    return min(full_bytes, job.evaluation.every * coded_bytes[1])
+    _, down_bytes = compressed_bytes
+    return min(full_bytes, job.evaluation.every * down_bytes)
 
 
 def requirements(
@@ -86,40 +87,38 @@ def requirements(
         _equivalent_synchronous_job(job, buffer_size), plan, spec, slots, test_examples
     )
     slots = max(1, slots - job.held_out)
-    local_state_bytes = sync_requirements.memory["trainer"] - role_memory_bytes(job, spec, 4, trains=True)
-    trainer, server = sync_requirements.cycle
+    local_state_bytes = sync_requirements.memory["trainer"] - role_memory_bytes(job, spec, copies=4, trains=True)
+    trainer_phase, server_phase = sync_requirements.cycle
     up_bytes, down_bytes = _bytes_per_update(job, plan, spec, buffer_size, slots)
     evaluation_copies = MAX_OPEN_EVALUATIONS if job.evaluation.where == "federated" else 0
+    compression_copies = COMPRESSION_MODEL_COPIES if compresses else 0
+    feature_copies = evaluation_copies + compression_copies
+    # While it aggregates, the server holds the decoded updates, and a model for each if the rule needs all at once.
+    aggregation_copies = 0
+    if compresses:
+        aggregation_copies += buffer_size
+    if not job.averaging.is_streaming:
+        aggregation_copies += buffer_size
+    trainer_copies = 5 + feature_copies
+    server_copies = 7 + feature_copies + slots + aggregation_copies
     memory = {
-        "trainer": role_memory_bytes(
-            job, spec, 5 + evaluation_copies + compresses * COMPRESSION_MODEL_COPIES, trains=True
-        )
-        + local_state_bytes,
-        "server": role_memory_bytes(
-            job,
-            spec,
-            7
-            + evaluation_copies
-            + compresses * COMPRESSION_MODEL_COPIES
-            + slots
-            + buffer_size * (compresses + (not job.averaging.is_streaming)),
-            torch_free=not job.evaluation.at_root,
-        ),
+        "trainer": role_memory_bytes(job, spec, trainer_copies, trains=True) + local_state_bytes,
+        "server": role_memory_bytes(job, spec, server_copies, torch_free=not job.evaluation.at_root),
     }
-    # With a large model, trainers hold the call and their last change, and waiting updates are kept in files.
+    # With a large model, count copies relative to the synchronous job. A trainer also holds the model that it was sent
+    # and its last change, and the server keeps waiting updates in files.
     if model_bytes := large_model_bytes(job, spec):
-        held_copies = buffer_size * (compresses + (not job.averaging.is_streaming))
-        extra_copies = {"trainer": 2, "server": held_copies - 2 * (not held_copies)}
+        extra_copies = {"trainer": 2, "server": aggregation_copies if aggregation_copies else -2}
+        # Add whole thousands only, because the last three digits of a requirement mark a worker without torch.
         memory = {
-            role: sync_requirements.memory[role]
-            + (copies + evaluation_copies + compresses * COMPRESSION_MODEL_COPIES) * model_bytes // 1000 * 1000
+            role: sync_requirements.memory[role] + (copies + feature_copies) * model_bytes // 1000 * 1000
             for role, copies in extra_copies.items()
         }
     # Spread the evaluations' bytes over the rounds, as if they went to each round's trainers.
     evaluation_bytes = slots / buffer_size * _bytes_per_evaluation(job, plan, spec, buffer_size) / job.evaluation.every
     cycle = (
-        replace(trainer, bytes=up_bytes, saves=max(trainer.saves, compresses)),
-        replace(server, bytes=down_bytes + evaluation_bytes),
+        replace(trainer_phase, bytes=up_bytes, saves=max(trainer_phase.saves, compresses)),
+        replace(server_phase, bytes=down_bytes + evaluation_bytes),
     )
     concurrency = None if job.participation is None else job.participation.sample_size(slots)
     return (
@@ -153,23 +152,25 @@ def traffic(
     if estimate is None:
         return None
     updates = sum(record.updates for record in records)
+    # `unchosen` is a bitmap of the live nodes that had no update in the round.
     other_trainers = max(0, int.from_bytes(records[-1].unchosen).bit_count() - job.held_out)
     buffer_size = max(1, records[-1].updates)
-    full_bytes = _model_bytes(job, plan, spec, buffer_size)[0]
-    still_training = (
-        other_trainers
-        if job.participation is None
-        else min(other_trainers, job.participation.sample_size(buffer_size + other_trainers) - 1)
-    )
-    up_bytes, down_bytes = _bytes_per_update(job, plan, spec, buffer_size, buffer_size + other_trainers)
+    trainer_count = buffer_size + other_trainers
+    full_bytes, _ = _model_bytes(job, plan, spec, buffer_size)
+    still_training = other_trainers
+    if job.participation is not None:
+        still_training = min(other_trainers, job.participation.sample_size(trainer_count) - 1)
+    up_bytes, down_bytes = _bytes_per_update(job, plan, spec, buffer_size, trainer_count)
     evaluation_bytes = estimate.formula_bytes - 2 * updates * full_bytes
     evaluations = sum(
         record.round % job.evaluation.every == 0 or record.round >= job.train.rounds for record in records
     )
     if job.evaluation.where == "federated" and evaluations:
-        evaluation_bytes += (buffer_size + other_trainers) * (
-            full_bytes + (evaluations - 1) * _bytes_per_evaluation(job, plan, spec, buffer_size)
-        ) + job.held_out * full_bytes * (records[-1].round >= job.train.rounds)
+        bytes_per_trainer = full_bytes + (evaluations - 1) * _bytes_per_evaluation(job, plan, spec, buffer_size)
+        federated_bytes = trainer_count * bytes_per_trainer
+        if records[-1].round >= job.train.rounds:  # the held-out nodes join the last evaluation
+            federated_bytes += job.held_out * full_bytes
+        evaluation_bytes += federated_bytes
     return replace(
         estimate, formula_bytes=evaluation_bytes + updates * up_bytes + (updates + still_training) * down_bytes
     )

@@ -109,20 +109,10 @@ class ServerEvaluations(Struct):
 
     def receive_answer(self, slot: int, task: str, answer: EvaluationAnswer) -> list[Command]:
         """Take a trainer's first answer to an open call, and ignore any other."""
-        evaluation = next(
-            (
-                evaluation
-                for evaluation in self.pending
-                if (evaluation.call.base, evaluation.call.model.digest) == (answer.base, answer.digest)
-            ),
-            None,
-        )
-        if (
-            evaluation is None
-            or slot < evaluation.held_out
-            or slot in evaluation.metrics_by_slot
-            or (answer.needs_full_model and slot in evaluation.sent_full_model)
-        ):
+        evaluation = self._answered_evaluation(answer)
+        if evaluation is None or slot < evaluation.held_out or slot in evaluation.metrics_by_slot:
+            return []
+        if answer.needs_full_model and slot in evaluation.sent_full_model:
             return []
         if answer.needs_full_model:
             evaluation.sent_full_model[slot] = True
@@ -133,9 +123,16 @@ class ServerEvaluations(Struct):
             evaluation.last_error = f"slot {slot}: {printable(answer.reason, 200)}"
         return []
 
+    def _answered_evaluation(self, answer: EvaluationAnswer) -> OpenEvaluation | None:
+        for evaluation in self.pending:
+            if (evaluation.call.base, evaluation.call.model.digest) == (answer.base, answer.digest):
+                return evaluation
+        return None
+
     def pop_finished(self, round_log: RoundLog, live: Collection[int], now: float) -> list[tuple[int, Metrics]]:
         """Remove the evaluations that wait no longer, and return the round and the pooled metrics of each."""
-        results, wait_s = [], round_log.evaluation.wait_s
+        results = []
+        wait_s = round_log.evaluation.wait_s
         while self.pending:
             oldest = self.pending[0]
             if oldest.metrics_by_slot and all(
@@ -156,11 +153,12 @@ class ServerEvaluations(Struct):
                     f"{len({*oldest.participating_slots(live), *oldest.metrics_by_slot})} nodes: {reason}"
                 )
             if self.adaptation and round_number >= round_log.rounds:
-                results.append((round_number, adaptation_metrics(self.adaptation, metrics_by_slot)))
+                pooled_metrics = adaptation_metrics(self.adaptation, metrics_by_slot)
+            elif metrics_by_slot:
+                pooled_metrics = federated_metrics(metrics_by_slot, round_log.metrics)
             else:
-                results.append(
-                    (round_number, federated_metrics(metrics_by_slot, round_log.metrics) if metrics_by_slot else {})
-                )
+                pooled_metrics = {}
+            results.append((round_number, pooled_metrics))
         return results
 
     def waiting(self, round_log: RoundLog, tasks: Mapping[int, str]) -> Waiting | None:
@@ -178,12 +176,12 @@ class ServerEvaluations(Struct):
         until = oldest.started_at + round_log.evaluation.wait_s
         return Waiting(
             "the evaluation",
-            answer_count,
-            max(1, answer_count + len(awaited_tasks)),
-            awaited_tasks,
-            oldest.started_at,
-            until,
-            "ends without them",
+            have=answer_count,
+            need=max(1, answer_count + len(awaited_tasks)),
+            who=awaited_tasks,
+            since=oldest.started_at,
+            until=until,
+            then="ends without them",
         )
 
 
@@ -224,7 +222,8 @@ class TrainerEvaluations(Struct, omit_defaults=True):
         """
         match event:
             case Restored():  # after a restart, the server repeats its calls
-                self.running, self.adapted_metrics = [], {}
+                self.running = []
+                self.adapted_metrics = {}
             case Delivered(sender, EvaluationCall() as call) if sender == SERVER and not self._find_call(
                 _call_key(call)
             ):
@@ -254,8 +253,9 @@ class TrainerEvaluations(Struct, omit_defaults=True):
         return next((call for call in self.running if _call_key(call) == call_key), None)
 
     def _begin_evaluation(self, call: EvaluationCall, state: Ref | None) -> list[Command]:
-        evicted_calls = self.running[: 1 - MAX_OPEN_EVALUATIONS]
-        self.running = [*self.running[1 - MAX_OPEN_EVALUATIONS :], call]
+        max_kept = MAX_OPEN_EVALUATIONS - 1
+        evicted_calls = self.running[:-max_kept]
+        self.running = [*self.running[-max_kept:], call]
         cancelled: list[Command] = [
             Cancel((op_kind, *_call_key(evicted)))
             for evicted in evicted_calls
@@ -264,20 +264,20 @@ class TrainerEvaluations(Struct, omit_defaults=True):
         if not call.model.digest and call.model.full_model is not None:
             return [*cancelled, *self._evaluation_ops(call, call.model.full_model, state)]
         self.follower.record_delivery(call.model)
-        return [
-            *cancelled,
-            self.follower.follow_op(call.model.digest, ("evaluation model", *_call_key(call)))
-            or self._finish_with_answer(call, {}, needs_full_model=True),
-        ]
+        reconstruct_op = self.follower.follow_op(call.model.digest, ("evaluation model", *_call_key(call)))
+        if reconstruct_op is None:
+            return [*cancelled, self._finish_with_answer(call, {}, needs_full_model=True)]
+        return [*cancelled, reconstruct_op]
 
     def _evaluation_ops(self, call: EvaluationCall, weights: Ref, state: Ref | None) -> list[Command]:
         refs = {"weights": weights} if state is None else {"weights": weights, "own": state}
         ops = self.ops or FEDAVG_OPS
         params: OpParams = {"slot": self.slot, **ops.numbers}
         adaptation_commands: list[Command] = []
+        final_params = {}
         if call.base.version == self.last_round:
             adaptation_commands = adaptation_ops(self.adaptation, refs, ("adapted", *_call_key(call)), params)
-        final_params = {FINAL_PARAM: 1} if call.base.version == self.last_round else {}
+            final_params = {FINAL_PARAM: 1}
         return [
             *adaptation_commands,
             RunOp(ops.rate, refs, ("evaluation", *_call_key(call)), {**params, **final_params}),

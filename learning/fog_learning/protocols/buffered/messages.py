@@ -85,12 +85,13 @@ class LocalRoundUpdate(Struct, frozen=True, tag="TurnUpdate", omit_defaults=True
     update_id: UpdateId | None = field(default=None, name="stamp")
     """With compression, the ID by which a later receipt names this update."""
     metrics: Metrics | UnsetType = UNSET
-    """The further training metrics of a Learner (user code), named `train_NAME`."""
+    """The further metrics of a user's own training code, named `train_NAME`."""
 
     @property
     def all_metrics(self) -> Metrics:
         """The loss, if there is one, together with the other metrics."""
-        return {**(self.metrics or {}), **({} if self.loss is UNSET else {"loss": self.loss})}
+        loss = {} if self.loss is UNSET else {"loss": self.loss}
+        return {**(self.metrics or {}), **loss}
 
 
 class LocalRoundFailed(Struct, frozen=True, tag="TurnTrouble"):

@@ -52,19 +52,22 @@ def advance(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Ar
     Raises:
         OpError: The result is not finite.
     """
-    old_weights, count = inputs["weights"], int(params["updates"])
+    old_weights = inputs["weights"]
+    count = int(params["updates"])
     changes = [inputs[f"add{i}"] for i in range(count)]
     factors = [float(params[f"factor{i}"]) for i in range(count)]
-    if allowed := str(params.get("allowed", "")):
+    if scheme := str(params.get("allowed", "")):
         layout = VectorLayout(old_weights, backend.untrained_tensors)
-        changes = [layout.unflatten(*decode_update(layout, change, None, allowed)) for change in changes]
+        changes = [layout.unflatten(*decode_update(layout, change, None, scheme)) for change in changes]
     if params["rule"] != "mean":
         client_models = {
             f"add{i}": _apply_changes(backend, old_weights, [changes[i]], [1.0], [factors[i]]) for i in range(count)
         }
         # "like" is the model that the others must match, and "without" lists the layers that they lack.
         outputs, metrics = combine(backend, task, {"like": old_weights, **client_models}, {**params, "without": ""})
-        return outputs | (client_models if params["rule"] == "each" else {}), metrics
+        if params["rule"] == "each":
+            return outputs | client_models, metrics
+        return outputs, metrics
     examples = [float(params[f"n{i}"]) for i in range(count)]
     weights = _apply_changes(backend, old_weights, changes, [n / sum(examples) for n in examples], factors)
     for name, tensor in weights.items():
@@ -80,15 +83,16 @@ def _apply_changes(
     new_weights = Arrays.packed({name: (tensor.dtype, tensor.shape) for name, tensor in old_weights.items()})
     for name, tensor in old_weights.items():
         is_trained = name not in backend.untrained_tensors
-        for result, start, *parts in zip(
+        # Work in chunks, so that no full tensor is copied to float64.
+        for new_chunk, old_chunk, *change_chunks in zip(
             split_into_blocks(new_weights[name]),
             split_into_blocks(tensor),
             *(split_into_blocks(change[name]) for change in changes),
             strict=True,
         ):
-            total = np.array(start, np.float64) if is_trained else np.zeros(len(start))
-            for part, share, factor in zip(parts, shares, factors, strict=True):
-                total += to_float64(part) * (share * factor if is_trained else share)
-                record_bytes_read(part.nbytes)
-            result[:] = cast_to(total, tensor.dtype)
+            total = np.array(old_chunk, np.float64) if is_trained else np.zeros(len(old_chunk))
+            for change_chunk, share, factor in zip(change_chunks, shares, factors, strict=True):
+                total += to_float64(change_chunk) * (share * factor if is_trained else share)
+                record_bytes_read(change_chunk.nbytes)
+            new_chunk[:] = cast_to(total, tensor.dtype)
     return new_weights

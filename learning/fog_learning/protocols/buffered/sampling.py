@@ -41,13 +41,11 @@ class ConcurrencySampler(Struct):
             return []
         standings = {slot: self.standings.get(slot) or SlotSamplingStats(self.draw_count) for slot in idle_slots}
         self.draw_count += 1
-        drawn = sorted(
-            idle_slots,
-            key=lambda slot: (
-                rule.rank(standings[slot], self.draw_count),
-                random_draw(self.seed, self.draw_count, slot),
-            ),
-        )[:vacancies]
+
+        def priority(slot: int) -> tuple[float, float]:
+            return rule.rank(standings[slot], self.draw_count), random_draw(self.seed, self.draw_count, slot)
+
+        drawn = sorted(idle_slots, key=priority)[:vacancies]
         for slot in drawn:
             standings[slot].last_called_round = self.draw_count
         if rule.keeps_stats:

@@ -93,7 +93,8 @@ class LocalRoundTable(Struct):
 
     def admit(self, peer: Peer) -> None:
         self.by_slot.setdefault(peer.slot, LocalRound(peer.task))
-        self.slot_by_task[peer.task], self.live[peer.slot] = peer.slot, True
+        self.slot_by_task[peer.task] = peer.slot
+        self.live[peer.slot] = True
 
     def remove(self, slot: int) -> None:
         """Remove a trainer that has left or is excluded.
@@ -119,7 +120,8 @@ class LocalRoundTable(Struct):
     def finish(self, slot: int) -> None:
         """End the slot's local round, because its update has arrived."""
         local_round = self.by_slot[slot]
-        local_round.number, local_round.bases = local_round.number + 1, ()
+        local_round.number += 1
+        local_round.bases = ()
         self.training.pop(slot, None)
         self.errors_by_slot.pop(slot, None)
 
@@ -210,7 +212,8 @@ def strategy_op(
         examples,
         client_models,
     )
-    return replace(run, numbers={**run.numbers, **{f"slot{i}": ordered[i].slot for i in range(len(client_models))}})
+    slot_params = {f"slot{i}": ordered[i].slot for i in range(len(client_models))}
+    return replace(run, numbers={**run.numbers, **slot_params})
 
 
 def round_record(
@@ -414,9 +417,8 @@ class BufferServer(ServerWithChannel):
         received_count = len(self.buffer) + len(self.unchecked)
         training = self.local_rounds.training
         if not received_count and not training:
-            return Waiting(
-                "trainers that are not held out" if self._held_out_count else "trainers", 0, 1, (), self.opened_at
-            )
+            what = "trainers that are not held out" if self._held_out_count else "trainers"
+            return Waiting(what, have=0, need=1, since=self.opened_at)
         possible_count = received_count + len(training) + len(self._idle_slots)
         needed_count = min(self.settings.buffer, possible_count)
         should_name_tasks = possible_count == needed_count or now >= self.opened_at + NAME_STRAGGLERS_AFTER_S
@@ -425,11 +427,11 @@ class BufferServer(ServerWithChannel):
         )
         return Waiting(
             "updates",
-            min(received_count, needed_count),
-            needed_count,
-            awaited_tasks,
-            self.opened_at,
-            None if self._is_overdue(now) else self._deadline_at,
+            have=min(received_count, needed_count),
+            need=needed_count,
+            who=awaited_tasks,
+            since=self.opened_at,
+            until=None if self._is_overdue(now) else self._deadline_at,
         )
 
     def stop(self, reason: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
@@ -438,11 +440,12 @@ class BufferServer(ServerWithChannel):
         Rounds that await evaluation close without it, so that the history lists every update in the result, in order.
         """
         self.stopping = True
-        finish = self._rebuild_weights() or (
-            super().stop(reason, roster, now)
-            if self.weights is None
-            else [Finish({"weights": self._model}, self.latest_metrics())]
-        )
+        if rebuild_ops := self._rebuild_weights():  # the job finishes when they complete
+            finish = rebuild_ops
+        elif self.weights is None:
+            finish = super().stop(reason, roster, now)
+        else:
+            finish = [Finish({"weights": self._model}, self.latest_metrics())]
         return [*self.round_log.skip_evaluations(), *finish]
 
     def state_for_replica(self) -> Self | None:
@@ -452,10 +455,9 @@ class BufferServer(ServerWithChannel):
         """
         if not self._is_open or (replica := super().state_for_replica()) is None:
             return None
-        evaluations = self.evaluations and ServerEvaluations(adaptation=self.evaluations.adaptation)
-        return replace(
-            replica, weights=None, evaluations=evaluations, strategy=self.strategy and self.strategy.for_small_replica()
-        )
+        evaluations = ServerEvaluations(adaptation=self.evaluations.adaptation) if self.evaluations else UNSET
+        strategy = self.strategy.for_small_replica() if self.strategy else UNSET
+        return replace(replica, weights=None, evaluations=evaluations, strategy=strategy)
 
     def _rebuild_weights(self) -> list[Command]:
         """Return the op that rebuilds the weights which a replica lacks. Any other checkpoint needs none."""
@@ -466,7 +468,8 @@ class BufferServer(ServerWithChannel):
         """Return the ops that were issued before the checkpoint, which the runtime does not repeat."""
         if not self.channel.rebuilds_models:
             return []
-        self.aggregating_count, rebuild_ops = 0, self._rebuild_weights()
+        self.aggregating_count = 0
+        rebuild_ops = self._rebuild_weights()
         if self.evaluations and rebuild_ops:  # a replica lacks the models of the open evaluations
             return [*rebuild_ops, *self.round_log.skip_evaluations()]
         if self.remote_evaluation or self.evaluations:
@@ -474,22 +477,23 @@ class BufferServer(ServerWithChannel):
         return [*rebuild_ops, *self._start_evaluation(label, self.opened_at)]
 
     def status_note(self) -> str:
-        live_count, buffer_size = len(self._trainer_slots), self.settings.buffer
-        parts = (
-            self.strikes.status_note(),
-            0 < live_count < buffer_size
-            and f"rounds close with {live_count} of {buffer_size} updates, since no more nodes take part",
-            self.too_stale_count
-            and (
+        live_count = len(self._trainer_slots)
+        buffer_size = self.settings.buffer
+        notes = [self.strikes.status_note()]
+        if 0 < live_count < buffer_size:
+            notes.append(f"rounds close with {live_count} of {buffer_size} updates, since no more nodes take part")
+        if self.too_stale_count:
+            notes.append(
                 f"updates refused as too stale (rounds.max_staleness: {self.settings.max_staleness}): "
                 f"{self.too_stale_count}"
-            ),
-            too_few_updates_note(self.aggregation, self.last_underfilled_round),
-            self.channel.status_note(),
-            self.remote_evaluation and self.remote_evaluation.status_note,
-            self.evaluations and self.evaluations.status_note,
-        )
-        return "; ".join(str(part) for part in parts if part)
+            )
+        notes.append(too_few_updates_note(self.aggregation, self.last_underfilled_round))
+        notes.append(self.channel.status_note())
+        if self.remote_evaluation:
+            notes.append(self.remote_evaluation.status_note)
+        if self.evaluations:
+            notes.append(self.evaluations.status_note)
+        return "; ".join(note for note in notes if note)
 
     def progress(self) -> int:
         return self.round_log.displayed_round
@@ -542,12 +546,9 @@ class BufferServer(ServerWithChannel):
 
         Once the round has enough updates, they wait for its new model instead.
         """
-        if (
-            not self.sampler
-            or not self._can_call
-            or self.aggregating_count
-            or len(self.buffer) + len(self.unchecked) >= self.settings.buffer
-        ):
+        if not self.sampler or not self._can_call:
+            return []
+        if self.aggregating_count or len(self.buffer) + len(self.unchecked) >= self.settings.buffer:
             return []
         return self._call_slots(
             self.sampler.draw(self._idle_slots, len(self.local_rounds.training), len(self._trainer_slots), now)
@@ -647,7 +648,8 @@ class BufferServer(ServerWithChannel):
         """Open the next round, and give its model to these slots."""
         self.round_log.open()
         self.opened_at = now
-        return [*self._invite_slots(slots), *([] if self._deadline_at is None else [SetTimer(self._deadline_at)])]
+        calls = self._invite_slots(slots)
+        return calls if self._deadline_at is None else [*calls, SetTimer(self._deadline_at)]
 
     def _drop_stale_updates(self, now: float) -> list[Command]:
         """Refuse the updates that became too stale in the buffer, before a round takes them."""
@@ -727,7 +729,8 @@ class BufferServer(ServerWithChannel):
         self.weights = weights
         self.base = ModelVersion(round_number, next_branch(previous_base.branch, update_keys))
         self.aggregating_count = 0
-        close_commands = round_log.close(record, rate=round_log.is_evaluated(round_number), weights=self._model)
+        is_evaluated = round_log.is_evaluated(round_number)
+        close_commands = round_log.close(record, rate=is_evaluated, weights=self._model)
         metric_commands = [
             *report_loss(record.numbers),
             ReportMetric("staleness_rounds", record.numbers["most_staleness"]),
@@ -735,12 +738,10 @@ class BufferServer(ServerWithChannel):
         evaluation_commands = self._start_evaluation(round_number, now)
         if round_log.is_last_round:
             self.buffer, self.unchecked = {}, {}
-            return [
-                *close_commands,
-                SaveCheckpoint(round_number),
-                *metric_commands,
-                *(evaluation_commands if round_log.awaits_evaluation(round_number) else round_log.finish(weights)),
-            ]
+            final_commands = evaluation_commands
+            if not round_log.awaits_evaluation(round_number):
+                final_commands = round_log.finish(weights)
+            return [*close_commands, SaveCheckpoint(round_number), *metric_commands, *final_commands]
         return [
             *close_commands,
             SaveCheckpoint(round_number),

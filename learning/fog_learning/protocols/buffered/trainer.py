@@ -99,9 +99,9 @@ class BufferTrainer(TrainerWithChannel):
 
     @gives_first_weights
     def step(self, event: Event, now: float) -> list[Command]:
-        evaluation_commands = (
-            self.evaluations.step(event, self.state.latest if self.state else None) if self.evaluations else []
-        )
+        evaluation_commands: list[Command] = []
+        if self.evaluations:
+            evaluation_commands = self.evaluations.step(event, self.state.latest if self.state else None)
         return [*evaluation_commands, *self._handle_event(event, now)]
 
     def _handle_event(self, event: Event, now: float) -> list[Command]:
@@ -123,7 +123,8 @@ class BufferTrainer(TrainerWithChannel):
                 # No round is left for the update, and the result must keep the state that is being evaluated.
                 return self._abandon_local_round()
             case OpCompleted((op_kind, *_)) if event.tag == self.running_tag:
-                self.running_tag, self.waiting_since = (), now
+                self.running_tag = ()
+                self.waiting_since = now
                 if op_kind == "fetched" and self.wanted_model:
                     self.channel.on_fetched(event)
                     return [self._fetch_model(self.wanted_model)]
@@ -153,8 +154,12 @@ class BufferTrainer(TrainerWithChannel):
         return {"slot": self.slot, **(self.ops or FEDAVG_OPS).numbers}
 
     def _track_server(self, peer: Peer) -> None:
-        if peer.role == SERVER and (instance := (peer.node, peer.since, peer.incarnation)) != self.server_instance:
-            self.server_instance, self.newest_call = instance, (0, 0)  # a new instance may have rolled back
+        if peer.role != SERVER:
+            return
+        instance = (peer.node, peer.since, peer.incarnation)
+        if instance != self.server_instance:
+            self.server_instance = instance
+            self.newest_call = (0, 0)  # a new instance may have rolled back
 
     def _on_call(self, call: LocalRoundCall | CodedLocalRoundCall) -> list[Command]:
         wanted_model = self.channel.receive(call)
@@ -204,10 +209,8 @@ class BufferTrainer(TrainerWithChannel):
             return self._track_op(weights_or_op)
         self.base_weights = weights_or_op
         # After several updates that did not count, a compressed channel sends its residual without training again.
-        return self._track_op(
-            self.channel.skip_training_op(self.local_round, model, self._op_tag("encoded"))
-            or self._training_op(weights_or_op)
-        )
+        skip_op = self.channel.skip_training_op(self.local_round, model, self._op_tag("encoded"))
+        return self._track_op(skip_op or self._training_op(weights_or_op))
 
     def _training_op(self, weights: Ref) -> RunOp:
         params: OpParams = {**self._op_params, "round": self.local_round, "steps": self.steps, "prox_mu": self.prox_mu}
@@ -247,18 +250,18 @@ class BufferTrainer(TrainerWithChannel):
             metrics=metrics or UNSET,
         )
         update = self.channel.prepare_update(update, event, now)
-        self.remembered_updates = [
-            each for each in (*(self.remembered_updates or ()), update) if self.channel.remembers_update(each)
-        ] or UNSET
-        self.update, self.base_weights = update, None
+        candidates = (*(self.remembered_updates or ()), update)
+        self.remembered_updates = [sent for sent in candidates if self.channel.remembers_update(sent)] or UNSET
+        self.update = update
+        self.base_weights = None
         return [*self._commit_and_checkpoint(), Send(SERVER, update, latest=True), *report_loss(self.training_metrics)]
 
     def _commit_and_checkpoint(self) -> list[Command]:
         """Commit the training, and save any state and error-feedback residual before the update is sent."""
-        was_used = bool(self.state and self.state.is_used)
+        had_state = bool(self.state and self.state.is_used)
         if self.state:
             self.state.commit()
-        if not (self.channel.has_state or was_used or (self.state and self.state.is_used)):
+        if not (self.channel.has_state or had_state or (self.state and self.state.is_used)):
             return []
         self.checkpoint_count = (self.checkpoint_count or 0) + 1
         return [SaveCheckpoint(self.checkpoint_count)]

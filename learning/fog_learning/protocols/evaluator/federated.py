@@ -105,10 +105,10 @@ class PeerEvaluations(Struct):
         awaited_tasks = (*request.awaited_peers, *request.absent_until)
         return Waiting(
             f"the {role}s' evaluations",
-            answer_count,
-            answer_count + len(awaited_tasks),
-            awaited_tasks,
-            request.started_at,
-            request.deadline_at,
-            "ends without them",
+            have=answer_count,
+            need=answer_count + len(awaited_tasks),
+            who=awaited_tasks,
+            since=request.started_at,
+            until=request.deadline_at,
+            then="ends without them",
         )

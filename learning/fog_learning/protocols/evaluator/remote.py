@@ -109,7 +109,8 @@ class RemoteEvaluation(Struct):
         After the last round the root no longer needs its timer, so this uses it for the evaluation's timeout.
         `round_log` is the root's record of its rounds, and holds the job's evaluation settings.
         """
-        in_flight, commands = self.requests[:1], list[Command]()
+        in_flight = self.requests[:1]  # the request that the evaluator has been sent, if any
+        commands = list[Command]()
         events: list[Event] = [event]
         match event:
             case Started(roster) | Restored(_, roster):
@@ -126,12 +127,12 @@ class RemoteEvaluation(Struct):
                     events.append(self._finish_request(in_flight[0], checked_metrics, failure))
         wait_s = round_log.evaluation.wait_s
         if in_flight and in_flight == self.requests[:1] and now >= self.waiting_since + wait_s:
-            events += [
-                self._finish_request(each, {}, f"no answer within {wait_s:g} s (evaluation.wait_s)")
-                for each in list(self.requests)
-            ]
-        for each in events:
-            commands += [command for command in step(each) if not self._intercept_evaluation(command)]
+            for request in list(self.requests):
+                events.append(self._finish_request(request, {}, f"no answer within {wait_s:g} s (evaluation.wait_s)"))
+        for root_event in events:
+            for command in step(root_event):
+                if not self._intercept_evaluation(command):
+                    commands.append(command)
         while len(self.requests) > MAX_OPEN_EVALUATIONS:
             if self.evaluator_is_live:  # it is working on the first request
                 droppable = self.requests[1:]
@@ -157,12 +158,12 @@ class RemoteEvaluation(Struct):
             return None
         return Waiting(
             "the evaluation",
-            0,
-            1,
-            (EVALUATOR,),
-            self.waiting_since,
-            self.waiting_since + round_log.evaluation.wait_s,
-            "ends without it",
+            have=0,
+            need=1,
+            who=(EVALUATOR,),
+            since=self.waiting_since,
+            until=self.waiting_since + round_log.evaluation.wait_s,
+            then="ends without it",
         )
 
     def _intercept_evaluation(self, command: Command) -> bool:
@@ -170,10 +171,10 @@ class RemoteEvaluation(Struct):
         if not isinstance(command, RunOp) or command.op != "evaluate":
             return False
         self.request_count += 1
+        request_id = (self.view, self.request_count)
+        round_number = int(command.tag[1])
         self.requests.append(
-            EvaluationRequest(
-                (self.view, self.request_count), int(command.tag[1]), command.refs["weights"], command.refs.get("own")
-            )
+            EvaluationRequest(request_id, round_number, command.refs["weights"], command.refs.get("own"))
         )
         return True
 

@@ -38,26 +38,32 @@ def flow_metrics_of(slot: int, metrics: Metrics) -> Metrics:
 
 
 def largest_flows(flows: Iterable[tuple[str, float]]) -> Metrics:
+    """Keep the largest of these (metric name, rows) pairs. Ties go by name."""
     return dict(sorted(flows, key=lambda flow: (-flow[1], flow[0]))[:MAX_REPORTED_FLOWS])
 
 
 def flows_by_pair(metrics: Mapping[str, float]) -> dict[tuple[int, int], float]:
     """Return the number of rows for each (sender's slot, receiver's slot) in a round's metrics."""
-    found = {}
+    rows_by_pair = {}
     for name, rows in metrics.items():
         sender, separator, receiver = name.removeprefix(FLOW_PREFIX).partition(".")
         if name.startswith(FLOW_PREFIX) and separator and sender.isdecimal() and receiver.isdecimal():
-            found[int(sender), int(receiver)] = rows
-    return found
+            rows_by_pair[int(sender), int(receiver)] = rows
+    return rows_by_pair
 
 
 def processing_price(seconds: float, node: NodeLink, prices: Prices) -> float:
     """Return the price of keeping the node busy for `seconds`. A core of unknown power counts as DEFAULT_CORE_W."""
-    return (prices.latency + prices.energy * (DEFAULT_CORE_W if node.core_w is None else node.core_w)) * seconds
+    watts = DEFAULT_CORE_W if node.core_w is None else node.core_w
+    return (prices.latency + prices.energy * watts) * seconds
 
 
 def sending_price(size_bytes: float, sender: NodeLink, receiver: NodeLink, prices: Prices) -> float:
     """Return the price of sending the bytes over both nodes' links to the broker. Unknown links get the defaults."""
-    rate = min(link.bandwidth_bytes_s or DEFAULT_BYTES_S for link in (sender, receiver))
-    joules = sum(DEFAULT_BYTE_J if link.byte_j is None else link.byte_j for link in (sender, receiver))
-    return prices.latency * size_bytes / rate + prices.energy * size_bytes * joules + prices.bytes * size_bytes / 1e6
+    bytes_per_s = min(link.bandwidth_bytes_s or DEFAULT_BYTES_S for link in (sender, receiver))
+    joules_per_byte = sum(DEFAULT_BYTE_J if link.byte_j is None else link.byte_j for link in (sender, receiver))
+    return (
+        prices.latency * size_bytes / bytes_per_s
+        + prices.energy * size_bytes * joules_per_byte
+        + prices.bytes * size_bytes / 1e6
+    )

@@ -45,17 +45,16 @@ def capacity_prices(problem: MovementProblem, plan: MovementPlan) -> CapacityPri
     network = build_network(problem, breakpoints_around(problem.free_capacity(), load, 1))
     flows = network.flows_from_plan(problem, plan)
     source_savings = -residual_distances(network, flows)[: load.size - problem.nodes].reshape(problem.arrivals.shape)
-    marginal_node_cost = residual_distances(network, flows, to_sink=True)[problem.arrivals.size : -1].reshape(
-        load.shape
-    )
+    processing_vertices = slice(problem.arrivals.size, -1)
+    marginal_node_cost = residual_distances(network, flows, to_sink=True)[processing_vertices].reshape(load.shape)
     # Extra capacity at a node is filled by the point that gains most. It comes from the node's own source, or over a
     # link with capacity left.
     best_gain = np.full(load.shape, -np.inf)
     best_gain[:-1] = source_savings
     has_spare_capacity = plan.moved < problem.transfer_capacity
     gain_by_link = np.where(has_spare_capacity, source_savings[:, problem.senders] - problem.transfer_cost, -np.inf)
-    for row, gains in enumerate(gain_by_link):
-        np.maximum.at(best_gain[row + 1], problem.receivers, gains)
+    for interval, gains in enumerate(gain_by_link):
+        np.maximum.at(best_gain[interval + 1], problem.receivers, gains)
     next_point_cost = point_cost(problem, load[..., None], load[..., None] + 1)[..., 0]
     is_full = (
         (load == problem.free_capacity())
@@ -66,13 +65,8 @@ def capacity_prices(problem: MovementProblem, plan: MovementPlan) -> CapacityPri
     is_not_binding = (
         has_spare_capacity | np.isinf(problem.transfer_cost) | (plan.moved == problem.arrivals[:, problem.senders])
     )
-    transfer = np.where(
-        is_not_binding,
-        0,
-        np.maximum(
-            0, source_savings[:, problem.senders] - problem.transfer_cost - marginal_node_cost[1:, problem.receivers]
-        ),
-    )
+    link_gain = source_savings[:, problem.senders] - problem.transfer_cost - marginal_node_cost[1:, problem.receivers]
+    transfer = np.where(is_not_binding, 0, np.maximum(0, link_gain))
     return CapacityPrices(compute, transfer)
 
 
@@ -102,7 +96,9 @@ def relax_distances(
     tails, heads, costs = tails[order], heads[order], costs[order]
     starts = np.flatnonzero(np.diff(heads, prepend=-1))
     reached = heads[starts]
-    for _ in range(MAX_PATH_ARCS if len(starts) else 0):
+    if not len(starts):
+        return distance
+    for _ in range(MAX_PATH_ARCS):
         shorter = np.minimum.reduceat(distance[tails] + costs, starts)
         is_improved = shorter < distance[reached]
         if not is_improved.any():
@@ -136,8 +132,9 @@ def lagrangian_relaxation(
     # Take the problem's transfer costs, because the network's are rounded.
     costs[network.first_move_arc : network.first_discard_arc] = problem.transfer_cost[network.moves]
     route_costs = network.capacities[: len(tails)] * np.minimum(0, costs - prices[tails] + prices[heads])
-    sources, has_carried = network.supplies > 0, problem.carried > 0
-    fixed_cost = (problem.compute_cost[0, has_carried] * problem.carried[has_carried]).sum() + (
-        network.supplies[sources] * prices[sources]
-    ).sum()
+    sources = network.supplies > 0
+    has_carried = problem.carried > 0
+    carried_cost = (problem.compute_cost[0, has_carried] * problem.carried[has_carried]).sum()
+    supply_cost = (network.supplies[sources] * prices[sources]).sum()
+    fixed_cost = carried_cost + supply_cost
     return best_loads, float(node_costs.min(axis=0).sum() + route_costs.sum() + fixed_cost)

@@ -38,24 +38,26 @@ class LostTrainers(Struct):
         """Record that the slot's trainer is lost. `update_counts` says whether its update of this round counts."""
         if not update_counts:
             self.used_portions.get(slot, {}).pop(round_number, None)
-        portions = sorted(portion for each in self.used_portions.get(slot, {}).values() for portion in each)
+        portions = sorted(
+            portion for round_portions in self.used_portions.get(slot, {}).values() for portion in round_portions
+        )
         previous = self.lost_by_slot.get(slot)
         # Owners treat portions from before `known_from` as used. It goes back to the slot's oldest remembered update,
         # because rows may have waited many rounds for the slot to be sampled.
         known_from = min(self.used_portions[slot], default=round_number) if slot in self.used_portions else 0
         self.lost_by_slot[slot] = LostTrainer(
-            previous.generation + 1 if previous else 1,
-            max(0, min(known_from, round_number - HISTORY_ROUNDS + 1)),
-            tuple(portions),
+            generation=previous.generation + 1 if previous else 1,
+            known_from_round=max(0, min(known_from, round_number - HISTORY_ROUNDS + 1)),
+            used_portions=tuple(portions),
         )
         self.lost_in_round[slot] = round_number
 
     def record_update(self, slot: int, round_number: int, portions: RowPortions) -> None:
         """Record that the slot's update, which used these portions, counts in this round."""
         recent = {
-            other: portions
-            for other, portions in self.used_portions.get(slot, {}).items()
-            if round_number - HISTORY_ROUNDS < other < round_number
+            earlier_round: earlier_portions
+            for earlier_round, earlier_portions in self.used_portions.get(slot, {}).items()
+            if round_number - HISTORY_ROUNDS < earlier_round < round_number
         }
         self.used_portions[slot] = {**recent, round_number: portions}
 
@@ -66,12 +68,10 @@ class LostTrainers(Struct):
         rows that it had sent to the lost one.
         """
         last_update_round = {slot: max(self.used_portions.get(slot, ()), default=0) for slot in slots}
-        for slot in [
-            slot for slot, lost_round in self.lost_in_round.items() if lost_round < round_number - HISTORY_ROUNDS
-        ]:
-            if any(
-                last_update_round[other] <= self.lost_in_round[slot] for other in last_update_round if other != slot
-            ):
+        long_lost = [slot for slot, since in self.lost_in_round.items() if since < round_number - HISTORY_ROUNDS]
+        for slot in long_lost:
+            other_update_rounds = (last for other, last in last_update_round.items() if other != slot)
+            if any(last <= self.lost_in_round[slot] for last in other_update_rounds):
                 continue
             del self.lost_in_round[slot]
             self.lost_by_slot[slot] = replace(self.lost_by_slot[slot], known_from_round=round_number, used_portions=())

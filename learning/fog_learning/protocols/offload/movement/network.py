@@ -107,9 +107,8 @@ class FlowNetwork:
 
     def flows_from_plan(self, problem: MovementProblem, plan: MovementPlan) -> Integers:
         """Convert a plan into the flows of all arcs."""
-        load = (plan.processed - problem.carried_over()).ravel()[
-            self.tails[self.first_process_arc :] - problem.arrivals.size
-        ]
+        arc_nodes = self.tails[self.first_process_arc :] - problem.arrivals.size
+        load = (plan.processed - problem.carried_over()).ravel()[arc_nodes]
         process = np.clip(load - self.segment_starts, 0, self.capacities[self.first_process_arc :])
         return np.concatenate(
             [
@@ -129,14 +128,15 @@ def max_processable(problem: MovementProblem) -> Integers:
     reachable_points = np.zeros_like(problem.compute_capacity)
     reachable_points[:-1] = problem.arrivals
     sent = np.minimum(problem.transfer_capacity, problem.arrivals[:, problem.senders])
-    for row, points in enumerate(sent):
-        reachable_points[row + 1] += np.bincount(problem.receivers, points, problem.nodes).astype(np.int64)
+    for interval, points in enumerate(sent):
+        reachable_points[interval + 1] += np.bincount(problem.receivers, points, problem.nodes).astype(np.int64)
     max_loads: Integers = np.minimum(reachable_points, problem.free_capacity())
     return max_loads
 
 
 def initial_breakpoints(max_loads: Integers, segments: int) -> Integers:
     """Return non-decreasing loads [T+1, n, segments+1] from 0 to `max_loads`, whose chords err about equally."""
+    # A chord of (G+1)^(-1/2) errs about equally over equal steps of (G+1)^(-1/4), so space the loads by those.
     share = np.linspace(0, 1, segments + 1) * (1 - (max_loads[..., None] + 1.0) ** -0.25)
     return np.clip(np.rint((1 - share) ** -4.0 - 1).astype(np.int64), 0, max_loads[..., None])
 
@@ -173,8 +173,10 @@ def build_network(problem: MovementProblem, breakpoints: Integers, rough: bool =
         breakpoints: Non-decreasing loads [T+1, n, K], from 0 to at most the node's free capacity.
         rough: Whether to round the costs coarsely, for speed.
     """
-    arrivals, nodes = problem.arrivals, problem.nodes
-    source_count, sink = arrivals.size, arrivals.size + problem.compute_cost.size
+    arrivals = problem.arrivals
+    nodes = problem.nodes
+    source_count = arrivals.size
+    sink = arrivals.size + problem.compute_cost.size
     discard_cost = problem.error_cost[:-1] if problem.error == "linear" else np.zeros(arrivals.shape)
     discard_cost = np.where(arrivals > 0, discard_cost, -np.inf)
     zero_load = np.zeros((*problem.compute_cost.shape, 1), dtype=np.int64)
@@ -182,21 +184,25 @@ def build_network(problem: MovementProblem, breakpoints: Integers, rough: bool =
         problem.free_capacity() > 0, point_cost(problem, zero_load, zero_load + 1)[..., 0], np.inf
     )
     # Leave out each path on which even the first, cheapest point costs as much as discarding it.
-    keeps = np.nonzero(first_point_cost[:-1] < discard_cost)
+    keep_intervals, keep_nodes = np.nonzero(first_point_cost[:-1] < discard_cost)
     move_costs = (
         np.where(problem.transfer_capacity > 0, problem.transfer_cost, np.inf) + first_point_cost[1:, problem.receivers]
     )
     moves = np.nonzero(move_costs < discard_cost[:, problem.senders])
+    move_intervals, move_links = moves
     discards = np.nonzero(np.isfinite(discard_cost))
+    discard_intervals, discard_nodes = discards
     is_worth_processing = first_point_cost < discard_cost.max()
     segments = np.nonzero((np.diff(breakpoints) > 0) & is_worth_processing[..., None])
     starts, widths = breakpoints[..., :-1][segments], np.diff(breakpoints)[segments]
     slopes = point_cost(problem, breakpoints[..., :-1], breakpoints[..., 1:])[segments]
 
-    keep_sources, move_sources, discard_sources = (
-        rows * nodes + columns for rows, columns in (keeps, (moves[0], problem.senders[moves[1]]), discards)
-    )
-    receivers, processors = (moves[0] + 1) * nodes + problem.receivers[moves[1]], segments[0] * nodes + segments[1]
+    keep_sources = keep_intervals * nodes + keep_nodes
+    move_sources = move_intervals * nodes + problem.senders[move_links]
+    discard_sources = discard_intervals * nodes + discard_nodes
+    receivers = (move_intervals + 1) * nodes + problem.receivers[move_links]
+    segment_intervals, segment_nodes, _ = segments
+    processors = segment_intervals * nodes + segment_nodes
     arrived = arrivals.ravel()
     # The (tails, heads, capacities, costs) of the keep, move, discard and process arcs.
     groups = (
@@ -228,8 +234,8 @@ def build_network(problem: MovementProblem, breakpoints: Integers, rough: bool =
         np.rint(costs / cost_unit) * cost_unit,
         cost_unit,
         supplies,
-        (moves[0], moves[1]),
-        (discards[0], discards[1]),
+        (move_intervals, move_links),
+        (discard_intervals, discard_nodes),
         starts,
     )
     return network.with_rough_costs() if rough else network

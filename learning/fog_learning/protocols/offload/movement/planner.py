@@ -82,23 +82,16 @@ class FlowPlanner(Machine):
                 # The op reports the largest flows as the metrics "partI.J", and outputs slot I's plan as "flowsI".
                 self.saved_fraction = metrics["saving"]
                 self.largest_flows = {
-                    name.removeprefix("part"): part for name, part in metrics.items() if name.startswith("part")
+                    name.removeprefix("part"): fraction for name, fraction in metrics.items() if name.startswith("part")
                 }
-                slots = {name: int(name.removeprefix("flows")) for name in sorted(refs)}
-                return [
-                    Send(
-                        self.trainers[slot].task,
-                        FlowPlan(
-                            int(round_number),
-                            refs[name],
-                            metrics["discard"],
-                            tuple(metrics[part] for part in COST_COMPONENTS),
-                        ),
-                        latest=True,
-                    )
-                    for name, slot in slots.items()
-                    if slot in self.trainers
-                ]
+                sends: list[Command] = []
+                for name in sorted(refs):
+                    slot = int(name.removeprefix("flows"))
+                    if slot in self.trainers:
+                        planned_costs = tuple(metrics[component] for component in COST_COMPONENTS)
+                        plan = FlowPlan(int(round_number), refs[name], metrics["discard"], planned_costs)
+                        sends.append(Send(self.trainers[slot].task, plan, latest=True))
+                return sends
         return []
 
     def waiting(self, now: float) -> Waiting | None:
@@ -114,10 +107,11 @@ class FlowPlanner(Machine):
         return "; ".join([f"the plan for the rows saves {self.saved_fraction:.0%} of their cost", *flows])
 
     def _flows_by_pair(self) -> list[tuple[tuple[int, int], float]]:
-        return [
-            ((int(name.partition(".")[0]), int(name.partition(".")[2])), fraction)
-            for name, fraction in self.largest_flows.items()
-        ]
+        flows = []
+        for name, fraction in self.largest_flows.items():
+            sender, _, receiver = name.partition(".")
+            flows.append(((int(sender), int(receiver)), fraction))
+        return flows
 
     def _node_name(self, slot: int) -> str:
         return self.trainers[slot].node if slot in self.trainers else f"slot {slot}"

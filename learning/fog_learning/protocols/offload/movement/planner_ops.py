@@ -108,12 +108,13 @@ def solve_row_plan(
     from fog_learning.protocols.offload.movement.problem import build_plan, movement_problem
     from fog_learning.protocols.offload.movement.theory import cheapest_uncapacitated_plan
 
-    prices, intervals = msgspec.json.decode(str(params["prices"]), type=Prices), int(params["intervals"])
+    prices = msgspec.json.decode(str(params["prices"]), type=Prices)
+    intervals = int(params["intervals"])
     rows = np.array([round(node.report.rows_per_interval) for node in nodes])
-    row_s = [max(node.report.row_s * IDLE_TIME_DECAY**node.report.rounds_since_timed, 1e-9) for node in nodes]
-    speed = 1.0 / np.array(row_s)
+    seconds_per_row = [max(node.report.row_s * IDLE_TIME_DECAY**node.report.rounds_since_timed, 1e-9) for node in nodes]
+    speed = 1.0 / np.array(seconds_per_row)
     compute_cost = np.array(
-        [processing_price(seconds, node.link, prices) for seconds, node in zip(row_s, nodes, strict=True)]
+        [processing_price(seconds, node.link, prices) for seconds, node in zip(seconds_per_row, nodes, strict=True)]
     )
     links = [
         (sender, receiver)
@@ -139,36 +140,31 @@ def solve_row_plan(
     penalised_problem = replace(
         problem, transfer_cost=problem.transfer_cost + MIN_SAVING_FRACTION * problem.compute_cost[:-1, problem.senders]
     )
-    plan = (
-        cheapest_uncapacitated_plan(penalised_problem)
-        if params["how"] == "theorem3"
-        else cheapest_plan(penalised_problem, within=1e-4)
-    )
-    plan = build_plan(problem, plan.moved, plan.discarded)
+    if params["how"] == "theorem3":
+        plan = cheapest_uncapacitated_plan(penalised_problem)
+    else:
+        plan = cheapest_plan(penalised_problem, within=1e-4)
+    plan = build_plan(problem, plan.moved, plan.discarded)  # price it without the penalty
     total_arrivals = np.maximum(problem.arrivals.sum(axis=0), 1)
-    sent_fractions = [float(part) for part in plan.moved.sum(axis=0) / total_arrivals[problem.senders]] if links else []
+    sent_fractions = []
+    if links:
+        sent_fractions = [float(fraction) for fraction in plan.moved.sum(axis=0) / total_arrivals[problem.senders]]
     costs = (plan.process_cost, plan.transfer_cost, plan.error_cost)
     metrics = {"saving": 1.0 - plan.cost / no_movement_plan.cost if no_movement_plan.cost else 0.0}
-    metrics |= {
-        part: float(cost) / max(1, int(problem.arrivals.sum()))
-        for part, cost in zip(COST_COMPONENTS, costs, strict=True)
-    }
-    return (
-        links,
-        sent_fractions,
-        [float(part) for part in plan.discarded.sum(axis=0) / total_arrivals],
-        {**metrics, "discard": float(params["discard"]) * mean_compute_cost},
-    )
+    for component, cost in zip(COST_COMPONENTS, costs, strict=True):
+        metrics[component] = float(cost) / max(1, int(problem.arrivals.sum()))
+    metrics["discard"] = float(params["discard"]) * mean_compute_cost
+    discarded_fractions = [float(fraction) for fraction in plan.discarded.sum(axis=0) / total_arrivals]
+    return links, sent_fractions, discarded_fractions, metrics
 
 
 def _candidate_links(nodes: list[RowNode], compute_cost: Array) -> list[tuple[int, int]]:
-    cheapest, links = compute_cost.argsort(kind="stable").tolist(), []
+    cheapest = compute_cost.argsort(kind="stable").tolist()
+    links = []
     for sender, node in enumerate(nodes):
         reachable_slots = node.report.reachable_slots
-        candidates = (
-            cheapest
-            if reachable_slots is UNSET
-            else [receiver for receiver in cheapest if nodes[receiver].report.slot in reachable_slots.members]
-        )
+        candidates = cheapest
+        if reachable_slots is not UNSET:
+            candidates = [receiver for receiver in cheapest if nodes[receiver].report.slot in reachable_slots.members]
         links += [(sender, receiver) for receiver in candidates[: MAX_RECEIVERS + 1] if receiver != sender]
     return links

@@ -76,7 +76,8 @@ def _solve_by_refinement(problem: MovementProblem, within: float, solver: FlowSo
     loads, _ = lagrangian_relaxation(sample, network, solver(network), max_loads)
     max_loads = max_processable(problem)
     for step in count():
-        breakpoints, rough = breakpoints_around(max_loads, loads, INITIAL_EXACT_WIDTH << step), within > 0 and step < 2
+        breakpoints = breakpoints_around(max_loads, loads, INITIAL_EXACT_WIDTH << step)
+        rough = within > 0 and step < 2
         network = build_network(problem, breakpoints, rough)
         flows = solver(network)
         plan = network.plan_from_flows(problem, flows)

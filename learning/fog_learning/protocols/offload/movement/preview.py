@@ -51,12 +51,14 @@ def preview_movement(job: JobFile, dry_run: DryRun) -> MovementPreview | None:
         ImportError: numpy is not installed.
         ConfigError: The job's way of pricing lost accuracy needs a solver, and none is installed.
     """
-    method, plan = resolve_method(job)
+    method, method_settings = resolve_method(job)
     roles = {role.name for role in method.roles if issubclass(role.machine, FlowPlanner)}
     task = next((task for task in dry_run.tasks if task.role in roles), None)
     if task is None or not dry_run.rows:
         return None
-    planner = method.build(job, plan, Peer(task.task, task.role, -1, task.node, task.site, task.tier))
+    planner = method.build(
+        job, method_settings, Peer(task.task, task.role, slot=-1, node=task.node, site=task.site, tier=task.tier)
+    )
     assert isinstance(planner, FlowPlanner)
     try:
         return _plan_preview(planner, job.privacy.share_samples, dry_run.rows)

@@ -168,10 +168,8 @@ def movement_problem(
             f"carried: points wait at node {np.flatnonzero(np.isinf(compute[0]) & (carried_points > 0))[0]}, "
             "which is away in interval 0"
         )
-    int_node_capacity, int_link_capacity = (
-        _floor_capacity(np.where(np.isinf(compute), 0, node_capacity)),
-        _floor_capacity(np.where(np.isinf(transfer), 0, link_capacity)),
-    )
+    int_node_capacity = _floor_capacity(np.where(np.isinf(compute), 0, node_capacity))
+    int_link_capacity = _floor_capacity(np.where(np.isinf(transfer), 0, link_capacity))
     if deadline:
         int_node_capacity[-1] = 0
     return MovementProblem(
@@ -195,18 +193,17 @@ def build_plan(problem: MovementProblem, moved: Integers, discarded: Integers) -
     """
     kept = problem.arrivals - discarded
     processed = np.zeros((problem.intervals + 1, problem.nodes), dtype=np.int64)
-    rows, links = np.nonzero(moved)
-    np.subtract.at(kept, (rows, problem.senders[links]), moved[rows, links])
-    np.add.at(processed, (rows + 1, problem.receivers[links]), moved[rows, links])
+    intervals, links = np.nonzero(moved)
+    np.subtract.at(kept, (intervals, problem.senders[links]), moved[intervals, links])
+    np.add.at(processed, (intervals + 1, problem.receivers[links]), moved[intervals, links])
     processed[:-1] += kept
     processed[0] += problem.carried
     process = _total_cost(problem.compute_cost, processed)
     transfer = _total_cost(problem.transfer_cost, moved)
-    error = (
-        _total_cost(problem.error_cost[:-1], discarded)
-        if problem.error == "linear"
-        else float((problem.error_cost / np.sqrt(processed + 1.0)).sum())
-    )
+    if problem.error == "linear":
+        error = _total_cost(problem.error_cost[:-1], discarded)
+    else:
+        error = float((problem.error_cost / np.sqrt(processed + 1.0)).sum())
     return MovementPlan(kept, moved, discarded, processed, process, transfer, error)
 
 

@@ -47,60 +47,57 @@ def receive_rows(backend: TensorBackend, task: str, inputs: dict[str, Any], para
     `discarded`, `rows{slot}` for each receiver, `row_bytes` and `known`. The last is the number of rows in the node's
     files, which the caller passes back in next time.
     """
-    slot, first, last = backend.slot_of(task, params), int(params["first"]), int(params["last"])
+    slot = backend.slot_of(task, params)
+    first = int(params["first"])
+    last = int(params["last"])
     arrive = backend.job.data.arrive
     if arrive is None:
         raise OpError("no rows arrive during this job: it does not set data.arrive")
     if arrive.rate == "live":  # rows really arrive, by being added to the node's files
         backend.rows.for_slot(slot).refresh()
-    rows, known_rows = backend.rows.train(slot), int(params.get("known", 0))
+    rows = backend.rows.train(slot)
+    known_rows = int(params.get("known", 0))
     if arrive.rate == "live":
-        row = np.arange(min(known_rows, len(rows)), len(rows))
-        interval = first + np.arange(len(row)) * (last + 1 - first) // max(1, len(row))
+        row_indices = np.arange(min(known_rows, len(rows)), len(rows))
+        row_intervals = first + np.arange(len(row_indices)) * (last + 1 - first) // max(1, len(row_indices))
     else:
-        row, interval = arriving_rows(len(rows), arrive, backend.job.seed, slot, first, last)
-    destinations = np.zeros(len(row), np.int64)
+        row_indices, row_intervals = arriving_rows(len(rows), arrive, backend.job.seed, slot, first, last)
+    # A destination is 0 for a row that stays, then counts the receivers from 1, and last comes discarding.
+    destinations = np.zeros(len(row_indices), np.int64)
     receivers: list[int] = []
     if "flows" in inputs:
         flows = inputs["flows"]
         receivers = flows["to"].tolist()
-        destinations = _assign_destinations(len(row), [*flows["sent"].tolist(), float(flows["discarded"])])
-        destinations[interval < first + int(params.get("stay", 0))] = 0
+        destinations = _assign_destinations(len(row_indices), [*flows["sent"].tolist(), float(flows["discarded"])])
+        destinations[row_intervals < first + int(params.get("stay", 0))] = 0
         if "reach" in params:
             reachable_slots = str(params["reach"]).split(",")
-            destinations[
-                np.isin(
-                    destinations,
-                    [
-                        destination
-                        for destination, receiver in enumerate(receivers, 1)
-                        if str(receiver) not in reachable_slots
-                    ],
-                )
-            ] = 0
+            out_of_reach = [
+                destination for destination, receiver in enumerate(receivers, 1) if str(receiver) not in reachable_slots
+            ]
+            destinations[np.isin(destinations, out_of_reach)] = 0
         if "may_move" in inputs:
-            destinations[
-                np.isin(
-                    destinations,
-                    [
-                        destination
-                        for destination, receiver in enumerate(receivers, 1)
-                        if not inputs["may_move"](slot, receiver)
-                    ],
-                )
-            ] = 0
+            without_consent = [
+                destination
+                for destination, receiver in enumerate(receivers, 1)
+                if not inputs["may_move"](slot, receiver)
+            ]
+            destinations[np.isin(destinations, without_consent)] = 0
+    stays = destinations == 0
     outputs = {
         "kept": Weights(
-            {"row": torch.from_numpy(row[destinations == 0]), "interval": torch.from_numpy(interval[destinations == 0])}
+            {"row": torch.from_numpy(row_indices[stays]), "interval": torch.from_numpy(row_intervals[stays])}
         )
     }
     for destination, receiver in enumerate(receivers, 1):
-        if (is_sent_there := destinations == destination).any():
-            transfer = outputs[f"to{receiver}"] = pack_rows(backend, slot, torch.from_numpy(row[is_sent_there]))
-            transfer["interval"] = torch.from_numpy(interval[is_sent_there])
-    kept, discarded = int((destinations == 0).sum()), int((destinations == len(receivers) + 1).sum())
+        is_sent_there = destinations == destination
+        if is_sent_there.any():
+            transfer = outputs[f"to{receiver}"] = pack_rows(backend, slot, torch.from_numpy(row_indices[is_sent_there]))
+            transfer["interval"] = torch.from_numpy(row_intervals[is_sent_there])
+    kept = int(stays.sum())
+    discarded = int((destinations == len(receivers) + 1).sum())
     sent = {f"rows{name.removeprefix('to')}": len(value["y"]) for name, value in outputs.items() if name != "kept"}
-    counts = {"arrived": len(row), "kept": kept, "discarded": discarded, **sent}
+    counts = {"arrived": len(row_indices), "kept": kept, "discarded": discarded, **sent}
     return outputs, {
         **{name: float(count) for name, count in counts.items()},
         "row_bytes": rows.unscaled_inputs(slice(1)).nbytes + 1.0,
@@ -143,36 +140,37 @@ def train_interval(backend: TensorBackend, task: str, inputs: dict[str, Any], pa
     The optimiser continues from `opt`, or starts afresh without it. The params `examples` and `loss` are the count and
     the mean loss of the round so far, and the metrics of the same names include this interval.
     """
-    slot, interval = backend.slot_of(task, params), int(params["interval"])
+    slot = backend.slot_of(task, params)
+    interval = int(params["interval"])
     kept = inputs["kept"]
     is_own_row_due = (kept["interval"] >= int(params["first"])) & (kept["interval"] <= interval)
-    parts = [backend.rows.train(slot).scaled_batch(kept["row"][is_own_row_due])]
+    own_x, own_targets = backend.rows.train(slot).scaled_batch(kept["row"][is_own_row_due])
+    parts = [(own_x, own_targets)]
     for name in sorted(name for name in inputs if name.startswith(TRANSFER_PREFIX)):
-        transfer, first_interval = inputs[name], int(params[f"since{name.removeprefix(TRANSFER_PREFIX)}"])
-        is_due = (transfer["interval"] >= first_interval) & (
-            transfer["interval"] <= min(interval - 1, int(params[f"last{name.removeprefix(TRANSFER_PREFIX)}"]))
-        )
+        transfer = inputs[name]
+        transfer_id = name.removeprefix(TRANSFER_PREFIX)
+        first_due = int(params[f"since{transfer_id}"])
+        last_due = min(interval - 1, int(params[f"last{transfer_id}"]))
+        is_due = (transfer["interval"] >= first_due) & (transfer["interval"] <= last_due)
         received_x, targets = unpack_rows(backend, transfer).scaled_batch(is_due)
-        parts.append((received_x, targets.reshape(len(targets), *parts[0][1].shape[1:])))
-    x, y = (torch.cat(each) for each in zip(*parts, strict=True))
-    previous_examples, loss = int(params.get("examples", 0)), float(params.get("loss", 0.0))
+        parts.append((received_x, targets.reshape(len(targets), *own_targets.shape[1:])))
+    x, y = (torch.cat(tensors) for tensors in zip(*parts, strict=True))
+    previous_examples = int(params.get("examples", 0))
+    loss = float(params.get("loss", 0.0))
     if not len(y):
-        return {name: inputs[name] for name in ("weights", "opt") if name in inputs}, {
-            "examples": float(previous_examples),
-            "loss": loss,
-        }
+        unchanged: dict[str, Any] = {name: inputs[name] for name in ("weights", "opt") if name in inputs}
+        return unchanged, {"examples": float(previous_examples), "loss": loss}
     order = torch.from_numpy(stream("interval", backend.job.seed, slot, interval).permutation(len(y)))
-    module, opt = backend.models.module().train(), prepare_optimizer_state(inputs.get("opt"), backend.device)
+    module = backend.models.module().train()
+    opt = prepare_optimizer_state(inputs.get("opt"), backend.device)
     backend.models.load(module, inputs["weights"])
     backend.models.seed_module_rng("interval", slot, interval)
     batches = (
-        (x[part].to(backend.device), y[part].to(backend.device)) for part in order.split(backend.job.train.batch_size)
+        (x[batch].to(backend.device), y[batch].to(backend.device))
+        for batch in order.split(backend.job.train.batch_size)
     )
-    mean_loss, examples = (
-        run_optimizer_steps(backend, module, batches, backend.job.train.lr, opt),
-        previous_examples + len(y),
-    )
-    return {"weights": backend.models.weights_of(module), "opt": opt}, {
-        "examples": float(examples),
-        "loss": (previous_examples * loss + len(y) * mean_loss) / examples,
-    }
+    mean_loss = run_optimizer_steps(backend, module, batches, backend.job.train.lr, opt)
+    examples = previous_examples + len(y)
+    outputs = {"weights": backend.models.weights_of(module), "opt": opt}
+    round_loss = (previous_examples * loss + len(y) * mean_loss) / examples
+    return outputs, {"examples": float(examples), "loss": round_loss}

@@ -214,20 +214,13 @@ class RowQueue(Struct):
             case Delivered(sender, RowTransfer() | RowsUsed() | FlowPlan() as message):
                 return self.receive_message(sender, message)
             case OpCompleted(("received", training_count), refs, metrics) if training_count == self.training_count:
-                self.arrival_rate_and_size = (
-                    metrics["arrived"]
-                    / max(self.intervals, self.round_number * self.intervals - self.last_routed_interval),
-                    metrics["row_bytes"],
-                )
+                new_intervals = max(self.intervals, self.round_number * self.intervals - self.last_routed_interval)
+                self.arrival_rate_and_size = (metrics["arrived"] / new_intervals, metrics["row_bytes"])
                 self.known_rows = metrics["known"]
                 self._record_routing_costs(metrics)
                 return self._on_rows_routed(refs, metrics, checkpoint_label)
             case OpCompleted(("interval", training_count, interval), refs, metrics, seconds) if (
-                training_count,
-                interval,
-            ) == (
-                self.training_count,
-                self.interval,
+                training_count == self.training_count and interval == self.interval
             ):
                 self.busy_s += seconds
                 self.weights, self.opt = refs["weights"], refs.get("opt")
@@ -245,9 +238,10 @@ class RowQueue(Struct):
 
     def set_roster(self, roster: Iterable[Peer]) -> list[Command]:
         """Replace the known tasks with all that are live after a start or a rollback."""
-        everyone, self.trainers = tuple(roster), {}
-        self.parent = next((peer.parent for peer in everyone if peer.slot == self.slot), self.parent)
-        return [command for peer in everyone for command in self.on_joined(peer)]
+        peers = tuple(roster)
+        self.trainers = {}
+        self.parent = next((peer.parent for peer in peers if peer.slot == self.slot), self.parent)
+        return [command for peer in peers for command in self.on_joined(peer)]
 
     def on_joined(self, peer: Peer) -> list[Command]:
         """Register a live task. A trainer is sent its unused transfers again, because a rollback may have lost them."""
@@ -266,13 +260,14 @@ class RowQueue(Struct):
 
     def _apply_lost_trainers(self, round_number: int, lost_trainers: Mapping[int, LostTrainer]) -> None:
         """Drop or take back transfers according to the lost trainers that the server announces for this round."""
-        previous_generation, self.lost_trainers = self.generation, dict(lost_trainers)
+        previous_generation = self.generation
+        self.lost_trainers = dict(lost_trainers)
         if self.generation > previous_generation:
             self._drop_portions(
                 [
-                    key
-                    for key, held in self.held_rows.items()
-                    if key[0].owner != self.slot and held.generation < self.generation
+                    (portion, receiver)
+                    for (portion, receiver), held in self.held_rows.items()
+                    if portion.owner != self.slot and held.generation < self.generation
                 ]
             )
         still_open = []
@@ -305,25 +300,22 @@ class RowQueue(Struct):
                     )
                 ]
             case RowsUsed(slot, portions, used_in_round) if self.trainers.get(slot) == sender:
-                round_by_portion = dict.fromkeys(portions, used_in_round)
+                used_portions = set(portions)
                 for index, sent in enumerate(self.sent_transfers):
-                    if sent.receiver == slot and (
-                        used := {
-                            portion: round_by_portion[portion]
-                            for portion in portions_of(sent.transfer)
-                            if portion in round_by_portion
-                        }
-                    ):
+                    if sent.receiver != slot:
+                        continue
+                    used = {
+                        portion: used_in_round for portion in portions_of(sent.transfer) if portion in used_portions
+                    }
+                    if used:
                         self.sent_transfers[index] = replace(sent, used_in_round=used | sent.used_in_round)
                 return []
             case FlowPlan(round_number, flows, discard_price, planned_costs):
                 if round_number > self.plan_round:
-                    self.plan_round, self.flows, self.discard_price, self.planned_costs = (
-                        round_number,
-                        flows,
-                        discard_price,
-                        planned_costs,
-                    )
+                    self.plan_round = round_number
+                    self.flows = flows
+                    self.discard_price = discard_price
+                    self.planned_costs = planned_costs
                 return []
         return [ReportMetric("updates", 1, "bad")]
 
@@ -337,16 +329,14 @@ class RowQueue(Struct):
         for portion, (first, last) in portions_of(transfer).items():
             key = (portion, self.slot)
             if key not in self.held_rows:
-                self.held_rows[key], self.next_intervals[key] = (
-                    HeldRows(
-                        transfer.rows,
-                        first,
-                        last,
-                        transfer.rows_per_interval,
-                        max(transfer.generation, self.generation),
-                    ),
+                self.held_rows[key] = HeldRows(
+                    transfer.rows,
                     first,
+                    last,
+                    transfer.rows_per_interval,
+                    max(transfer.generation, self.generation),
                 )
+                self.next_intervals[key] = first
             elif self.next_intervals[key] > last:
                 finished.append(portion)
         sender = self.trainers.get(owner)
@@ -356,10 +346,10 @@ class RowQueue(Struct):
         """Take back the portions of a transfer that the receiver has not used in an update that counted."""
         for portion, (first, last) in portions_of(sent.transfer).items():
             if lost_receiver is None or not lost_receiver.has_used(portion):
-                self.held_rows[portion, sent.receiver], self.next_intervals[portion, sent.receiver] = (
-                    HeldRows(sent.transfer.rows, first, last, sent.transfer.rows_per_interval),
-                    first,
+                self.held_rows[portion, sent.receiver] = HeldRows(
+                    sent.transfer.rows, first, last, sent.transfer.rows_per_interval
                 )
+                self.next_intervals[portion, sent.receiver] = first
 
     def _drop_portions(self, keys: Iterable[PortionKey]) -> None:
         for key in keys:
@@ -371,15 +361,18 @@ class RowQueue(Struct):
         self, round_number: int, weights: Ref, lost_trainers: Mapping[int, LostTrainer], tag: Tag
     ) -> list[Command]:
         """Begin the training of a round. Its last op will have this `tag`."""
-        self.training_count, self.final_op_tag = self.training_count + 1, tag
+        self.training_count += 1
+        self.final_op_tag = tag
         self._apply_lost_trainers(round_number, lost_trainers)
         self.busy_s = 0.0
-        self.round_number, self.weights, self.opt = round_number, weights, None
+        self.round_number = round_number
+        self.weights = weights
+        self.opt = None
         self.interval = (round_number - 1) * self.intervals
         self.rows_by_round |= {
-            other: replace(each, next_intervals=None)
-            for other, each in self.rows_by_round.items()
-            if other > round_number
+            later_round: replace(later_rows, next_intervals=None)
+            for later_round, later_rows in self.rows_by_round.items()
+            if later_round > round_number
         }
         if (round_rows := self.rows_by_round.get(round_number)) is not None:
             # The round is being repeated, so rewind to the rows with which it first began.
@@ -390,20 +383,14 @@ class RowQueue(Struct):
             self.rows_by_round[round_number] = replace(round_rows, next_intervals=dict(self.next_intervals))
             return [self._next_interval_op()]
         flows = {} if self.flows is None or round_number >= self.rounds else {"flows": self.flows}
-        intervals_to_keep = int(round_number - self.last_timed_round > MAX_IDLE_ROUNDS)
+        intervals_to_keep = 1 if round_number - self.last_timed_round > MAX_IDLE_ROUNDS else 0
         reach_params = {}
         if self.nearby:  # a receiver must stay in range long enough for a whole round's rows
-            sending_s = (
-                self.intervals
-                * self.arrival_rate_and_size[0]
-                * self.arrival_rate_and_size[1]
-                / (self.nearby.link.bandwidth_bytes_s or math.inf)
-            )
-            reach_params = {
-                "reach": ",".join(
-                    map(str, self._reachable_slots(self.nearby, (self.nearby.link.rtt_s or 0.0) + sending_s))
-                )
-            }
+            rows_per_interval, row_bytes = self.arrival_rate_and_size
+            link = self.nearby.link
+            sending_s = self.intervals * rows_per_interval * row_bytes / (link.bandwidth_bytes_s or math.inf)
+            reachable_slots = self._reachable_slots(self.nearby, (link.rtt_s or 0.0) + sending_s)
+            reach_params = {"reach": ",".join(map(str, reachable_slots))}
         return [
             RunOp(
                 "receive_rows",
@@ -426,7 +413,8 @@ class RowQueue(Struct):
 
     def _on_rows_routed(self, refs: dict[str, Ref], metrics: Metrics, checkpoint_label: int) -> list[Command]:
         """Take the outputs of `receive_rows`: keep the rows in "kept", and send those in "toJ" to slot J."""
-        first, last = self.last_routed_interval + 1, max(self.last_routed_interval, self.round_number * self.intervals)
+        first = self.last_routed_interval + 1
+        last = max(self.last_routed_interval, self.round_number * self.intervals)
         self.rows_by_round = {
             round_number: round_rows
             for round_number, round_rows in self.rows_by_round.items()
@@ -441,50 +429,53 @@ class RowQueue(Struct):
             slot = int(name.removeprefix("to"))
             open_rounds = [sent.transfer.round for sent in self.sent_transfers if sent.receiver == slot]
             generation = self.lost_trainers[slot].generation if slot in self.lost_trainers else 0
-            rate = metrics.get(f"rows{slot}", 0.0) / (last + 1 - first)
-            sent = SentTransfer(
-                slot,
-                RowTransfer(
-                    self.slot,
-                    self.round_number,
-                    first,
-                    last,
-                    refs[name],
-                    generation,
-                    rate,
-                    min([*open_rounds, self.round_number]),
-                ),
+            transfer = RowTransfer(
+                slot=self.slot,
+                round=self.round_number,
+                first_interval=first,
+                last_interval=last,
+                rows=refs[name],
+                generation=generation,
+                rows_per_interval=metrics.get(f"rows{slot}", 0.0) / (last + 1 - first),
+                oldest_open_round=min([*open_rounds, self.round_number]),
             )
+            sent = SentTransfer(slot, transfer)
             if slot in self.trainers:
                 self.sent_transfers.append(sent)
                 sends.append(Send(self.trainers[slot], sent.transfer))
             else:
                 self._reclaim_unused(sent, None)
-        return [*([SaveCheckpoint(checkpoint_label)] if sends else []), *sends, self._next_interval_op()]
+        if not sends:
+            return [self._next_interval_op()]
+        return [SaveCheckpoint(checkpoint_label), *sends, self._next_interval_op()]
 
     def _record_routing_costs(self, metrics: Metrics) -> None:
         """Record where the arriving rows went, and the cost of sending and discarding them."""
-        own_link, rows_sent, cost = self.links.get(self.slot, NodeLink()), 0.0, 0.0
-        flows = {int(name.removeprefix("rows")): rows for name, rows in metrics.items() if name.startswith("rows")}
-        for receiver, rows in flows.items():
+        own_link = self.links.get(self.slot, NodeLink())
+        rows_sent = 0.0
+        sending_cost = 0.0
+        rows_by_receiver = {
+            int(name.removeprefix("rows")): rows for name, rows in metrics.items() if name.startswith("rows")
+        }
+        for receiver, rows in rows_by_receiver.items():
             rows_sent += rows
-            link_pair = (
-                (self.nearby.link, self.nearby.link)
-                if self.nearby
-                else (own_link, self.links.get(receiver, NodeLink()))
-            )
-            cost += rows * sending_price(metrics["row_bytes"], *link_pair, self.prices)
-        costs = (0.0, cost, self.discard_price * metrics["discarded"])
+            if self.nearby:
+                sender_link = receiver_link = self.nearby.link
+            else:
+                sender_link, receiver_link = own_link, self.links.get(receiver, NodeLink())
+            sending_cost += rows * sending_price(metrics["row_bytes"], sender_link, receiver_link, self.prices)
+        # In the order of COST_COMPONENTS. The cost of processing is filled in by `finish_training`.
+        costs = (0.0, sending_cost, self.discard_price * metrics["discarded"])
         planned_costs = self.planned_costs if self.round_number < self.rounds else ()
         self.cost_metrics = {
             "rows_sent": rows_sent,
             "rows_discarded": metrics["discarded"],
-            **{MEASURED_COST_PREFIX + component: each for component, each in zip(COST_COMPONENTS, costs, strict=True)},
+            **{MEASURED_COST_PREFIX + component: cost for component, cost in zip(COST_COMPONENTS, costs, strict=True)},
             **{
-                PLANNED_COST_PREFIX + component: each * metrics["arrived"]
-                for component, each in zip(COST_COMPONENTS, planned_costs, strict=False)
+                PLANNED_COST_PREFIX + component: cost * metrics["arrived"]
+                for component, cost in zip(COST_COMPONENTS, planned_costs, strict=False)
             },
-            **{f"{FLOW_PREFIX}{receiver}": rows for receiver, rows in flows.items()},
+            **{f"{FLOW_PREFIX}{receiver}": rows for receiver, rows in rows_by_receiver.items()},
         }
 
     def _next_interval_op(self, metrics: Metrics | None = None) -> RunOp:
@@ -494,10 +485,8 @@ class RowQueue(Struct):
         """
         assert self.weights is not None
         self.interval += 1
-        is_first_interval, is_last_interval = (
-            self.interval == (self.round_number - 1) * self.intervals + 1,
-            self.interval == self.round_number * self.intervals,
-        )
+        is_first_interval = self.interval == (self.round_number - 1) * self.intervals + 1
+        is_last_interval = self.interval == self.round_number * self.intervals
         first = self.rows_by_round[self.round_number].first_interval if is_first_interval else self.interval
         due_portions = {
             key: self.next_intervals[key]
@@ -505,6 +494,7 @@ class RowQueue(Struct):
             if self.next_intervals[key] <= min(held.last_interval, self.interval - 1)
         }
         refs = {"weights": self.weights, "kept": self.rows_by_round[self.round_number].kept_rows}
+        # An estimate of the number of rows in this op, from the mean rates.
         rows = self.rows_by_round[self.round_number].rows_per_interval * (self.interval + 1 - first)
         rows += sum(
             self.held_rows[key].rows_per_interval
@@ -521,11 +511,9 @@ class RowQueue(Struct):
         for key, first_due in due_portions.items():
             portion, receiver = key
             name = f"{portion.owner}.{portion.round}.{portion.part_index}.{receiver}"
-            refs[f"from{name}"], params[f"since{name}"], params[f"last{name}"] = (
-                self.held_rows[key].rows,
-                first_due,
-                self.held_rows[key].last_interval,
-            )
+            refs[f"from{name}"] = self.held_rows[key].rows
+            params[f"since{name}"] = first_due
+            params[f"last{name}"] = self.held_rows[key].last_interval
             self.next_intervals[key] = self.interval
         if self.opt is not None:
             refs["opt"] = self.opt
@@ -546,15 +534,16 @@ class RowQueue(Struct):
         )
         previous_round_end = (self.round_number - 1) * self.intervals
         used = sorted(
-            key[0]
-            for key, held in self.held_rows.items()
-            if key[0].owner != self.slot and self.next_intervals[key] > max(held.last_interval, previous_round_end)
+            portion
+            for (portion, receiver), held in self.held_rows.items()
+            if portion.owner != self.slot
+            and self.next_intervals[portion, receiver] > max(held.last_interval, previous_round_end)
         )
         expired_interval = (self.round_number - MAX_SPOOLED_PER_TYPE) * self.intervals
         still_open = {
-            key
-            for key, held in self.held_rows.items()
-            if key[0].owner != self.slot and key[0].round >= self.oldest_open_rounds[key[0].owner]
+            (portion, receiver)
+            for portion, receiver in self.held_rows
+            if portion.owner != self.slot and portion.round >= self.oldest_open_rounds[portion.owner]
         }
         self._drop_portions(
             [
@@ -579,34 +568,31 @@ class RowQueue(Struct):
         if examples:
             row_s = self.busy_s / examples
             is_recent = self.last_timed_round > 0 and self.round_number - self.last_timed_round <= 1
-            self.row_s, self.last_timed_round = (self.row_s + row_s) / 2 if is_recent else row_s, self.round_number
+            self.row_s = (self.row_s + row_s) / 2 if is_recent else row_s
+            self.last_timed_round = self.round_number
         # The round of the previous training, which is not the last round if this trainer has skipped some.
         previous_round = min(
             self.round_number - 1, (self.rows_by_round[self.round_number].first_interval - 1) // self.intervals
         )
-        if (
-            not (self.planner and self.row_s)
-            or self.round_number // self.report_every == previous_round // self.report_every
-            or self.round_number >= self.rounds
-        ):
+        if not (self.planner and self.row_s):
             return []
-        arrived, row_bytes = self.arrival_rate_and_size
+        is_report_due = self.round_number // self.report_every != previous_round // self.report_every
+        if not is_report_due or self.round_number >= self.rounds:
+            return []
+        rows_per_interval, row_bytes = self.arrival_rate_and_size
         report = RowReport(
             self.slot,
             self.round_number,
-            arrived,
+            rows_per_interval,
             self.row_s,
             row_bytes,
             max(0, self.round_number - self.last_timed_round),
         )
         if self.nearby:
-            report = replace(
-                report,
-                reachable_slots=self._reachable_slots(
-                    self.nearby, max(0.0, self.nearby.at - (self.reported_at or 0.0))
-                ),
-                link=self.nearby.link,
-            )
+            # The next plan is expected to hold for as long as it has been since the last report.
+            plan_lifetime_s = max(0.0, self.nearby.at - (self.reported_at or 0.0))
+            reachable_slots = self._reachable_slots(self.nearby, plan_lifetime_s)
+            report = replace(report, reachable_slots=reachable_slots, link=self.nearby.link)
             self.reported_at = self.nearby.at
         return [Send(self.planner, report, latest=True)]
 

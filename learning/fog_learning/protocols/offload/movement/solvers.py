@@ -56,11 +56,9 @@ def solve_with_ortools(network: FlowNetwork) -> Integers:
     potentials[np.isinf(potentials)] = 0
     reduced_costs = network.costs + potentials[network.tails] - potentials[network.heads]
     tied = np.abs(reduced_costs) <= TIE_MARGIN_UNITS * rough.cost_unit
-    tied_network, node_count, fixed_arcs = (
-        network.subnetwork(tied),
-        len(potentials),
-        np.flatnonzero(~tied & (flows > 0)),
-    )
+    tied_network = network.subnetwork(tied)
+    node_count = len(potentials)
+    fixed_arcs = np.flatnonzero(~tied & (flows > 0))
     outflow, inflow = (
         np.bincount(ends[fixed_arcs], flows[fixed_arcs], node_count).astype(np.int64)
         for ends in (network.tails, network.heads)
@@ -96,7 +94,8 @@ def solve_with_highs(network: FlowNetwork) -> Integers:
     from scipy.sparse import csr_array
 
     arcs = np.arange(len(network.tails))
-    ends, ones = np.concatenate([network.tails, network.heads]), np.ones(len(arcs))
+    ends = np.concatenate([network.tails, network.heads])
+    ones = np.ones(len(arcs))
     balance = csr_array(
         (np.concatenate([ones, -ones]), (ends, np.concatenate([arcs, arcs]))), shape=(len(network.supplies), len(arcs))
     )
@@ -111,7 +110,7 @@ def solve_with_highs(network: FlowNetwork) -> Integers:
         method="highs-ds",
         options=options,
     )
-    if solution.status == 2:
+    if solution.status == 2:  # infeasible
         raise _infeasible_error(network)
     if solution.x is None:
         raise OpError(f"HiGHS: {solution.message}")

@@ -135,7 +135,9 @@ class RowKeeper(Machine):
             if now < self.deadline_at:
                 return []
             self.timeout_s *= 2
-        self.set_number, self.included_slots, self.deadline_at = self.set_number + 1, slots, None
+        self.set_number += 1
+        self.included_slots = slots
+        self.deadline_at = None
         return self._share_rows_op(self.trainers)
 
     def _share_rows_op(self, receivers: Iterable[int]) -> list[Command]:
