@@ -1,10 +1,15 @@
-"""Training one segment of a cut model: its forward and backward pass, its optimiser step, and its activations.
+"""Training one segment of a model in split learning: forward and backward pass, optimiser step, and activations.
 
-The backward pass has two halves, which share no work. The previous segment waits only for the gradient of the input,
-so the gradient of the weights can be computed while that one travels. A custom module is not taken apart, and its
-first half does everything.
+A model is a sequence of blocks (top-level layers). Split learning cuts it into segments that run on different nodes,
+which exchange activations and their gradients at each cut. The functions here are shared by the split-learning methods.
+`backend` gives them the job's settings, model and device.
 
-In shapes, B is the batch size and Z the shape of an example at the cut.
+The backward pass has two halves, which share no work. The previous segment waits only for the gradient of the input, so
+the gradient of the weights can be computed while that one travels. A custom module (a user's own code, which has a
+`spec.factory`) is not taken apart into layers, and its first half does everything.
+
+In shapes, B is the batch size and Z the shape of an example at the cut. In gradients, l is the loss, w the weights and
+z the segment's input.
 """
 
 from __future__ import annotations
@@ -38,7 +43,7 @@ class ForwardGraph:
     layers: list[tuple[Tensor, dict[str, Tensor]]] = field(default_factory=list)
     """The (output, parameters) of each layer with weights. It is empty for a custom module."""
     inputs_by_slot: dict[int, Tensor] = field(default_factory=dict)
-    """The inputs (B, Z) whose gradients are sent back, by slot."""
+    """The inputs (B, Z) whose gradients are sent back, by slot (the number of the data-holding node that sent them)."""
 
 
 @dataclass(slots=True)
@@ -65,7 +70,7 @@ def forward(backend: TensorBackend, module: nn.Module, parameters: dict[str, Ten
     if backend.models.spec.factory:
         return ForwardGraph(functional_call(module, parameters, (value,)), parameters)
     outputs = []
-    # with the channels last, torch 2.13 crashes in a GroupNorm's backward pass that is asked for the weights alone
+    # In channels-last format, torch 2.13 crashes in a GroupNorm's backward pass that is asked for the weights alone.
     allow_channels_last = not any(isinstance(layer, nn.GroupNorm) for layer, _ in layers_of(module))
     for layer, names in layers_of(module):
         layer_parameters = {local_name: parameters[name] for local_name, name in names.items() if name in parameters}
@@ -108,7 +113,7 @@ def backward(
     else:
         gradients = _compute_gradients(output, [*inputs, *graph.parameters.values()], gradient)
         weight_gradients = WeightGradients(_name_gradients(graph.parameters, gradients[input_count:]))
-    graph.layers = []  # the host may hold a used graph until the next step
+    graph.layers = []  # free the layers now, because the worker may hold a used graph until the next step
     return dict(zip(graph.inputs_by_slot, gradients[:input_count], strict=True)), weight_gradients
 
 
@@ -176,7 +181,11 @@ def _compute_gradients(
 
 
 def _name_gradients(parameters: dict[str, Tensor], gradients: Sequence[Tensor]) -> Weights:
-    """Name the gradients, and make them contiguous like restored optimiser state, so that steps round alike."""
+    """Return the gradients by parameter name.
+
+    They are made contiguous, as optimiser state from a checkpoint is, so that a step has the same rounding errors
+    before and after a restore.
+    """
     return Weights({name: gradient.cpu().contiguous() for name, gradient in zip(parameters, gradients, strict=True)})
 
 
@@ -188,7 +197,7 @@ def pack_activations(name: str, values: Tensor, wire: CutCodec) -> dict[str, Ten
     """Encode `values` (B, Z) with the codec `wire`, as the tensors to send.
 
     With float32, they are sent as `name`. With float16 and int8, the receiver multiplies `name` by `name.scale` (B,).
-    With any other codec, the rows are in `name.coded` (B, bytes of a row), and an empty `name` (0, Z) gives their
+    With any other codec, the B rows are in `name.coded` (B, bytes of a row), and an empty `name` (0, Z) gives their
     shape.
     """
     values = values.detach()
@@ -244,8 +253,8 @@ def _decode_activations(coded: Tensor, shape: tuple[int, ...], wire: CutCodec) -
 def _ensure_aligned(tensor: Tensor) -> Tensor:
     """Return the tensor, or a copy of it, at an address that is a multiple of 64 bytes, as torch's own tensors are.
 
-    Received and restored tensors can lie anywhere, and MKL then sums in another order. With the copy, a task that has
-    moved continues with the same losses.
+    Received and restored tensors can lie anywhere, and MKL then sums in another order. With the copy, training that has
+    moved to another worker continues with the same losses.
     """
     return tensor if tensor.data_ptr() % 64 == 0 else tensor.clone()
 
@@ -275,19 +284,18 @@ def trained_parameters(backend: TensorBackend, module: nn.Module) -> dict[str, T
 
 
 def load_untrained_tensors(backend: TensorBackend, module: nn.Module | None) -> None:
-    """Put the first values into buffers and frozen parameters, which a file of weights may have brought."""
+    """Copy the model's initial values, which may be pretrained, into the module's buffers and frozen parameters."""
     names = backend.models.untrained
     for name, tensor in (*module.named_parameters(), *module.named_buffers()) if module is not None and names else ():
-        if (
-            name in names and tensor.shape == backend.models.initial_weights()[name].shape
-        ):  # a source's blocks may be made for other examples
+        # Shapes can differ if a node's blocks were built for inputs of another shape than the job's model.
+        if name in names and tensor.shape == backend.models.initial_weights()[name].shape:
             tensor.data.copy_(backend.models.initial_weights()[name])
 
 
 def evaluation_segment(backend: TensorBackend, first: int, last: int | None) -> nn.Module:
     """Return the blocks from `first` up to but excluding `last`, for `forward_in_eval_mode`.
 
-    A custom module is cut again for this, because its parts keep the mode in which they were cut.
+    A custom module is cut again for this, because its segments keep the mode (train or eval) in which they were cut.
     """
     if not backend.models.spec.factory:
         return backend.models.module(first, last)
@@ -311,8 +319,8 @@ def apply_optimiser_step(
 ) -> tuple[Weights, Weights]:
     """Take one optimiser step in place, and return the weights and the optimiser state.
 
-    If `opt` is None, the optimiser starts fresh. Pass `count_step=False` if the same step continues on other weights
-    with this state.
+    If `opt`, the optimiser state, is None, the optimiser starts fresh. Pass `count_step=False` if the same step
+    continues on other weights with this state. Read-only weights are copied first (`Weights.own`).
     """
     weights, opt, train = weights.own(), prepare_optimizer_state(opt), backend.job.train
     optimizer_step(

@@ -1,7 +1,8 @@
-"""Federated evaluation in a tree.
+"""Federated evaluation in hierarchical federated learning, where the nodes form a tree of clusters.
 
-Each head adds up its members' evaluations, so the root gets the same metrics as if every trainer reported to it
-directly.
+Each trainer evaluates the model on the held-out examples of its slot (its numbered part of the data). Each head (the
+leader of a cluster) adds up its members' evaluations, so the root of the tree gets the same metrics as if every trainer
+reported to it directly. The primary metric, which is the job's most important one, is also kept for each slot.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from fog_learning.core.noisy_accuracy import is_noisy
 from fog_learning.core.source_contributions import MAX_REPORTED_SLOTS
 
 EvaluationMode = Literal["first", "only"]
-"""How a call asks for an evaluation of its weights.
+"""How a call (the message with which a head opens a round) asks for an evaluation of the weights that it brings.
 
 With `first`, the trainers evaluate them and then train. With `only`, they are the job's result, and nobody trains.
 """
@@ -38,11 +39,12 @@ class EvaluationSums(Struct, frozen=True, omit_defaults=True):
     """The evaluation of one model on the held-out rows of one trainer, or of all trainers below a head."""
 
     subtotals: Annotated[tuple[Metrics, ...], Meta(max_length=MAX_FLEET_ITEMS)] = field(default=(), name="parts")
-    """The subtotals of `core.evaluation_sums`. There are several only if the nodes report different metrics."""
+    """The pooled metrics and example count of each group of nodes that report the same metrics. Usually there is one.
+    """
     metric_by_slot: Annotated[dict[SlotNumber, AnyFloat], Meta(max_length=MAX_REPORTED_SLOTS)] = field(
         default={}, name="own"
     )
-    """The primary metric of each of the first slots on its own rows. Only a head fills this in."""
+    """The primary metric of the lowest-numbered slots, each on its own rows. Only a head fills this in."""
     metric_name: ShortStr = field(default="", name="metric")
     """The name of the primary metric, in a job that chooses its metrics."""
 
@@ -50,7 +52,10 @@ class EvaluationSums(Struct, frozen=True, omit_defaults=True):
     def add_up(
         cls, answers: Iterable[tuple[Slots, EvaluationSums | UnsetType]], job_metrics: JobMetrics | UnsetType
     ) -> EvaluationSums:
-        """Add up the evaluations of a cluster's members, each given with the slots that its sender covers."""
+        """Add up the evaluations of a cluster's members, each given with the slots that its sender covers.
+
+        `job_metrics` is the job's choice of metrics, or UNSET if it uses the default ones.
+        """
         sums = [evaluation._sanitised(slots, job_metrics) for slots, evaluation in answers if evaluation is not UNSET]
         metric_name = (
             ""
@@ -83,6 +88,7 @@ class EvaluationSums(Struct, frozen=True, omit_defaults=True):
                 },
                 self.metric_name,
             )
+        # Under differential privacy, a node reports only a noisy accuracy.
         if job_metrics is UNSET or is_noisy(parts[0]):
             metric_name, value = "", primary_metric_value(parts[0])
         else:

@@ -1,9 +1,12 @@
 """The graphs, Metropolis weights and convergence rates of average consensus.
 
+In average consensus, nodes compute the mean of their models by exchanging values only with their neighbours in a graph.
+
 See Xiao and Boyd 2004, and Hosseinalipour et al. 2020, section IV. Each of n nodes holds a value x_i. In each
 iteration, x_i <- x_i + sum_j W_ij (x_j - x_i) over the neighbours j. If W is symmetric and its rows sum to 1, the sum
 of all x_i is preserved and every x_i approaches the mean. For a weighted mean, the nodes mix both parts of the pair
-(y_i, m_i) = (n_i w_i, n_i), and node i's estimate is y_i / m_i.
+(y_i, m_i) = (n_i w_i, n_i), where w_i is node i's model and n_i its number of examples. m_i is called its mass, and its
+estimate of the mean is y_i / m_i.
 
 This module only does arithmetic on node indices. `consensus_member.py` exchanges the values.
 """
@@ -105,8 +108,8 @@ def make_graph(
 def multi_site_graph(sites: Sequence[str], make_site_graph: Callable[[int], Graph]) -> Graph:
     """Return a graph with `make_site_graph(node_count)` inside each site, and one link between adjacent sites.
 
-    `sites` names the site of each node. The sites form a ring in the order of their names. Links inside a site are
-    cheap, whereas a link between sites crosses the uplinks of both.
+    `sites` names the site (the local network) of each node. The sites form a ring in the order of their names. Links
+    inside a site are cheap, whereas a link between sites crosses the uplinks of both.
     """
     members = {site: [node for node, node_site in enumerate(sites) if node_site == site] for site in sorted(set(sites))}
     edges: set[tuple[int, int]] = set()
@@ -125,8 +128,8 @@ def contact_graph(
 ) -> Graph:
     """Return the graph of mobile nodes, which may have several components.
 
-    A link exists only if both ends report the contact. A link that would end before the exchange does is used only if
-    no longer-lived links connect its ends.
+    A link exists only if both ends report a contact, which means that they are in range of each other. A link that
+    would end before the exchange of models does is used only if no longer-lived links connect its ends.
 
     Args:
         names: The nodes, in the order of their indices.
@@ -197,7 +200,7 @@ def remove_edges(graph: Graph, broken_edges: set[tuple[int, int]]) -> Graph:
     return graph_from_edges(len(graph), edges_of(linked) - broken_edges)
 
 
-# -- weights and their speed ---------------------------------------------------------------
+# -- mixing weights and their rate of convergence ------------------------------------------
 
 
 def metropolis_weights(graph: Graph, masses: Sequence[float] = ()) -> MixingWeights:

@@ -1,11 +1,18 @@
-"""The head of a cluster, which calls its members to a round and averages their inputs into one model.
+"""The head (leader) of a cluster in hierarchical federated learning, which averages its members' models.
 
-`messages.py` explains calls, inputs, lineages and the modes `vertical` and `d2d`. `round_call.py` distributes the
-round's Call, `update_intake.py` checks and sums the updates, and `consensus_head.py` leads the averaging among the
-members.
+The clusters form a tree. A member is a task (one participant of the job, running on a node): either a trainer, which
+holds one slot (a numbered part of the training data), or the head of a cluster further down. The head opens a round by
+sending each member a Call with the starting weights, which one member may relay to the others in its site (local
+network). Each member answers with its *input*: its trained weights, or the mean of its own cluster. In `vertical` mode
+the head receives the inputs and averages them. In `d2d` (device-to-device) mode the members run an average consensus
+among themselves, and the head fetches the result. Each attempt at that consensus is an *epoch*.
 
-The head runs the ops of `strategies.commands`, and the op `join`, which assembles and checks the slices of a `d2d`
-result.
+A task that restarts or moves becomes a new *instance*. A Call's *lineage* identifies the instances of all heads from
+the root down, and grows with each restart, so that answers to an earlier instance can be ignored.
+
+The head holds only refs (references) to tensors, and computes by returning commands that run ops (named tensor
+computations). An op's tag comes back with its result. `round_call.py` distributes the Call, `update_intake.py` checks
+and sums the updates, and `consensus_head.py` leads the consensus.
 """
 
 from __future__ import annotations
@@ -75,7 +82,7 @@ class AwaitedHeads(Struct):
     absent_s: float = 30.0
     """How many seconds a round waits for a replacement."""
     deadlines: dict[str, float] = field(default_factory=dict, name="until")
-    """The job time until which each member's new instance is awaited."""
+    """The job time (seconds on the job's clock) until which each member's new instance is awaited."""
 
     def start_waiting(self, name: str, child: Child, now: float, strikes: StrikeCounter) -> None:
         if child.is_head and self.absent_s > 0.0 and not strikes.is_excluded(name):
@@ -93,8 +100,8 @@ class AwaitedHeads(Struct):
 class ClusterHead(Struct):
     """The head's side of one cluster: it runs rounds with the members and produces their average.
 
-    This is a part of a state machine, its *owner*, which is the root or an aggregator of `fog`. The owner calls
-    `open_round` and passes events in. The methods do no I/O and return commands. After each call the owner checks
+    This is a part of a state machine, its *owner*, which is the root or an inner node of the tree. The owner invokes
+    `open_round` and passes events in. The methods do no I/O and return commands. After each of them the owner checks
     `result` and `failure_reason`, one of which is set when the round has ended.
 
     Phases:
@@ -102,7 +109,7 @@ class ClusterHead(Struct):
     - `idle`: No round is open. `open_round` sends the Call and starts `gathering`.
     - `gathering`: The head collects answers until `closing_policy` closes the round. It then goes to `averaging` in
       vertical mode, and to `agreeing` in d2d mode. A round that only evaluates ends here, unless its results are
-      masked.
+      masked for secure aggregation.
     - `averaging`: An op merges the updates, or the channel collects their masked sum. This ends the round. If all
       updates are refused, or too many members drop out of the masked sum, the head returns to `gathering`.
     - `agreeing`: The members average among themselves, until all have reported that they are done. If a member or a
@@ -132,15 +139,18 @@ class ClusterHead(Struct):
     consensus: ConsensusLeader = field(name="agreement")
     closing_policy: RoundClosingPolicy = field(name="closing")
     intake: UpdateIntake
+    """Checks and sums the updates. A refused update earns its node a strike, and too many strikes exclude the node."""
     own_lineage: Lineage = field(default=(0, 0), name="born")
-    """This instance's part of a Lineage, which makes its calls and epochs newer than those of an earlier instance."""
+    """This instance's part of a lineage: the version of the job's placement that put it on its node, and the number
+    (incarnation) of its worker process. It makes its calls and epochs newer than those of an earlier instance.
+    """
     children: dict[str, Child] = field(default_factory=dict)
     """The live members, by task id."""
     phase: Literal["idle", "gathering", "averaging", "agreeing", "judging", "pulling", "joining"] = "idle"
     open_count: int = field(default=0, name="opening")
     """How many times a round has been opened. A round may be reopened while ops of the first attempt still run."""
     excluded_blocks: str = field(default="", name="without")
-    """The comma-separated names of the model blocks that this round's updates leave out."""
+    """The comma-separated names of the model blocks (top-level layers) that this round's updates leave out."""
     size_bytes: int = 0
     """The size of the weights, or 0 if it is not known yet."""
     called_members: tuple[str, ...] = field(default=(), name="called")
@@ -154,15 +164,17 @@ class ClusterHead(Struct):
     job_metrics: JobMetrics | UnsetType = field(default=UNSET, name="metrics")
     """The job's choice of metrics, if it makes one and evaluates on the trainers."""
     backoff: StragglerBackoff = field(default_factory=StragglerBackoff, name="resting")
+    """Tracks the members that keep missing rounds. While in back-off, they are called only now and then."""
     backed_off: tuple[str, ...] = field(default=(), name="left_out")
     """The members that the open round did not call because they are stragglers in back-off."""
     secure_sum: SecureServerChannel | UnsetType = field(default=UNSET, name="secure")
     """The state of secure aggregation, which `channel` wraps."""
     checkpoint_label: int | UnsetType = field(default=UNSET, name="label")
-    """With secure aggregation, the label of the checkpoint that will hold the masked sum."""
+    """With secure aggregation, the label (sequence number) of the checkpoint that will hold the masked sum."""
 
     @property
     def channel(self) -> HeadChannel | SecureHeadChannel:
+        """The object that decides how calls and updates travel: plain, compressed or masked."""
         return SecureHeadChannel(self._inner_channel, self.secure_sum) if self.secure_sum else self._inner_channel
 
     @property
@@ -176,7 +188,10 @@ class ClusterHead(Struct):
             self.checkpoint_label = label
 
     def state_for_replica(self) -> ClusterHead:
-        """Return a copy without models for a checkpoint's replica. No update of an open round has arrived by then."""
+        """Return a copy without models, for the replica of a checkpoint that another node keeps.
+
+        No update of an open round has arrived by then.
+        """
         compressed = self.intake.compressed and replace(self.intake.compressed, base=None)
         return replace(
             self, call_state=replace(self.call_state, weights=None), intake=replace(self.intake, compressed=compressed)
@@ -185,7 +200,7 @@ class ClusterHead(Struct):
     # -- members ---------------------------------------------------------------------------
 
     def set_roster(self, roster: tuple[Peer, ...], member_tasks: tuple[str, ...]) -> None:
-        """Replace the known tasks with `roster`, of which `member_tasks` are the members of this cluster."""
+        """Replace the known live tasks with `roster`, of which `member_tasks` are the members of this cluster."""
         by_name = {peer.task: peer for peer in roster}
         member_set = set(member_tasks)
         for peer in roster:
@@ -375,10 +390,14 @@ class ClusterHead(Struct):
         return self.call_state.send_call(names, self.children, self._inner_channel, self.intake.subtrees)
 
     def _call_unreached(self, missing: Iterable[str]) -> list[Command]:
+        """Send the Call to those of the `missing` members that may not have received it."""
         return self._send_call(self.call_state.unreached_members(missing, self.children))
 
     def _resend_call(self, names: Iterable[str], base: Ref | None = None) -> list[Command]:
-        """Send the Call again directly. It is not sent as `latest`, which would replace a Call that must be relayed."""
+        """Send the Call again directly, with the full model `base` if it is given.
+
+        It is not sent as `latest`, which would replace a queued Call whose weights the member must relay.
+        """
         calls = {name: replace(self.call_state.call_for(name), base=base) for name in names}
         return self._inner_channel.send_calls(calls, self.children, self.intake.subtrees, latest=False)
 
@@ -407,7 +426,7 @@ class ClusterHead(Struct):
             now: The job time.
             cohort: Which members take part.
             is_full_model: Whether `weights` holds all blocks of the model.
-            base: A full model for members that lack the other blocks.
+            base: A full model, for members that lack the blocks that `weights` leaves out.
             excluded_blocks: The comma-separated names of the blocks that the updates leave out.
             evaluate: Whether the members evaluate the weights before training, or instead of it.
         """
@@ -516,6 +535,7 @@ class ClusterHead(Struct):
         return []
 
     def _join_result(self) -> list[Command]:
+        """Assemble the fetched slices or, if the members' graph is disconnected, average its components' results."""
         self.phase = "joining"
         template = self.call_state.template
         tag = ("joined", self.call_state.round_number, self.open_count)
@@ -537,6 +557,7 @@ class ClusterHead(Struct):
         )
 
     def _receive_answer(self, sender: str, message: Ready | MemberUpdate, now: float) -> list[Command]:
+        """Count a member's answer to the Call, unless it is late, repeated or invalid."""
         call_state = self.call_state
         if sender not in self.children and self.channel.is_masked(message.slots):
             return []
@@ -557,6 +578,7 @@ class ClusterHead(Struct):
         if is_training_round and self.intake.is_outdated(message):
             return [ReportMetric("updates", 1, "late")]
         reason = self.intake.refusal_reason(sender, message, self.children, self.answers, self.missing_members())
+        # An empty reason means that the answer is held back, because another member may claim the same slots.
         if reason is not None:
             return self._refuse_update(sender, reason, now) if reason else []
         self.closing_policy.record_arrival(now)
@@ -648,7 +670,9 @@ class ClusterHead(Struct):
         return len(self.answers) >= self.closing_policy.required_updates(member_count) and self._has_usable_answers()
 
     def _record_miss(self, name: str, now: float) -> None:
-        if self.intake.lost_trainers is None:  # rows moved to a member in back-off would never be trained on
+        # A job that moves examples between nodes (and so tracks lost trainers) uses no back-off, because examples moved
+        # to a member in back-off would never be trained on.
+        if self.intake.lost_trainers is None:
             self.backoff.record_miss(name, now)
 
     def _record_attendance(self, counted_members: Collection[str], now: float) -> None:
@@ -698,13 +722,15 @@ class ClusterHead(Struct):
         ]
 
     def on_op_completed(self, event: OpCompleted) -> list[Command]:
+        """Continue after an op. `event.refs` holds its output tensors, and `event.numbers` its metrics."""
         match event.tag:
             case ("mean" | "joined", _, open_count) if open_count == self.open_count and self.phase in (
                 "averaging",
                 "joining",
             ):
                 self.size_bytes = int(event.numbers.get("bytes", self.size_bytes))
-                if event.numbers.get("median"):  # too few updates for the rule, so the op took their median
+                # With too few updates for the job's aggregation rule, the op takes their median.
+                if event.numbers.get("median"):
                     self.intake.last_underfilled_round = self.call_state.round_number
                 self._finish_round(event.refs.get("weights") or self.consensus.slices[0])
             case tag if tag == self.consensus.error_op_tag and self.phase == "judging":
@@ -714,6 +740,12 @@ class ClusterHead(Struct):
         return []
 
     def on_op_failed(self, event: OpFailed, now: float) -> list[Command]:
+        """Refuse the update that made an op fail, or fail the round if no member is at fault.
+
+        The first element of the tag says what the op did. "added" checked a member's update, and "mean" merged the
+        updates. In d2d mode, "spread" measured the consensus error, "joined" assembled the result, and "part" checked
+        the result of one connected component of the members.
+        """
         match event.tag:
             case ("added", _, open_count, str() as name) if open_count == self.open_count:
                 return self._refuse_update(name, event.why, now)
@@ -796,7 +828,10 @@ class ClusterHead(Struct):
             del self.answers[name]
 
     def _gather_again(self, dropped: dict[str, str], now: float) -> list[Command]:
-        """Gather again after too many members dropped out of the sum, and call all trainers that are not ready."""
+        """Gather again after too many members dropped out of the sum, and call all trainers that are not ready.
+
+        `dropped` maps each of those members to its error, which may be empty.
+        """
         self.phase = "gathering"
         for name in [name for name in self.answers if name in dropped or name not in self.children]:
             self._drop_masked_answer(name)
@@ -885,6 +920,7 @@ class ClusterHead(Struct):
         return "; ".join(filter(None, notes))
 
     def waiting(self) -> Waiting | None:
+        """Describe what the round is waiting for, for the job's status."""
         waiting = self.channel.waiting(
             self.is_stalled(), len(self.answers), self.empty_members, self.closing_policy.opened_at
         )

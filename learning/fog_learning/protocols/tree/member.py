@@ -1,6 +1,15 @@
-"""A member of a cluster, which relays weights, sends its input to the head, and averages with its neighbours.
+"""A member of a cluster in hierarchical federated learning: how it takes part in the rounds of its head (leader).
 
-`messages.py` explains calls, inputs, lineages and the modes `vertical` and `d2d`.
+The head opens a round with a Call that carries the starting weights, which the member may have to relay to its
+neighbours. The member answers with its *input*: its trained weights, or the mean of the cluster that it leads itself.
+In `vertical` mode it sends the input to the head. In `d2d` (device-to-device) mode the members run an average consensus
+instead, in which they exchange *shares* (their current values) with their neighbours. Each attempt at that consensus is
+an *epoch*. At its end, each member sends the head a *sketch*, a short random projection of its value from which the
+head estimates the remaining error.
+
+A Call's *lineage* identifies the running processes of all heads from the root of the tree down, and grows when one of
+them restarts. The member holds only refs (references) to tensors, and computes by returning commands that run ops
+(named tensor computations). An op's tag comes back with its result.
 """
 
 from __future__ import annotations
@@ -48,7 +57,7 @@ It is more than one, so that a hostile neighbour cannot displace the right weigh
 class ClusterMember(Struct):
     """The member's side of a cluster: it tracks the head's calls and holds the input to the latest round.
 
-    This is a part of a state machine, its *owner*, which is a trainer or an aggregator of `fog` and computes the input.
+    This is a part of a state machine, its *owner*, which is a trainer or a lower head, and computes the input.
     A round has these steps:
 
     1. A Call arrives. `relay_call` forwards its weights to neighbours, and `classify_call` tells the owner what to do.
@@ -72,7 +81,7 @@ class ClusterMember(Struct):
     consensus_settings: Consensus = field(name="consensus")
     head: str = ""
     parent_task: str = field(default="", name="above")
-    """This task's parent in the placement, which alone may instruct it. If it is empty, any task may."""
+    """The task (participant of the job) above this one in the tree, which alone may instruct it. If empty, any may."""
     call: Call | None = None
     """The newest call, whose weights this member relays."""
     pending_relays: list[RelayRequest] = field(default_factory=list, name="passes")
@@ -90,21 +99,25 @@ class ClusterMember(Struct):
     base_digest: str = field(default="", name="base")
     """The digest of the weights from which the input was computed."""
     weights: Ref | None = None
-    """The input. The fields down to `update_ids` describe it, as they do in MemberUpdate."""
+    """The input. The fields down to `update_ids` describe it, and are sent to the head with it."""
     examples: int = 0
     slots: Slots = Slots()
+    """The numbered parts of the training data, one for each trainer, that have gone into the input."""
     metrics: Metrics = field(default_factory=dict, name="numbers")
     examples_per_slot: tuple[int, ...] = field(default=(), name="counts")
     generation: int = field(default=0, name="era")
+    """In a job that moves examples between nodes, how often the head had declared this trainer lost."""
     borrowed_rows: RowPortions = field(default=(), name="used")
+    """In such a job, the examples of other nodes that this one has trained on."""
     observations: SlotObservations | UnsetType = field(default=UNSET, name="showings")
-    """The owner sets this and `update_ids` directly."""
+    """The response time and update norm of each slot below this member, for client sampling. The owner sets it."""
     update_ids: dict[str, UpdateId] | UnsetType = field(default=UNSET, name="stamps")
+    """With compression, the ids of the updates in the input, by sender. The owner sets it."""
     consensus: ConsensusState = field(default_factory=ConsensusState, name="mixing")
     sketched_iteration: tuple[Epoch, int] = field(default=((), 0), name="reported")
     """The (epoch, iteration) for which a sketch was last started."""
     stall_deadline_at: float | None = field(default=None, name="stuck_at")
-    """The job time at which silent neighbours are reported to the head."""
+    """The time on the job's clock at which silent neighbours are reported to the head."""
     timed_iteration: tuple[Epoch, int] = field(default=((), 0), name="patience")
     """The (epoch, iteration) for which `stall_deadline_at` was set."""
     evaluation: EvaluationSums | UnsetType = UNSET
@@ -112,14 +125,14 @@ class ClusterMember(Struct):
     contacts: dict[str, float] | UnsetType = UNSET
     """If this node is mobile, how many seconds each neighbour is expected to stay in range. The owner sets it."""
     tree_number: int | UnsetType = field(default=UNSET, name="tree")
-    """The number from the last TreeChanged event.
+    """The version number of the tree, from the last TreeChanged event.
 
     The root collects its round again over each new tree, so the input may then go to a second head.
     """
     previous_round: int = field(default=0, name="before")
     """The round of the previous input."""
     secure_sum: SecureClientChannel | UnsetType = field(default=UNSET, name="secure")
-    """The state of a trainer's SecureMemberChannel."""
+    """A trainer's state in secure aggregation, if the job uses that."""
 
     def on_tree_changed(self, tree_number: int, own_peers: Iterable[Peer]) -> bool:
         """Handle a TreeChanged event, and return whether the tree is a new one."""
@@ -132,7 +145,7 @@ class ClusterMember(Struct):
         return is_new_tree
 
     def update_parent(self, own_peers: Iterable[Peer]) -> None:
-        """Take this task's parent from `own_peers`, which holds this task's entry of the roster or is empty."""
+        """Take this task's parent from `own_peers`, which holds the description of this task or is empty."""
         for peer in own_peers:
             self.parent_task = peer.parent
 
@@ -259,7 +272,11 @@ class ClusterMember(Struct):
         return [Send(call.head, NoUpdate(call.round_number, call.lineage, reason, is_empty=True), latest=True)]
 
     def send_input(self, call: Call) -> list[Command]:
-        """Answer the call with the stored input. This is repeated if the head restarts or did not receive it."""
+        """Answer the call with the stored input. This is repeated if the head restarts or did not receive it.
+
+        `keep` retains the message for resending until the root has safely checkpointed that round, and `newest` limits
+        how many updates may queue up.
+        """
         assert self.weights is not None
         if call.d2d or call.evaluate == "only":
             ready = Ready(
@@ -315,6 +332,7 @@ class ClusterMember(Struct):
             case ResultRequest(epoch, slice_index, slice_count) if (
                 epoch == self.consensus.epoch and self.consensus.phase == "settled" and self.consensus.value is not None
             ):
+                # The op "settle" divides the value by its mass `m`, the total weight of the inputs mixed into it.
                 return [
                     RunOp(
                         "settle",
@@ -330,6 +348,11 @@ class ClusterMember(Struct):
         return []
 
     def on_op_completed(self, event: OpCompleted, now: float) -> list[Command]:
+        """Continue after an op of the consensus. `event.numbers` holds the metrics that it measured.
+
+        The first element of the tag says what the op did. "paired" made the first share from the input, "mixed" did one
+        iteration, "sketched" made the sketch, and "pulled" made the slice of the result that the head has asked for.
+        """
         match event.tag:
             case ("paired" | "mixed", *_):
                 return self._after_consensus_step(self.consensus.on_op_completed(event), now)
@@ -374,6 +397,7 @@ class ClusterMember(Struct):
         return [Send(self.head, ConsensusStalled(self.consensus.epoch, missing))] if missing else []
 
     def waiting(self, now: float) -> Waiting | None:
+        """Describe, for the job's status, whose shares are missing. Users know an iteration as a "turn"."""
         consensus = self.consensus
         if consensus.phase != "waiting":
             return None
@@ -388,7 +412,7 @@ class ClusterMember(Struct):
         )
 
     def _after_consensus_step(self, commands: list[Command], now: float) -> list[Command]:
-        """Set the stall timer while the consensus waits for shares, and start the sketch once it has settled."""
+        """Set the stall timer while the consensus waits for shares, and start the sketch after its last iteration."""
         consensus = self.consensus
         position = (consensus.epoch, consensus.iteration)
         if consensus.phase != "waiting":
@@ -420,7 +444,7 @@ def _relay_weights(weights: Ref, names: Iterable[str]) -> list[Command]:
 
 
 def _weights_digest(call: Call) -> str:
-    """Return the digest of the call's weights, or the name of their handle if the head is on this node."""
+    """Return the content hash of the call's weights, or their in-process name if the head is on this node."""
     if call.model:
         return str(call.model.digest)
     return call.weights.digest if isinstance(call.weights, Blob) else call.weights.name

@@ -1,14 +1,18 @@
 """The messages between the head and the members of a cluster, and the `consensus` section of a job file.
 
-The head starts a round by sending each member a `Call`. A member's *input* is what it contributes to that round: its
-trained weights, or the mean of its own cluster. The cluster averages the inputs in one of two modes:
+In `fog`, the method of hierarchical federated learning, clusters form a tree. A member of a cluster is a trainer, or
+the head (leader) of a cluster further down. The head starts a round by sending each member a `Call`. A member's *input*
+is what it contributes to that round: its trained weights, or the mean of its own cluster. The cluster averages the
+inputs in one of two modes:
 
 - In `vertical` mode, every member sends its update to the head, which averages them.
 - In `d2d` (device-to-device) mode, the members report that they are ready and average among themselves
-  (`consensus_member.py`). The head then fetches the result from one of them, or a different slice of it from each.
+  by average consensus. Each attempt at it, with fixed members and links, is an *epoch*. The head then fetches the
+  result from one of them, or a different slice of it from each.
 
-In both modes the head knows which slots (numbered shares of the training data) are in the result, and counts each once.
-In `fog`, the roles `server` and `aggregator` are heads, and `trainer` and `aggregator` are members.
+In both modes the head knows which slots (the trainers' numbered parts of the data) are in the result, and counts each
+once. A `Ref` is a reference to tensors, which travel beside the message. Tags and `name=` arguments are the names on
+the wire. An `ExpiringMessage` may be dropped from the sender's queue once there are newer ones of its type.
 """
 
 from __future__ import annotations
@@ -91,6 +95,7 @@ class Consensus(Struct, frozen=True, forbid_unknown_fields=True):
     """
 
     def ineffective_keys(self) -> Iterator[IneffectiveKeys]:
+        """Yield the keys that have no effect with these settings, each with the reason."""
         if self.graph != "geometric":
             yield IneffectiveKeys(
                 "method.consensus", ("radius",), f"only graph: geometric reads it, this is {self.graph}"
@@ -116,9 +121,10 @@ CONSENSUS_BOUND: Final = "consensus_bound"
 Lineage = NonNegativeInts
 """The (view, incarnation) of every head on the path from the root to the sender of a call, as one flat tuple.
 
-A view rises when tasks are placed again, and an incarnation when a task restarts. A restarted head therefore has a
-greater lineage. It may ask again for inputs that its earlier instance received, and it ignores answers to that
-instance. A root may append a third number, which rises when it repeats a round with more clients or over a new tree.
+A view is a version number that rises when the job's tasks (its participants) are placed on nodes again. An incarnation
+rises when a task's process restarts. A restarted head therefore has a greater lineage. It may ask again for inputs that
+its earlier instance received, and it ignores answers to that instance. A root may append a third number, which rises
+when it repeats a round with more clients or over a new tree.
 """
 
 
@@ -138,7 +144,7 @@ class Call(Struct, frozen=True, tag="Call"):
     """Whether a neighbour forwards the weights to the receiver, so that this message waits for them (`Send.defer_s`).
     """
     is_full_model: bool = field(default=True, name="whole")
-    """Whether `weights` holds all blocks. Otherwise it lacks those that stay on the trainers in this round."""
+    """Whether `weights` holds all blocks (top-level layers), or lacks those that stay on the trainers in this round."""
     base: Ref | None = None
     """A full model, for a member that lacks the blocks that `weights` leaves out."""
     lost_trainers: Annotated[dict[SlotNumber, LostTrainer], Meta(max_length=MAX_FLEET_ITEMS)] = field(
@@ -151,7 +157,10 @@ class Call(Struct, frozen=True, tag="Call"):
     """With `participation.by: importance`, the factors that scale the updates of the member's slot or those below it.
     """
     model: ModelDelivery | UnsetType = UNSET
-    """The reference model that `weights` is. It is never sent, but set when a member unpacks a CodedClusterCall."""
+    """With compression, identifies the reference model (the one that all nodes rebuild) that `weights` holds.
+
+    It is never sent, but set when a member unpacks a CodedClusterCall.
+    """
     evaluate: EvaluationMode | UnsetType = UNSET
     steps: Steps | UnsetType = UNSET
     """With `local_steps: auto`, the number of optimiser steps that the root has chosen."""
@@ -224,15 +233,15 @@ class MemberUpdate(ExpiringMessage, frozen=True, tag="Update"):
     examples_per_slot: NonNegativeInts = field(default=(), name="counts")
     """The examples of each of `slots`, in order. It is set if heads run sub-rounds, which may cover different slots."""
     generation: NonNegativeInt = field(default=0, name="era")
-    """In a job that moves examples, the sender's generation, by which the head detects input from before its loss."""
+    """In a job that moves examples, how often the head had declared the sender lost. It exposes an outdated input."""
     borrowed_rows: RowPortions = field(default=(), name="used")
     """In a job that moves examples, the rows of other nodes that the sender has trained on."""
     observations: SlotObservations | UnsetType = field(default=UNSET, name="showings")
-    """What a cluster head has measured of its slots, if the sampling rule of `participation` needs measurements."""
+    """The response time and update norm of each slot below the sender, if the job samples its clients by them."""
     update_ids: Annotated[dict[ShortStr, UpdateId], Meta(max_length=MAX_FLEET_ITEMS)] | UnsetType = field(
         default=UNSET, name="stamps"
     )
-    """In a compressed cluster, the ids of the sender's update and of all updates in it, by `sender_key`.
+    """In a compressed cluster, the ids of the sender's update and of all updates in it, by slot or head.
 
     `weights` is then an encoded change of the model.
     """
@@ -267,7 +276,12 @@ class StartConsensus(Struct, frozen=True, tag="Links"):
 
 
 class ConsensusDone(Struct, frozen=True, tag="Settled"):
-    """Member -> head: the sender has done all iterations. The sketch of its value lets the head measure the error."""
+    """Member -> head: the sender has done all iterations.
+
+    Its estimate of the mean is its value divided by `mass`, the total weight of the inputs mixed into that value.
+    `sketch`, a short random projection of the value, lets the head measure the error. With `is_exact`, it is the value
+    itself.
+    """
 
     epoch: Epoch
     iteration: Round = field(name="turn")
@@ -391,7 +405,7 @@ class ClusterResult(Struct, frozen=True):
 
 
 class CodedClusterCall(Struct, frozen=True, tag="LeanCall", omit_defaults=True):
-    """Head -> member: a Call in a compressed cluster.
+    """Head -> member: a Call in a cluster that compresses its traffic.
 
     In place of weights it carries the changes that lead to the root's reference model. From an outdated call, a member
     only stores those changes.
@@ -408,7 +422,7 @@ class CodedClusterCall(Struct, frozen=True, tag="LeanCall", omit_defaults=True):
     """Whether one of the two tasks has restarted, so that the member's last catch-up request may never be answered."""
     evaluate: EvaluationMode | UnsetType = UNSET
     up_scheme: Scheme | None = field(default=None, name="up")
-    """With `up: auto`, the codec that the root has chosen for the member and all tasks below it."""
+    """With `up: auto`, the codec for updates that the root has chosen for the member and all tasks below it."""
     steps: Steps | UnsetType = UNSET
 
 
@@ -420,7 +434,10 @@ class ModelCatchUpRequest(Struct, frozen=True, tag="Lagging"):
 
 
 class ModelCatchUpReply(CatchUpMessage, frozen=True, tag="ModelWay"):
-    """Head -> member: what the member needs to reach the model of the newest call. Later calls do not cancel it."""
+    """Head -> member: what the member needs to reach the model of the newest call. Later calls do not cancel it.
+
+    If it brings a full model, its bytes are counted separately, as catch-up traffic.
+    """
 
     model: ModelDelivery
 

@@ -1,8 +1,10 @@
-"""The cost model by which `mode: auto` chooses how a cluster averages.
+"""The cost model by which a job with `mode: auto` chooses how a cluster of nodes averages its members' models.
 
-In `vertical` mode every member sends its update to the head over its uplink. In `d2d` (device-to-device) mode the
-members average among themselves, and only the result crosses the uplink. The costs follow from link rates and energy
-per byte.
+In `vertical` mode every member sends its update to the head (the cluster's leader) over its uplink. In `d2d`
+(device-to-device) mode the members average among themselves by iterations of average consensus, which users know as
+"turns", and only the result crosses the uplink. That needs all members to be in one site (local network). The costs
+follow from link rates and energy per byte. Names end in their unit: `_s` is seconds, `_j` joules, and `_bytes_s` bytes
+per second.
 """
 
 from __future__ import annotations
@@ -151,7 +153,8 @@ class ModeChooser(Struct):
     ) -> bool:
         """Whether the members should average among themselves. The explanation is stored in `reason`.
 
-        `called_count` members take part in the round, and `members` are the live ones among them.
+        `called_count` members were asked to take part in the round, and `members` are the live ones among them.
+        `size_bytes` and `relay` are as in `compare_modes`.
         """
         sites = {member.site for member in members}
         if self.mode != "vertical" and len(sites) > 1:
@@ -165,6 +168,7 @@ class ModeChooser(Struct):
             self.reason = "fewer than two members"
         else:
             graph = consensus.build_graph(called_count)
+            # With `uplink: diversity`, each member uploads a different slice of the result. Otherwise one uploads all.
             slices = called_count if consensus.uplink == "diversity" else 1
             costs = apply_known_links(self.costs, [member.link for member in members])
             choice = compare_modes(

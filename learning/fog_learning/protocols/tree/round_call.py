@@ -1,4 +1,10 @@
-"""The Call that opens a cluster's round: what it says, which members have it, and who relays its weights to whom."""
+"""The Call that opens a cluster's round: what it says, which members have it, and who relays its weights to whom.
+
+In hierarchical federated learning, the head (leader) of a cluster sends each member a Call with the round's starting
+weights. A member is a trainer, which holds one slot (a numbered part of the training data), or the head of a cluster
+further down the tree. To save uplink traffic, one member may relay the weights to the others in its site (local
+network). Members are named by the ids of their tasks, and a `Ref` is a reference to tensors.
+"""
 
 from __future__ import annotations
 
@@ -86,7 +92,8 @@ def with_random_first(names: Sequence[str], rng_seed: str) -> tuple[str, ...]:
 class CallState(Struct):
     """The head's record of its newest Call, and of how the weights reach each member.
 
-    `task_id` is the head's task. The fields that this class shares with Call mean the same.
+    `task_id` names the head. `round_number` is the cluster's round, and `root_round` the round of the tree's root that
+    it is part of.
     """
 
     task_id: str = field(name="me")
@@ -95,13 +102,15 @@ class CallState(Struct):
     round_number: int = field(default=-1, name="number")
     root_round: int = field(default=0, name="root")
     lineage: Lineage = field(default=(), name="line")
+    """Identifies the running processes of all heads from the root down to this one. It grows when one restarts."""
     weights: Ref | None = None
     is_full_model: bool = field(default=True, name="whole")
-    """Whether `weights` holds all blocks of the model."""
+    """Whether `weights` holds all blocks (top-level layers) of the model."""
     base: Ref | None = None
     """A full model for members that lack the other blocks, or None if no member can lack them."""
     cohort: Cohort = Cohort()
     d2d: bool = False
+    """Whether the members average among themselves (device to device), instead of sending the head their updates."""
     holders: tuple[str, ...] = ()
     """The members that have the Call's weights, because they have answered or the head has sent them the bytes."""
     relay_by_member: dict[str, str] = field(default={}, name="served")
@@ -114,11 +123,13 @@ class CallState(Struct):
     interrupted: tuple[str, ...] | UnsetType = UNSET
     """The members whose link broke during a round. The head sends to them directly, so that its transfer resumes."""
     lost_trainers: dict[int, LostTrainer] = field(default={}, name="lost")
+    """In a job that moves examples between nodes, the trainers that the head has declared lost, by slot."""
     defer_s: float = 30.0
     """How many seconds a neighbour has to deliver the weights before the head sends them itself."""
     evaluate: EvaluationMode | UnsetType = UNSET
+    """Whether the members evaluate the weights before training, or instead of it."""
     steps: int | UnsetType = UNSET
-    """The machine that owns the head sets this before it opens a round."""
+    """The number of local optimiser steps, if the root chooses it. It is set from outside before a round opens."""
 
     def open_round(
         self,
@@ -180,12 +191,13 @@ class CallState(Struct):
             self.holders = (*self.holders, name)
 
     def remove_holder(self, name: str) -> None:
-        """Forget what is known about a member whose instance has gone."""
+        """Forget what is known about a member whose process has gone."""
         self.holders = tuple(other for other in self.holders if other != name)
         self.relay_by_member.pop(name, None)
         self.failed_relays = tuple(pair for pair in self.failed_relays if name not in pair)
 
     def on_joined(self, name: str, was_interrupted: bool) -> None:
+        """Add a member that has joined to `interrupted`, or remove it from there."""
         others = tuple(other for other in self.interrupted or () if other != name)
         self.interrupted = ((*others, name) if was_interrupted else others) or UNSET
 
@@ -205,7 +217,7 @@ class CallState(Struct):
     def unreached_members(self, missing: Iterable[str], children: Mapping[str, Child]) -> tuple[str, ...]:
         """Return those of the `missing` members that may lack the Call, and forget the relays that are gone.
 
-        A member may lack the Call because its relay is gone, or because it joined during a consensus.
+        A member may lack the Call because its relay is gone, or because it joined while the others were averaging.
         """
         self.relay_by_member = {
             name: neighbour
@@ -223,9 +235,10 @@ class CallState(Struct):
     ) -> list[Command]:
         """Return the commands that send the Call to the members `names`. `children` are all live members.
 
-        With `downlink: direct`, each Call carries the weights. With `relay`, which needs an uncompressed channel, a
-        neighbour in the same site that has the weights forwards them. If there is none, in d2d mode the first of
-        `names` becomes the relay. In every case each member gets the Call itself from the head, and acts only on that.
+        With `downlink: direct`, each Call carries the weights, which `channel` may compress. With `relay`, which rules
+        out compression, a neighbour in the same site that has the weights forwards them. If there is none, in d2d mode
+        the first of `names` becomes the relay. In every case each member gets the Call itself from the head, and acts
+        only on that. A Call is sent as `latest`, so it replaces an older one that is still queued.
         """
         commands, direct_targets = list[Command](), list(names)
         self.relay_by_member = {

@@ -1,8 +1,10 @@
-"""The channels of a cluster with secure aggregation (ADR 66).
+"""Secure aggregation (Bonawitz et al. 2017) inside one cluster of hierarchical federated learning.
 
-Trainers answer a call only with Ready. The head then collects the sum of their masked updates, which counts as one
-input. Members that head clusters send their means as usual, through the plain or compressed channel that the secure one
-wraps.
+A channel is the object that decides how models travel between a cluster's head (leader) and its members. With the
+channels here, a trainer answers the head's Call, which opens a round, only with Ready, and keeps its update. The head
+then collects the sum of the trainers' masked updates, which counts as one input (one member's contribution) to the
+round. Members that head clusters of their own send their means as usual, through the plain or compressed channel that
+the secure one wraps. The methods do no I/O, and return commands for the caller to carry out.
 """
 
 from __future__ import annotations
@@ -54,7 +56,10 @@ class SecureHeadChannel(Struct):
         return not child.is_head
 
     def is_masked(self, slots: Slots) -> bool:
-        """Whether the answer is a trainer's. The input of a head covers at least MIN_GROUP_SIZE slots."""
+        """Whether an answer that covers these slots (numbered parts of the data) is a trainer's.
+
+        A trainer has one slot, whereas the input of a head covers at least MIN_GROUP_SIZE.
+        """
         return len(slots) <= 1
 
     def reset(self) -> None:
@@ -68,6 +73,11 @@ class SecureHeadChannel(Struct):
         ready_members: Mapping[str, MemberInput],
         now: float,
     ) -> list[Command]:
+        """Start to collect the masked sum of the members that have answered with Ready.
+
+        `instance` identifies the head's current process, and `checkpoint_label` numbers the checkpoint that will hold
+        the sum.
+        """
         return self.secure_sum.begin_attempt(
             round_number,
             instance,
@@ -86,8 +96,14 @@ class SecureHeadChannel(Struct):
     def handle(
         self, event: Event, children: Mapping[str, Child], template: Ref | None, now: float
     ) -> tuple[list[Command], SumUnmasked | AttemptAbandoned | AggregationFailed | None]:
+        """Process an event. Return the commands, and the outcome of the masked sum if it has ended.
+
+        `children` are the live members. `template` refers to a model with the shapes that the updates must have, and is
+        None in a round that only evaluates.
+        """
         match event:
-            # A trainer that has moved to another cluster may still hold key shares.
+            # Once the set of members in the sum is final, a trainer that has moved to another cluster matters too,
+            # because it may still hold shares of their secret keys.
             case Joined(peer) if peer.task in children or self.secure_sum.is_set_final:
                 commands = self.secure_sum.on_joined(peer.task)
             case Left(peer):
@@ -99,7 +115,10 @@ class SecureHeadChannel(Struct):
         return commands, self.secure_sum.take_outcome()
 
     def round_metrics(self, inputs: Iterable[MemberInput]) -> Metrics:
-        """Return the total count of clipped values. It adds up over clusters, whereas all other metrics are means."""
+        """Return how many values of the updates were clipped to the range that can be masked.
+
+        This count adds up over clusters, whereas all other metrics are means.
+        """
         clipped_counts = [each.metrics.get(CLIPPED_COUNT_METRIC, 0.0) for each in inputs]
         total = sum(count for count in clipped_counts if is_plausible(count, 0.0))
         return {CLIPPED_COUNT_METRIC: total} if total else {}
@@ -110,6 +129,11 @@ class SecureHeadChannel(Struct):
     def waiting(
         self, is_stalled: bool, answer_count: int, empty_members: tuple[str, ...], since: float
     ) -> Waiting | None:
+        """Describe what the round is waiting for, for the job's status.
+
+        `is_stalled` says that too few members have answered and nobody else will. `empty_members` have reported that
+        they have nothing to contribute.
+        """
         if is_stalled and (answer_count or empty_members):
             return Waiting(
                 f"a cluster with enough {TOO_FEW_SUBJECT}", answer_count, MIN_GROUP_SIZE, empty_members, since
@@ -130,6 +154,7 @@ class SecureMemberChannel(Struct):
         return getattr(self.inner, name)
 
     def receive(self, event: Event, member: ClusterMember, now: float) -> ReceiveResult:
+        """Handle the events of secure aggregation, drop unsafe messages, and pass everything else to `inner`."""
         match event:
             case Delivered(sender, KeyRequest() as request) if not member.accepts_from(sender, request):
                 return []
@@ -141,6 +166,9 @@ class SecureMemberChannel(Struct):
         return self.inner.receive(event, member, now) if commands is None else commands
 
     def send_input(self, call: Call, member: ClusterMember) -> list[Command]:
+        """Answer the call with Ready, and hold the update and its metrics back until the head asks for them masked."""
+        # `d2d` asks the members to average among themselves, and `model` is set in a compressed cluster. In a
+        # "vertical" cluster the head does the averaging.
         if call.d2d or call.model:
             reason = "secure aggregation needs a cluster that is vertical and not compressed"
             return [Send(call.head, NoUpdate(call.round_number, call.lineage, reason, is_empty=True), latest=True)]
@@ -154,5 +182,5 @@ class SecureMemberChannel(Struct):
         ]
 
     def metric_commands(self, metrics: Metrics) -> list[Command]:
-        """Report nothing, because the node's heartbeats would reveal its loss."""
+        """Report nothing, because the node's heartbeats would reveal its training loss."""
         return []

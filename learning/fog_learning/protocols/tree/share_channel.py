@@ -1,5 +1,9 @@
 """How neighbours exchange their values (*shares*) in a consensus: uncompressed, or compressed by CHOCO-Gossip.
 
+In an average consensus, nodes approach the mean of their models x_i by repeatedly mixing them with their neighbours'. A
+channel decides what is sent. It holds only refs (references) to tensors, and returns requests to run ops (named tensor
+computations): one that makes the node's first share (`pair`), and one for each iteration (`mix`).
+
 CHOCO-Gossip (Koloskova, Stich and Jaggi 2019) is used in the form that keeps three vectors. A node's *public copy* x̂_i
 is the sum of all changes q_i that it has sent. With the compressor C and the mixing weights W, one iteration is
 
@@ -14,8 +18,10 @@ nodes have, or at zero with an uncompressed first q.
 | public_pair | weights, before, public?            | gain, scheme, seed             | value, sent, public       |
 | public_mix  | value, sent, public, pull?, from0 … | w0 …, step, scheme, next, seed | value, sent, public, pull |
 
-`public` is x̂_i, `pull` is s_i, and `sent` is the encoded q_i. `next` is the scheme of the following iteration, and is
-empty after the last. The other names are those of the ops `pair` and `mix` in `ops/consensus.py`.
+`value` is x_i, `public` is x̂_i, `pull` is s_i, and `sent` is the encoded q_i. `from0 …` are the neighbours' q_j, and
+`w0 …` their W_ij. A `scheme` is a codec with its parameter. `next` is the scheme of the following iteration, and is
+empty after the last. x_i starts at `before` + `gain` (`weights` - `before`), from the models before and after local
+training. `?` marks an optional input.
 """
 
 from __future__ import annotations
@@ -32,7 +38,8 @@ def default_consensus_step(scheme: Scheme) -> float | None:
     """Return a consensus step size near the fastest one measured, or None if that depends on the model's shapes.
 
     The steps were measured on random vectors of 1 000 values, on a ring of 6 and a full graph of 4. With a sparse
-    codec, four times the step left the peers far apart.
+    codec, four times the step left the peers far apart. `scheme.amount` is the fraction of the values that a sparse
+    codec sends, or the number of bits of `quantize`.
     """
     match scheme.codec:
         case "topk" | "ternary":
@@ -56,7 +63,11 @@ class ShareChannel(Struct):
         """Start again with a new set of links. `common_model` is a model that all nodes have, if there is one."""
 
     def pair_op(self, refs: dict[str, Ref], tag: Tag, params: OpParams, output_handles: dict[str, Handle]) -> RunOp:
-        """Return the op that makes the first share of an epoch. The arguments are those of the op `pair`."""
+        """Return the op that makes the first share of a consensus.
+
+        `refs` are its input tensors and `params` its scalars. `tag` comes back with its result, and `output_handles`
+        are the in-process names under which its outputs are stored.
+        """
         return RunOp("pair", refs, tag, params, output_handles)
 
     def mix_op(
@@ -67,7 +78,7 @@ class ShareChannel(Struct):
         output_handles: dict[str, Handle],
         is_last_iteration: bool,
     ) -> RunOp:
-        """Return the op that mixes an iteration's shares and makes the next. The arguments are those of `mix`."""
+        """Return the op that mixes an iteration's shares and makes the next. The arguments are as in `pair_op`."""
         return RunOp("mix", refs, tag, params, output_handles)
 
     def on_op_completed(self, event: OpCompleted) -> None:

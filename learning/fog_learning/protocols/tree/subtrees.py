@@ -1,4 +1,10 @@
-"""Which slots lie below each member of a cluster, for a head whose members head clusters of their own."""
+"""Tracks which trainers lie below each member of a cluster, in hierarchical federated learning.
+
+The clusters form a tree: each has a head (its leader), and a member is either a trainer or the head of a cluster
+further down. A trainer is known by its slot, the number of its part of the training data. Heads and members are named
+by the ids of their tasks (the job's participants). A head uses this index to check that a member reports only data from
+its own subtree, and to tell each member which of its trainers were sampled.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +32,7 @@ class SubtreeIndex(Struct):
     parent_by_slot: dict[int, str] = field(default_factory=dict, name="slots")
     """The parent of each slot's trainer, or the trainer itself if it is a member of this cluster."""
     rows_by_slot: dict[int, int] = field(default_factory=dict, name="rows")
-    """The number of training rows of each slot, as its node reported before the job started."""
+    """The number of training rows (examples) of each slot, as its node reported before the job started."""
     former_members: dict[int, tuple[str, ...]] = field(default_factory=dict, name="left")
     """The members below which each slot has been earlier in this round."""
 
@@ -34,7 +40,10 @@ class SubtreeIndex(Struct):
         self.former_members = {}
 
     def add_peer(self, peer: Peer, is_member: bool) -> None:
-        """Record a live task of any cluster. `is_member` says whether it is a member of this one."""
+        """Record a live task of any cluster. `is_member` says whether it is a member of this one.
+
+        A head has no data, which a negative `peer.slot` indicates.
+        """
         if not self.has_subclusters:
             return
         if peer.slot >= 0:
@@ -58,6 +67,7 @@ class SubtreeIndex(Struct):
 
     def member_of_task(self, name: str) -> str:
         """Return the member that is this task, or that has this head below it."""
+        # Climb towards this cluster's head. The number of heads bounds the steps, even if the parents form a cycle.
         for _ in self.parent_by_head:
             parent = self.parent_by_head.get(name, self.task_id)
             if parent == self.task_id:

@@ -1,4 +1,11 @@
-"""How a cluster head checks its members' updates, and sums or keeps them until the round closes."""
+"""How the head (leader) of a cluster checks its members' updates, and sums or keeps them until the round closes.
+
+In hierarchical federated learning, a member is a trainer or the head of a cluster further down the tree. Its *input* to
+a round is a MemberUpdate, which brings weights, or a Ready, which says that they wait on its node. Either lists the
+slots (the trainers' numbered parts of the data) behind it, and no slot may count twice.
+
+This code holds only refs (references) to tensors, and returns requests to run ops (named tensor computations) on them.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +37,7 @@ DISPUTE_REASONS: Final = (FOREIGN_SLOTS_REASON, DUPLICATE_SLOT_REASON)
 class UpdateIntake(Struct):
     """Validates and accumulates the inputs to one round of a cluster.
 
-    A trainer may report only its own slot. A member that heads a cluster may report the slots that the placement has
+    A trainer may report only its own slot. A member that heads a cluster may report the slots that the tree has
     below it, or had below it earlier in this round. A refused update earns its node a strike, and too many strikes
     exclude the node from the job.
     """
@@ -52,9 +59,9 @@ class UpdateIntake(Struct):
     lost_trainers: LostTrainers | None = field(default=None, name="eras")
     """In a job that moves examples between nodes, the record of the trainers that were lost."""
     observations: dict[int, SlotObservation] | UnsetType = field(default=UNSET, name="showings")
-    """The latest measurements of each slot, if the sampling rule of `participation` needs them."""
+    """The latest response time and update norm of each slot, if the job samples its clients by them."""
     compressed: CompressedHeadChannel | UnsetType = field(default=UNSET, name="coding")
-    """The compressed part of `ClusterHead.channel`. It is a field here because checkpoints store it here."""
+    """The head's state for compressed traffic, if any. This class only holds it, because checkpoints store it here."""
 
     def open_round(self) -> None:
         self.running_sum = None
@@ -71,7 +78,7 @@ class UpdateIntake(Struct):
         answers: Mapping[str, MemberInput],
         missing: Iterable[str],
     ) -> str | None:
-        """Check a member's input against the placement and the `answers` so far.
+        """Check the input of the member `name` against the tree, the live members `children` and the `answers` so far.
 
         Returns:
             None if the input counts, or the reason if it is refused.
@@ -100,7 +107,8 @@ class UpdateIntake(Struct):
     def record_input(self, message: Ready | MemberUpdate, seconds: float) -> None:
         """Record an input that counts, which arrived `seconds` after the round opened.
 
-        The times that a cluster head reports are shifted so that its slowest slot took `seconds`.
+        The times that a cluster head reports are shifted so that its slowest slot took `seconds`. In a job that moves
+        examples, it is also recorded which of other nodes' examples (`borrowed_rows`) a trainer has used.
         """
         if self.observations is not UNSET:
             subtree_observations = {} if message.observations is UNSET else message.observations
@@ -121,7 +129,7 @@ class UpdateIntake(Struct):
         return UNSET if self.observations is UNSET else {slot: self.observations[slot] for slot in slots}
 
     def is_outdated(self, message: Ready | MemberUpdate) -> bool:
-        """Whether a trainer computed this input before the head declared it lost."""
+        """Whether a trainer computed this input before the head declared it lost, which starts a new `generation`."""
         return (
             self.lost_trainers is not None
             and len(message.slots) == 1
@@ -131,7 +139,7 @@ class UpdateIntake(Struct):
         )
 
     def record_lost_member(self, child: Child, round_number: int, input_counts: bool) -> dict[int, LostTrainer]:
-        """Record that a member was lost in this round, and return the lost trainers that calls should name.
+        """Record that a member was lost in this round, and return the lost trainers to announce to the others.
 
         `input_counts` says whether the member's input is still part of the round.
         """
@@ -150,7 +158,7 @@ class UpdateIntake(Struct):
         return None
 
     def _awaits_other_owner(self, name: str, message: Ready | MemberUpdate, missing: Iterable[str]) -> bool:
-        """Whether another member, which has one of these slots in the placement, has yet to answer."""
+        """Whether another member, which has one of these slots in the current tree, has yet to answer."""
         silent_members = set(missing) - self.disputed_inputs.keys()
         return not silent_members.isdisjoint(self.subtrees.other_owners(name, message.slots))
 
@@ -164,11 +172,22 @@ class UpdateIntake(Struct):
         tag: Tag,
         excluded_blocks: str,
     ) -> RunOp:
-        """Return the op that checks an update, and adds it to `running_sum` unless the rule keeps each model."""
+        """Return the op that checks an update, and adds it to the sum unless the aggregation rule keeps each model.
+
+        Args:
+            channel: Builds the op, which depends on whether updates are compressed.
+            name: The sender.
+            update: Its update.
+            template: A model with the tensor names and shapes that the update must have.
+            running_sum: The in-process name under which the sum is stored.
+            tag: Identifies the op when its result comes back.
+            excluded_blocks: The comma-separated names of the top-level layers that the update leaves out.
+        """
         run, model = channel.add_update_op(
             self.aggregation, name, update, self.subtrees, template, running_sum, tag, excluded_blocks
         )
-        if isinstance(self.running_sum, Blob):  # from a checkpoint within the round
+        # After a restore in the middle of a round, the sum so far is a Blob, the serialised bytes in the checkpoint.
+        if isinstance(self.running_sum, Blob):
             run = replace(run, refs={**run.refs, "sum": self.running_sum})
         if model is None:
             self.running_sum = running_sum
@@ -186,7 +205,7 @@ class UpdateIntake(Struct):
         return self.strikes.record_refusal(name, reason)
 
     def merge_op(self, channel: HeadChannel, template: Ref, tag: Tag, excluded_blocks: str) -> RunOp:
-        """Return the op that merges the round's updates into one model."""
+        """Return the op that merges the round's updates into one model. The arguments are as in `add_update_op`."""
         assert not isinstance(self.running_sum, Blob)
         return channel.merge_op(
             self.aggregation,

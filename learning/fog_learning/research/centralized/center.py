@@ -1,6 +1,9 @@
-"""The tasks of centralised training: the sources send their samples, and the center trains on them.
+"""The state machines of centralised training, the baseline in which one node trains on the samples of all others.
 
-`method.py` describes the protocol and its ops.
+Each source holds one slot (a numbered part of the training data) and uploads it, and the center trains on all slots.
+Each of them runs as a task of the job, and gets a roster that lists the live tasks. A state machine receives events and
+returns commands. It holds only refs (references) to tensors, and computes by requesting ops (named tensor
+computations), whose tag comes back with the result. `method.py` lists the ops.
 """
 
 from __future__ import annotations
@@ -62,6 +65,7 @@ class SampleSource(Machine):
                 sender, self.requester, self.waiting_since = self.requester, "", now
                 return [Send(sender, SamplesUnavailable(self.slot, reason))]
             case Delivered(sender, EvaluationRequest(request_id, _, weights)):
+                # An empty `layers` selects the whole model.
                 return [
                     RunOp(
                         "evaluate_local",
@@ -81,23 +85,26 @@ class SampleSource(Machine):
 
 
 OPT = Handle("opt")
+"""The in-process name of the optimiser state."""
 EVALUATION_TIMEOUT_S = 300.0
 """How long a federated evaluation waits for the next answer."""
 
 
 class Center(Machine):
-    """The root of a centralised job. It collects the sources' samples once, and trains on all of them.
+    """The task that collects the sources' samples once, trains on all of them, and closes the job's rounds.
 
     In the phase `starting` it makes the initial weights. `collecting` lasts until it has some samples and every live
-    source has sent its own. In `training` it runs one op for each round, and pauses for any federated evaluation. The
-    tag "rated" marks a central evaluation.
+    source has sent its own. In `training` it runs one op for each round, and pauses for any federated evaluation, which
+    the sources run. The tag "rated" marks a central evaluation, which the center runs on the test data.
 
     It saves a checkpoint, which includes the samples, before the first round and after every round. After a crash it
     asks only for the samples that it lacks.
     """
 
     plan: Plan
+    """The method's settings from the job file."""
     round_log: RoundLog = field(name="ledger")
+    """Tracks the open round and the rounds that await their evaluation, and finishes or fails the job."""
     phase: Literal["starting", "collecting", "training"] = "starting"
     weights: Ref | None = None
     opt: Ref | None = None

@@ -1,6 +1,9 @@
-"""Estimates of the traffic and resource requirements of centralised training, for placement and reports.
+"""Estimates the traffic and resource requirements of centralised training, in which one node trains on all samples.
 
-One cycle of the cost model is one optimiser step. Only the bytes of tensors are counted.
+Each source (a node with data) uploads its slot, its part of the training data, to the center, which trains. The
+coordinator uses the requirements to choose nodes, and reports show the traffic beside the measured bytes. The cost
+model describes a round as repeated cycles of phases, and here one cycle is one optimiser step. Only the bytes of
+tensors are counted. `plan` holds the method's settings from the job file, and `spec` describes the model.
 """
 
 from __future__ import annotations
@@ -39,7 +42,7 @@ def traffic_per_step(spec: ModelSpec, samples: int, steps: int, value_bytes: int
 
 
 def paper_values_per_step(spec: ModelSpec, batches: Sequence[int]) -> int:
-    """Return the values per step by the FCDDT paper's formula: sum_i B_i d, for batches of B_i samples of d values."""
+    """Return the values per step as Qian and Barzegaran 2021 count them: sum_i B_i d, for B_i samples of d values."""
     return sum(batches) * prod(spec.input_shape)
 
 
@@ -48,7 +51,8 @@ def traffic(
 ) -> TrafficEstimate | None:
     """Estimate the traffic of the recorded rounds.
 
-    Samples travel as they are stored, so the result is None if `stored_value_bytes` is not known.
+    Samples travel as they are stored, so the result is None if `stored_value_bytes`, the size of a stored input value,
+    is not known. The result has both the bytes that this implementation should send and those of the paper's formula.
     """
     if stored_value_bytes is None:
         return None
@@ -74,8 +78,9 @@ def requirements(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_exa
     """Return the requirements of the only option for running the job, with `slots` sources."""
     batch, parameters = job.train.batch_size * slots, spec.parameters
     activation_values = activation_count(spec) * batch * 2
+    # A cycle does not count the samples, which are uploaded only once.
     return (
-        Requirements(  # a cycle does not count the samples, which go up once
+        Requirements(
             title="",
             cycle=(Phase("center", TRAINING_STEP_COST * spec.flops * batch + UPDATE_FLOPS * parameters),),
             cycles=plan.round_steps,

@@ -1,8 +1,12 @@
 """Centralised training, the baseline for the other methods: the samples are uploaded once, and one node trains.
 
-The nodes with data are the sources, and the node that trains is the center. The job file must consent with `privacy:
-{share_samples: true}`, which the op `samples` checks again on the node. Every step takes each slot's batch for that
-step, as fcddt and fedavg with `local_steps: 1` do, so all three see the same rows at the same step.
+The node that trains is the center. The sources are the nodes with data, each of which holds one slot (a numbered part
+of the training data). The job file must consent with `privacy: {share_samples: true}`, which the source checks again.
+Every step takes each slot's batch for that step, as split learning (`fcddt`) and `fedavg` with `local_steps: 1` do, so
+all three see the same rows at the same step.
+
+`METHOD` describes all this to the rest of the system: the settings (`Plan`), the two roles with their state machines,
+the messages, and the ops, which are the tensor computations that those machines request by name:
 
 | op | runs on | inputs | params in  | outputs | metrics out |
 |---|---|---|---|---|---|
@@ -11,8 +15,8 @@ step, as fcddt and fedavg with `local_steps: 1` do, so all three see the same ro
 | train_union| center | weights, opt?, samples{slot} ...| round, steps | weights, opt | loss, examples |
 | evaluate | center | weights | round | | metrics, loss, examples |
 
-`?` marks an optional input, and "metrics" are those of the job's loss, such as accuracy. With federated evaluation,
-the sources keep their held-out rows and run `evaluate_local` on them.
+`?` marks an optional input, `opt` is the optimiser state, and "metrics" are those of the job's loss, such as accuracy.
+With federated evaluation, the sources keep their held-out rows and run `evaluate_local` on them.
 
 The sources are trusted: false rows or non-finite values from one of them spoil the model or end the job. Each source
 can send only for its own slot.
@@ -39,6 +43,7 @@ from fog_learning.research.centralized.messages import Plan, Samples, SamplesReq
 
 
 def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
+    """Return the state machine for the participant that `peer` describes."""
     if peer.role == "center":
         return Center(plan=plan, round_log=round_log_of(job))
     return SampleSource(slot=peer.slot)
@@ -56,6 +61,7 @@ SAMPLES_OP = op_from_function("research.centralized.ops:samples", "other", dry_r
 TRAIN_OP = op_from_function(
     "research.centralized.ops:train_union",
     "train",
+    # A training step costs three forward passes, and `workload.batch` is the FLOPs of one batch's forward pass.
     flops=lambda workload, params: 3.0 * workload.batch * workload.slots * steps_from_params(params),
     steps=steps_from_params,
 )
@@ -65,18 +71,22 @@ METHOD = Method(
     source="Qian and Barzegaran 2021 (the paper of decomposed training), section 5: CC",
     plan=Plan,
     roles=(
+        # One source runs on the node of each slot.
         Role("source", SampleSource, bound="slot", talks_to=("center",)),
+        # The center runs on any node (`free`) that is allowed to see other nodes' samples (`insight`). Its checkpoints
+        # are replicated (`stateful`), and it broadcasts to the sources (`casts_to`).
         Role("center", Center, bound="free", stateful=True, insight=True, talks_to=("source",), casts_to=("source",)),
     ),
     messages=(SamplesRequest, Samples, SamplesUnavailable, EvaluationRequest, EvaluationResult),
     ops=(SAMPLES_OP, *ops_named("init"), TRAIN_OP, *ops_named("evaluate", "evaluate_local")),
-    root="center",
+    root="center",  # the role that closes rounds
     build=build,
     sections=("data", "train", "evaluation"),
-    headline=(EVALUATION_METRICS, LOSS),
+    headline=(EVALUATION_METRICS, LOSS),  # the metrics that the job's status shows
     check=check,
     demands=requirements,
     traffic=traffic,
+    # The features that this method cannot be combined with, and the reasons. A Learner is a user's own training code.
     refuses={
         "learner": "trains on the samples of all nodes in one place, and a Learner never hands out its samples",
         **dict.fromkeys(

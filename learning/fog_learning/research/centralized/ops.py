@@ -1,4 +1,9 @@
-"""The tensor ops of centralised training: each node exports its samples, and one node trains on all of them."""
+"""The tensor ops of centralised training: each node exports its samples, and one node trains on all of them.
+
+An op is a function that a node's state machine requests by name. It maps named tensor `inputs` and scalar `params` to
+named output tensors and metrics. `backend` gives it the job's settings, model and data. A slot is one node's numbered
+part of the training data, and a row is one example.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +26,7 @@ def samples(backend: TensorBackend, task: str, inputs: dict[str, Any], params: A
     """Return the slot's training rows as they are stored. Raise Refused unless the job consents to sharing them.
 
     The output holds the inputs `x`, the targets `y` (one byte each if the classes fit), and the `shift` and `divide`
-    that scale the inputs.
+    that normalise the inputs. `target_shift` and `target_divide` do the same for targets that are scaled.
     """
     if backend.job.privacy.share_samples is not True:
         raise Refused("samples stay on this node: the job does not set `privacy: {share_samples: true}`")
@@ -45,8 +50,8 @@ def try_samples(backend: TensorBackend, slot: int) -> None:
 def train_union(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Take `steps` optimiser steps in place, each on the union of the slots' batches.
 
-    The optimiser continues from `opt`, or starts fresh without it. The op reports the mean loss, weighted by batch
-    size, and the number of examples seen.
+    The inputs samples0, samples1 … are the slots' uploads. The optimiser continues from its state `opt`, or starts
+    fresh without it. The op reports the mean loss, weighted by batch size, and the number of examples seen.
     """
     samples_by_slot = {
         int(name.removeprefix("samples")): tensors

@@ -1,7 +1,11 @@
-"""The server and the trainer of federated distillation.
+"""The server and the trainer of federated distillation, in which nodes exchange model outputs instead of weights.
 
-They extend those of the star protocol, in which one server calls all trainers. What the star calls `weights` is here
-a consensus: the combined outputs of the nodes' models. Ops call a node's personalised model `own`.
+They extend the state machines of the star protocol, in which one server opens each round by sending all trainers a
+*call*. What the star names `weights` is here a node's outputs or, in a call, the *consensus*: the combined outputs of
+all nodes. The machines hold only refs (references) to tensors, and compute by requesting ops (named tensor
+computations) as `RunOp(name, input tensors, tag, scalar params, output names)`. The tag comes back with the result, and
+a Handle names a tensor inside this process. To the ops, `own` is a node's personalised model, and `slot` the number of
+its part of the data.
 """
 
 from __future__ import annotations
@@ -23,7 +27,7 @@ class ConsensusServer(Server, kw_only=True):
     """A server that sums the nodes' outputs instead of weights, and turns the sum into the next consensus."""
 
     public_rows: int = field(name="rows")
-    """The number of public examples in a round, or 0 if the nodes send one mean output for each label."""
+    """The number of public examples (which all nodes have) in a round, or 0 if they send a mean output per label."""
     temperature: float
     """The temperature of the softmax that sharpens the consensus, or 0 for the plain mean."""
     regression: bool | UnsetType = UNSET
@@ -41,10 +45,13 @@ class ConsensusServer(Server, kw_only=True):
         return [RunOp("first_consensus", {}, ("init",))]
 
     def _add_update_op(self, update: Update, weight: float, index: int) -> RunOp:
+        """Return the op that checks an update and adds it to the sum in `tally`, the record of the round's updates."""
         assert update.weights is not None
         slot = update.slots.members[0]
         tag, params = ("added", self.round, index, slot), {"slot": slot, **self._update_shape_params}
-        if not self.aggregation.is_streaming:  # the op only checks the update, which is kept until the round closes
+        # A rule that is not streaming, such as the median, needs all updates at once. The op then only checks the
+        # update, which is kept until the round closes.
+        if not self.aggregation.is_streaming:
             self.tally.updates[index].weights = update.weights
             return RunOp("add_outputs", {"add": update.weights}, tag, params)
         self.tally.sum = Handle(f"sum{self.round}")
@@ -70,12 +77,19 @@ class ConsensusServer(Server, kw_only=True):
 
 
 DIGEST_TAG: Final = "learning from the consensus"
+"""The first element in the tag of the op `digest`."""
 
 
 class Student(Trainer):
-    """A trainer that keeps its own model, and trains it on the consensus ("digests" it) before anything else."""
+    """A trainer that keeps its own model, and trains it on the consensus ("digests" it) before anything else.
+
+    That model is the trainer's local state. `state_in_use` is the one with which the running round began, and
+    `state_after` the one after the last trained round. `ops.rate` names the evaluation op, and `ops.numbers` holds
+    params for all ops.
+    """
 
     def personalised_model(self, shared: Ref | None) -> RunOp | None:
+        """Return the op that makes this node's final model, by digesting the job's last consensus `shared`."""
         return None if shared is None or self.state_after is None else self._digest_op(shared, self.state_after, ())
 
     def _start_ops(self, call: ReceivedCall, model: Ref) -> list[Command]:

@@ -5,10 +5,14 @@ The variants are:
 - `fedmd`: Li and Wang 2019, "FedMD", with probabilities instead of class scores.
 - `dsfl`: Itahara et al. 2021, "Distillation-based semi-supervised federated learning", section III.
 
-The protocol is that of `fog_learning.protocols.star`, but an update holds a node's outputs, and a call brings their
-combination, the consensus (see `ops.consensus`). As in FedMD, a node first "digests" the consensus by training on
-it, and then "revisits" its local data. In the table, `own` is the node's personalised model, and `?` marks an
-optional value.
+The protocol is the star of `fog_learning.protocols.star`: one server opens each round by sending the trainers a call.
+But an update holds a node's outputs, and a call brings their combination, the consensus. As in FedMD, a node first
+"digests" the consensus by training on it, and then "revisits" its local data, which is a slot (a numbered part of the
+training data). Public examples are those that all nodes have.
+
+This file checks the job's settings (the "plan"), estimates its costs, and lists the ops, the tensor computations that
+the server and the trainers request by name. In the table, `own` is the node's personalised model, `rows` the number of
+public examples in a round, and `?` marks an optional value.
 
 | op | inputs | params in  | outputs | metrics out |
 |---|---|---|---|---|
@@ -94,7 +98,11 @@ def digest_flops(workload: Workload, params: Arguments) -> float:
 
 
 def revisit_flops(workload: Workload, params: Arguments) -> float:
-    """Estimate the FLOPs of `revisit`. With outputs per label, assume as many local rows as its steps use."""
+    """Estimate the FLOPs of `revisit`: its training steps, and the forward passes that compute the outputs.
+
+    `workload.batch` and `workload.forward` are the FLOPs of a forward pass for a batch and for one example. With
+    outputs per label, the node is assumed to have as many examples as its steps use.
+    """
     steps = steps_from_params(params)
     return TRAINING_STEP_COST * workload.batch * steps + workload.forward * (
         float(params["rows"]) or steps * workload.batch_size
@@ -114,7 +122,11 @@ def outputs_bytes(job: JobFile, plan: DistillPlan, spec: ModelSpec) -> int:
 def requirements(
     job: JobFile, plan: DistillPlan, spec: ModelSpec, slots: int, test_examples: int
 ) -> tuple[Requirements, ...]:
-    """Return the requirements of the only option for running the job, with `slots` trainers."""
+    """Return the compute, traffic and memory that the job needs with `slots` trainers, for the choice of its nodes.
+
+    A round is one cycle of two phases, in each of which one side computes and then sends. In a Phase, `saves` counts
+    checkpoints, and `cast` means a broadcast. The result has one entry, because there is only one way to run the job.
+    """
     batch, message_bytes = job.train.batch_size, outputs_bytes(job, plan, spec)
     steps = plan.local_steps + (0 if plan.per_label else plan.distill_steps)
     evaluated_examples = test_examples / job.evaluation.every if job.evaluation.where == "central" else 0.0
@@ -173,7 +185,7 @@ _OPS: Final = (
             name=name,
             function=f"fog_learning.research.distill.ops.consensus:{name}",
             family="average",
-            engine="plain",
+            engine="plain",  # numpy, without torch
             flops=consensus_flops,
         )
         for name in ("first_consensus", "add_outputs", "next_consensus")
@@ -188,18 +200,23 @@ _OPS: Final = (
     Op(
         name="revisit",
         function="fog_learning.research.distill.ops.student:revisit",
-        trial="fog_learning.research.distill.ops.student:try_revisit",
+        trial="fog_learning.research.distill.ops.student:try_revisit",  # the dry run before a job starts
         family="train",
         flops=revisit_flops,
         steps=steps_from_params,
     ),
+    # Here the nodes run `evaluate`, so it is marked as revealing evaluation results, which a node may withhold.
     replace(OPS["evaluate"], tells="rating"),
+    # With `grant`, the server asks its radio link which nodes may send in a round.
     *ops_named("evaluate_local", "grant"),
 )
 
 
 def build(job: JobFile, plan: DistillPlan, peer: Peer) -> Machine:
-    """Build the state machine of a task. The star treats any evaluation as federated, because the nodes run it."""
+    """Build the state machine for the server or trainer that `peer` describes.
+
+    The star treats any evaluation as federated, because the nodes run it.
+    """
     where, public_rows = job.evaluation.where, plan.public_rows_per_round(job)
     star_job = job if where == "none" else replace(job, evaluation=replace(job.evaluation, where="federated"))
     params: dict[str, Any] = {
@@ -207,6 +224,7 @@ def build(job: JobFile, plan: DistillPlan, peer: Peer) -> Machine:
         "gamma": plan.gamma,
         "digest_steps": 0 if plan.per_label else plan.distill_steps,
     }
+    # `keeps` says that the training op returns a local state, which is the node's model.
     ops = TrainerOps("revisit", "evaluate" if where == "central" else "evaluate_local", params, keeps=True)
     fields = asdict(star.build(star_job, StarSettings(local_steps=plan.local_steps), peer, ops))
     if peer.role == "server":
@@ -270,6 +288,7 @@ def _check_variant(job: JobFile, plan: DistillPlan) -> None:
 
 
 def ineffective_keys(job: JobFile, plan: DistillPlan) -> Iterator[IneffectiveKeys]:
+    """Yield the keys of the job file that have no effect with this variant, each with the reason."""
     if plan.variant != "dsfl":
         yield IneffectiveKeys("method", ("temperature",), f"only variant: dsfl reads it, this is {plan.variant}")
     if plan.per_label:
@@ -290,23 +309,24 @@ METHOD = Method(
     plan=DistillPlan,
     roles=(
         replace(star.SERVER, machine=ConsensusServer, talks_to=("trainer",)),
-        Role("trainer", Student, bound="slot", talks_to=("server",)),
+        Role("trainer", Student, bound="slot", talks_to=("server",)),  # one on the node of each slot
     ),
     messages=(RoundCall, Update, NoUpdate),
     ops=_OPS,
     root="server",
     build=build,
     sections=("data", "train", "participation", "stragglers", "aggregation", "evaluation"),
-    rows=("public",),
-    headline=(EVALUATION_METRICS, LOSS),
+    rows=("public",),  # it reads the examples in `data.public`
+    headline=(EVALUATION_METRICS, LOSS),  # the metrics that the job's status shows
     check=check,
     idle=ineffective_keys,
     demands=requirements,
     traffic=traffic,
     gives_model=False,
-    own=lambda plan: "derived",
+    own=lambda plan: "derived",  # each node computes its personalised model from the job's result
     models_differ=True,
-    rates_at_slots=True,
+    rates_at_slots=True,  # even central evaluation runs on the nodes with data
+    # The features that this method cannot be combined with, and the reasons. A Learner is a user's own training code.
     refuses={
         "learner": (
             "needs a model's outputs on public examples and trains it towards other outputs, "

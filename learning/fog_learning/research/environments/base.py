@@ -1,7 +1,8 @@
 """The interface of a multi-agent reinforcement-learning environment.
 
 An environment is vectorised: it runs several copies of itself, one episode in each. In shapes, E is the number of
-copies and n the number of agents. Values are float32 unless stated otherwise.
+copies and n the number of agents. `Spaces` gives its other sizes. Values are float32 unless stated otherwise. In the
+built-in environments, agents earn their rewards by serving the requests of simulated wireless users.
 """
 
 from __future__ import annotations
@@ -66,7 +67,8 @@ class Environment(Protocol):
 class JointAgent:
     """Wraps an environment so that one agent acts for all, and gets the team's reward.
 
-    Written in base `actions`, digit i of the joint action, counted from the lowest, is the action of agent i.
+    The joint action is a number whose base is the number of actions of one agent. Its digit i, counted from the lowest,
+    is the action of agent i.
     """
 
     def __init__(self, inner: Environment) -> None:
@@ -78,9 +80,8 @@ class JointAgent:
 
     def step(self, actions: Array) -> Stepped:
         digits = np.asarray(actions) // self._digit_values
-        digits[:, :-1] %= (
-            self._inner.spaces.actions
-        )  # The highest digit is not reduced, so that an action out of range is still detected.
+        # The highest digit is not reduced, so that an action out of range is still detected.
+        digits[:, :-1] %= self._inner.spaces.actions
         step_result = self._inner.step(digits)
         return step_result._replace(
             observed=self._join_observations(step_result.observed),

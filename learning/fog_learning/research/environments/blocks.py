@@ -1,8 +1,10 @@
-"""The environment `blocks`, in which wireless links compete for resource blocks.
+"""The reinforcement-learning environment `blocks`, in which wireless links compete for resource blocks.
 
 In each step, Poisson(`load`) requests reach a link's queue, and the link has a new Rayleigh gain g in each block.
-Action 0 is silence, and action b sends in block b. A link that is alone in its block serves up to floor(log2(1 + snr
-* g)) requests. Links in the same block collide and serve none.
+Action 0 is silence, and action b sends in block b. A link that is alone in its block serves up to floor(log2(1 +
+snr·g)) requests. Links in the same block collide and serve none.
+
+Several episodes run at once, so the arrays of a step have the axes (episode, link).
 """
 
 from __future__ import annotations
@@ -20,7 +22,9 @@ class CompetingLinks:
     """An `Environment` in which each agent controls one link.
 
     An agent observes its gain in each block, how full its queue is, and whether its last step served requests or
-    collided. A reward is a number of requests, divided by the mean number that reaches all links in a step.
+    collided. A reward is a number of requests, divided by the mean number that reaches all links in a step. A step
+    returns the team's reward, each link's reward had there been no collisions (`own`), and its actual part of the
+    team's reward (`split`). `asked` is the number of requests that arrived.
     """
 
     def __init__(self, settings: BlocksSettings, agents: int) -> None:
@@ -61,6 +65,7 @@ class CompetingLinks:
         )
 
     def _begin_step(self, served: Array, collided: Array) -> Observed:
+        """Queue the step's arrivals, and return the observations. The flags say how each link's last step went."""
         self._queues = np.minimum(self._queues + self._arrivals[self._step], self._settings.queue)
         link_features = np.stack([self._queues / self._settings.queue, served, collided], 2)
         observations = np.concatenate([self._gains[self._step], link_features], 2, dtype=np.float32)

@@ -1,6 +1,9 @@
-"""A wrapper that checks every result of an environment against the interface in `base.py`.
+"""A wrapper that checks the results of a multi-agent reinforcement-learning environment, which may be user code.
 
-An environment runs several copies of itself at once, one episode in each. It may be a user's code.
+An environment runs E copies of itself at once, one episode in each, and `Spaces` declares its sizes. `reset` returns an
+`Observed`, and `step` a `Stepped` (see `base.py`). That has three rewards: the `team`'s, each agent's as if it were
+alone (`own`), and the team's divided among the agents (`split`). In environments whose agents serve requests, `asked`
+and `served` count those.
 """
 
 from __future__ import annotations
@@ -26,8 +29,8 @@ class CheckedEnvironment:
     """Validates and normalises what an environment takes and returns.
 
     It returns fresh arrays of float32 and bool, zeroes the rows of a copy that has ended, and truncates episodes at
-    `Spaces.steps`. Any problem raises an OpError that names the environment, the step (counted from 1) and, where they
-    matter, the agent and the episode's seed.
+    `Spaces.steps`. Any problem raises an OpError, the error of a failed computation that is shown to the user. It names
+    the environment, the step (counted from 1) and, where they matter, the agent and the episode's seed.
     """
 
     def __init__(self, inner: Environment, title: str) -> None:
@@ -37,7 +40,7 @@ class CheckedEnvironment:
         self._seeds, self._step = [int(seed) for seed in seeds], 0
         self._terminated = self._truncated = np.zeros(len(seeds), bool)
         self._ended: Array | None = None
-        """(E,) bool; None while all copies run."""
+        """(E,) bool: which copies have ended. It is None while all of them run."""
         return self._check_observed(self._call_inner(self._inner.reset, list(self._seeds)))
 
     def step(self, actions: Array) -> Stepped:

@@ -1,6 +1,7 @@
-"""Adapts environments of Gymnasium and PettingZoo to the interface in `base.py`. It needs the extra `rl`.
+"""Adapts environments of Gymnasium and PettingZoo (the Farama libraries) to the `Environment` of `base.py`.
 
-That interface runs several episodes at once, so the adapter keeps one of their environments for each episode.
+That interface runs several episodes at once, so the adapter keeps one of their environments for each episode. This
+module needs the package's optional dependencies `rl`. An OpError reports a failure during an episode to the user.
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ from fog_learning.research.environments.settings import GymnasiumSettings
 from fog_learning.research.environments.spaces import Spaces
 
 SAFE_ENTRY_POINTS: Final = ("gymnasium.envs.classic_control.", "gymnasium.envs.toy_text.", "gymnasium.envs.box2d.")
-"""Gymnasium's own environments that read no file and import no module by an argument."""
+"""Gymnasium's own environments whose arguments cannot make them read a file or import a module.
+
+A job may use them freely. For any other it must name the module (`import_target`), which the node has to allow.
+"""
 ONLY_AGENT: Final = "agent"
 
 
@@ -58,8 +62,9 @@ class VectorisedParallelEnv:
     """Runs several PettingZoo parallel environments, each made by `make_env`, as one `Environment`.
 
     Agent i is `possible_agents[i]`. A Box observation keeps its shape, and others are flattened, discrete ones as
-    one-hot. An agent's reward serves as both `Stepped.own` and `Stepped.split`, and the team's reward is their sum. The
-    state is the environment's if it has a `state_space`, and otherwise the concatenated observations.
+    one-hot. An agent's reward serves both as its individual reward and as its part of the team's reward, which is the
+    sum over all agents. The global state is the environment's if it has a `state_space`, and otherwise the concatenated
+    observations.
 
     The constructor raises ConfigError if the spaces do not fit the interface.
     """
@@ -125,6 +130,7 @@ class VectorisedParallelEnv:
         return Stepped(observed, agent_rewards.sum(1), agent_rewards, agent_rewards, self._terminated, self._truncated)
 
     def _space_sizes(self, agent: int) -> tuple[tuple[int, ...], int]:
+        """Return the shape of an agent's observation, and its number of actions."""
         observation_space, action_space = self._observation_spaces[agent], self._action_spaces[agent]
         if not isinstance(action_space, Discrete):
             raise ConfigError(

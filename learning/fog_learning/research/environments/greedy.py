@@ -1,4 +1,7 @@
-"""The greedy policy of trained Q-networks. Unlike the environments, it imports torch."""
+"""The greedy policy of trained Q-networks, for playing episodes of multi-agent reinforcement learning.
+
+Unlike the environments in this package, it imports torch.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,8 @@ from fog_learning.research.environments.episodes import ActingPolicy
 def greedy_policy(networks: Sequence[nn.Module]) -> ActingPolicy:
     """Return the policy in which each agent takes the action that its network values highest.
 
-    `networks` has one network for each agent, on the CPU.
+    `networks` has one network for each agent, on the CPU. The policy maps observations (episodes, agents, ...) to
+    actions (episodes, agents).
     """
     dtypes = [next(network.parameters()).dtype for network in networks]
 

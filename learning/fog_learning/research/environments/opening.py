@@ -1,4 +1,8 @@
-"""Creates the environment that a job's settings describe, and wraps it so that its results are checked."""
+"""Creates the reinforcement-learning environment that a job's settings describe, and wraps it in checks.
+
+The environment is built in (`uav`, `blocks`), or comes from Gymnasium, PettingZoo or a user's own module. A node
+imports such a module only if its configuration allows that.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,7 @@ from fog_learning.research.environments.uav import UavField
 def open_environment(
     settings: EnvironmentSettings, agents: int, joint: bool = False, allowed: Sequence[str] = ()
 ) -> Environment:
-    """Create an environment whose `reset` and `step` raise OpError for any problem.
+    """Create an environment whose `reset` and `step` report any problem as an OpError with advice for the user.
 
     Args:
         settings: The job's `method.environment`.
@@ -49,7 +53,7 @@ def open_environment(
         )
     if agents < 1:
         raise ConfigError(f"environment {settings.title} needs at least one agent; method.agents is {agents}")
-    settings.spaces(agents)
+    settings.spaces(agents)  # raises ConfigError if the environment cannot have this many agents
     try:
         inner = _create_environment(settings, agents)
         _check_spaces(inner, agents, settings.steps)
@@ -111,6 +115,7 @@ def _import_factory(name: str) -> Any:
 
 
 def _check_spaces(inner: object, agents: int, steps: int) -> None:
+    """Raise ConfigError unless the environment declares valid sizes (its `spaces`) that match the job."""
     spaces = getattr(inner, "spaces", None)
     if not isinstance(spaces, Spaces):
         raise ConfigError(f"gave a {type(inner).__name__} without `spaces`; give it a Spaces, `reset` and `step`")

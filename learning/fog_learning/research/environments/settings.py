@@ -1,6 +1,8 @@
 """The section `method.environment` of a job, which chooses a reinforcement-learning environment.
 
-This module does not import numpy.
+There is one struct for each kind of environment, and the docstrings of its fields appear in the user's reference. `uav`
+and `blocks` are built in, and the other kinds import code. The extra `rl` is a set of optional dependencies. This
+module does not import numpy, so that light processes can read a job.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ class EnvironmentKind(Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
     @property
     def import_target(self) -> str:
-        """The "pkg.mod:Factory" or "pkg.mod" that a node must allow. It is empty if no such code is imported."""
+        """The "pkg.mod:Factory" or "pkg.mod" that a node must allow to be imported. It is empty if there is none."""
         return ""
 
     def spaces(self, agents: int) -> Spaces | None:
@@ -132,6 +134,11 @@ class BlocksSettings(EnvironmentKind, tag="blocks", frozen=True, kw_only=True):
     """The mean signal-to-noise ratio of a link on a block, in dB."""
 
     def spaces(self, agents: int) -> Spaces:
+        """Return the environment's sizes.
+
+        A link observes its gain in each block, its queue, and whether its last step served requests or collided. It
+        sends in one block or stays silent.
+        """
         observation_size = self.blocks + 3
         return Spaces(
             agents=agents,

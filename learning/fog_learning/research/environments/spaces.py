@@ -1,4 +1,7 @@
-"""The sizes of an environment, which a process can know without opening it. This module does not import numpy."""
+"""The sizes of a multi-agent reinforcement-learning environment, which a process can know without creating it.
+
+This module does not import numpy.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ class Spaces(Struct, frozen=True, kw_only=True):
     actions: int
     """The number of actions. An action is an integer from 0 to `actions` - 1."""
     state: int
-    """The number of values in the global state, which only the mixing network of QMIX reads."""
+    """The number of values in the global state, which only the mixing network of QMIX (Rashid et al. 2018) reads."""
     steps: int
     """The number of steps in the longest episode."""
     ends_early: bool = False

@@ -1,4 +1,6 @@
-"""The environment `uav`, in which UAVs fly over clusters of users and serve their requests.
+"""The reinforcement-learning environment `uav`, in which drones (UAVs) serve the requests of clusters of users.
+
+It follows Hu et al. 2021. Each UAV is an agent, and lengths are in cells of a square area.
 
 In shapes, E counts the parallel episodes, n the UAVs, K the clusters, U the users and T the steps.
 """
@@ -17,7 +19,7 @@ from fog_learning.research.environments.settings import HEADING_COUNTS, UavSetti
 CENTRE_CANDIDATES: Final = 16
 """The number of random cells drawn for a cluster's centre. The one farthest from the earlier centres is taken."""
 RECHARGE_DISTANCE: Final = 0.75
-"""A UAV recharges within this distance of the base."""
+"""A UAV recharges within this distance of the base, the cell where all UAVs start."""
 OBSERVATION_SCALE: Final = 3.0
 """The factor by which observations magnify position, charge and time, so that small networks tell cells apart sooner.
 """
@@ -31,8 +33,9 @@ MOVES: Final = np.array(
 class UavField:
     """An `Environment` in whose steps the UAVs move, users make requests, and each UAV serves all that it covers.
 
-    The team's reward is the fraction of the step's requests that are served, or 0 if there are none. The public arrays
-    are there for animations and planners.
+    The team's reward is the fraction of the step's requests that are served, or 0 if there are none. A step also
+    returns each UAV's reward as if it were alone (`own`), the team's reward divided among the UAVs that earned it
+    (`split`), and the number of requests (`asked`). The public arrays are there for animations and planners.
     """
 
     def __init__(self, settings: UavSettings, agents: int) -> None:

@@ -1,1 +1,5 @@
-"""Decomposed training: a model's front runs on the nodes with data, its trunk on one node. Read `method.py` first."""
+"""`fcddt`, Fog Computing-based Decomposed Deep Training (Qian and Barzegaran 2021), a form of split learning.
+
+A model's first layers (the front) run on the nodes with data, and the rest (the trunk) on one node. Read `method.py`
+first.
+"""

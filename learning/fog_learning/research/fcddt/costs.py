@@ -1,10 +1,16 @@
-"""Estimates of the traffic and resource requirements of decomposed training (fcddt), for placement and reports.
+"""Estimates the traffic and resource requirements of `fcddt`, a form of split learning.
 
-The model is cut into a front, which runs on each node, and a trunk. One cycle of the cost model is one step, and
-each possible cut is one option for running the job. Only the bytes of tensors are counted.
+The method is Fog Computing-based Decomposed Deep Training (Qian and Barzegaran 2021). The model, a sequence of blocks
+(top-level layers), is cut into a front, which runs on each node with data, and a trunk, which runs on one node. With
+`u_shaped`, the last blocks (the tail) run on the nodes with data too. `plan` holds these settings from the job file,
+and `spec.facts()` gives each block's shape, parameters and FLOPs.
 
-In the formulas, B_i is the batch size of node i, l_m the number of values per row at the cut, and |w_local| the
-number of parameters below the cut.
+The coordinator uses the requirements to choose nodes and a cut, and reports show the traffic beside the measured bytes.
+The cost model describes a round as repeated cycles, and here one cycle is one training step. A cycle is a sequence of
+phases, in each of which the fronts or the trunk compute and then send. Only the bytes of tensors are counted.
+
+In the formulas, B_i is the batch size of node i, l_m the number of values per row (example) at the cut, and |w_local|
+the number of parameters below the cut.
 """
 
 from __future__ import annotations
@@ -69,24 +75,25 @@ def traffic(
 ) -> TrafficEstimate | None:
     """Estimate the traffic of the recorded rounds.
 
-    Return None with federated evaluation, because the history does not say how many rows the fronts hold out.
+    The result has both the bytes that this implementation should send and those of the paper's formula. It is None with
+    federated evaluation, because the history does not say how many rows the fronts hold out.
     """
     if job.evaluation.where == "federated":
         return None
     trunk_start, _ = trunk_block_range(plan, spec.block_names)
     bytes_per_value, steps = value_bytes(job), plan.round_steps
     formula_bytes, paper_bytes = 0.0, 0.0
-    for (updates, examples), round_count in Counter(
-        (record.updates, record.examples) for record in records
-    ).items():  # most rounds are alike
+    # Most rounds are alike, so each kind is computed once.
+    for (updates, examples), round_count in Counter((record.updates, record.examples) for record in records).items():
         front_count = max(1, updates)
         batches = [examples / steps / front_count] * front_count
         step_traffic = traffic_per_step(spec, plan, batches, bytes_per_value, job.regression)
+        # If a round samples its fronts, they get the weights one by one, not by broadcast.
         formula_bytes += (
             round_count
             * steps
             * (step_traffic.total + (0.0 if job.participation is None else (front_count - 1) * step_traffic.broadcast))
-        )  # sampled fronts get the weights one by one, not by broadcast
+        )
         paper_bytes += round_count * steps * bytes_per_value * paper_values_per_step(spec, trunk_start, batches)
     return TrafficEstimate(steps * len(records), formula_bytes, paper_bytes)
 
@@ -94,7 +101,7 @@ def traffic(
 def requirements(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Requirements, ...]:
     """Return the requirements of the cut that the job names or, with `auto`, of every possible cut.
 
-    Raise ConfigError if the model cannot be cut.
+    `slots` is the number of nodes with data. Raise ConfigError if the model cannot be cut.
     """
     names = spec.block_names
     if plan.cut != AUTO:
@@ -111,6 +118,12 @@ def requirements(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_exa
 
 
 def _requirements_for_cut(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_examples: int) -> Requirements:
+    """Return the phases and the memory of training with the cut in `plan`.
+
+    A Phase takes a role, its FLOPs, and its number of `ops` (dispatched computations, each with an overhead). `often`
+    is the fraction of the cycles in which it happens, `cast` means a broadcast, `parts` counts micro-batches, and
+    `saves` counts checkpoints.
+    """
     trunk_start, trunk_end = trunk_block_range(plan, spec.block_names)
     sample_size = None if job.participation is None else job.participation.sample_size(slots)
     slots = sample_size or slots
@@ -137,9 +150,9 @@ def _requirements_for_cut(job: JobFile, plan: Plan, spec: ModelSpec, slots: int,
         1.0 / plan.sync_every,
     )
     forward_phase = Phase("front", float(front_flops * batch), to="trunk", bytes=activation_bytes + label_bytes)
-    deferred_flops = (
-        0.0 if spec.factory else float(trunk_flops * total_rows)
-    )  # the gradient of the trunk's weights; a custom module computes it at once
+    # The trunk defers the gradient of its weights until it has answered the fronts. A user's own module, which has a
+    # `factory`, computes it at once.
+    deferred_flops = 0.0 if spec.factory else float(trunk_flops * total_rows)
     update_phase = Phase("trunk", deferred_flops + UPDATE_FLOPS * trunk_parameters)
     gradient_phase, backward_phases = (
         Phase("trunk", 0.0, 0.0, to="front", bytes=activation_bytes),
@@ -180,18 +193,20 @@ def _requirements_for_cut(job: JobFile, plan: Plan, spec: ModelSpec, slots: int,
             ),
             *backward_phases,
         )
-    syncs_every_step = (
-        not plan.is_front_frozen and not plan.takes_local_steps
-    )  # the last update of a round comes before its checkpoint, and overlaps nothing
+    # If the fronts are averaged in every step, the trunk's last update of a round comes before its checkpoint, and
+    # overlaps nothing.
+    syncs_every_step = not plan.is_front_frozen and not plan.takes_local_steps
+    # A step ends with the last gradients at the cut, and the fronts' backward pass after them.
     final_phases = (
         (replace(gradient_phase, often=1.0 / micro_batches), backward_phases[0])
         if plan.takes_local_steps or micro_batches > 1
         else ()
-    )  # the last CutGradient messages, and the backward pass after them
+    )
     total_parameters, optimiser_copies = (
         front_parameters + trunk_parameters,
         2 if job.train.optimizer != "sgd" else 1 if job.train.momentum else 0,
     )
+    # The trunk's update runs `beside` the fronts' next forward pass, and already during the phases in `head_start`.
     return Requirements(
         title=f"cut after {spec.block_names[trunk_start - 1]}",
         settings={"cut": trunk_start},

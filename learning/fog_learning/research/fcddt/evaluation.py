@@ -1,6 +1,7 @@
-"""Federated evaluation in decomposed training: each front evaluates the cut model on its held-out rows.
+"""Federated evaluation in split learning (`fcddt`): each node evaluates the cut model on its held-out rows.
 
-A front runs the first blocks on a node with data, and the trunk runs the rest. Training waits meanwhile.
+A front is the task (participant of the job) that runs the model's first layers on a node with data, and is known by its
+slot, the number of its part of the data. The trunk is the task that runs the rest. Training waits meanwhile.
 
     trunk -> fronts  FrontEvaluationRequest  the front's weights
     front -> trunk   HeldOutActivations      the activations of one batch of held-out rows, without labels
@@ -8,7 +9,12 @@ A front runs the first blocks on a node with data, and the trunk runs the rest. 
     front -> trunk   FrontEvaluationResult   the loss and metrics of all its rows
 
 Samples and labels stay on their node, and so do the trunk's weights. The codec in `method.wire` is not applied, so
-the metrics are those of the joined model. The classes here are pure parts of the two state machines.
+the metrics are those of the joined model.
+
+The classes here are parts of the two state machines, and turn events into commands without I/O. They hold only refs
+(references) to tensors, and request ops (named tensor computations), whose tag comes back with the result. The ops call
+the front's weights "local", its activations "rows", and the trunk's outputs "features". Each message names the trunk's
+process (`trunk_instance`) and the `attempt`, so that those of an earlier evaluation can be ignored.
 """
 
 from __future__ import annotations
@@ -41,10 +47,11 @@ from fog_learning.research.fcddt.messages import (
 EVALUATION_TAG = "held"
 """The first element in the tag of every evaluation op. It is short for "held-out"."""
 OUTPUTS = Handle("outputs")
+"""The in-process name under which a front collects the model's outputs."""
 
 
 class TrunkEvaluation(Struct):
-    """The trunk's side of one evaluation. It waits for the same quorum of live fronts as a step, at least one."""
+    """The trunk's side of one evaluation. It waits for as many live fronts as a training step does, at least one."""
 
     request: FrontEvaluationRequest = field(name="call")
     awaited_fronts: dict[str, int] = field(name="owed")
@@ -118,11 +125,12 @@ class FrontEvaluation(Struct):
     batch: int = 0
     """The batch whose activations are computed, or are with the trunk."""
     outputs: Handle | None = None
-    """The model's outputs for the batches before it. The host drops values that no state names."""
+    """The model's outputs for the batches before it. The worker would free them if no field referred to them."""
     awaits_outputs: bool = field(default=False, name="waits")
     """Whether the front is waiting for the trunk's outputs."""
 
     def evaluation_op(self, refs: dict[str, Ref]) -> RunOp:
+        """Return the op that returns the activations of the next batch or, after the last batch, the metrics."""
         tag, params = (
             (EVALUATION_TAG, self.request.trunk_instance, self.request.attempt, self.batch),
             {"slot": self.slot, "batch": self.batch},

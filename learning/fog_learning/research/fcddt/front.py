@@ -1,7 +1,14 @@
-"""The front of decomposed training: the task that runs the first blocks of the model on a node's data.
+"""The front in split learning (`fcddt`): the state machine that runs a model's first layers on a node's data.
 
-The trunk is the task that runs the remaining blocks. `fog_learning.research.fcddt.method` describes the protocol and
-its ops. Ops call the front's weights "local", and its activations at the cut "rows".
+The trunk, on another node, runs the remaining layers and leads the training steps. Each of its messages names its
+process (`trunk_instance`), the step and the attempt at that step, so that outdated ones can be ignored. A front is
+known by its slot, the number of its part of the data. A sync is a step at which the trunk averages the fronts.
+
+The machine turns events into commands without I/O. It holds only refs (references) to tensors, of which a Handle names
+a value inside this process. It computes by requesting ops (named tensor computations) as `RunOp(name, input tensors,
+tag, scalar params, output names)`, and the tag comes back with the result. The ops call the front's weights "local",
+the optimiser state "opt", the autograd graph of a forward pass "graph", the activations at the cut "rows", their
+gradient "cut", the trunk's outputs "features", and the gradient of those "heads".
 """
 
 from __future__ import annotations
@@ -43,17 +50,18 @@ FRONT_WEIGHTS, OPT, GRAPH, TAIL_GRADIENTS = (Handle(name) for name in ("local", 
 
 
 class Front(Machine):
-    """Runs the forward and backward pass of the first blocks whenever the trunk asks for a step.
+    """Runs the forward and backward pass of the first layers whenever the trunk asks for a step.
 
     In a step it sends its activations, waits for the gradient at the cut, and finishes the backward pass. It then sends
     its gradient to the trunk or, between syncs, takes a local optimiser step. With `u_shaped` it also runs the last
-    blocks and the loss (the op `front_head`). A frozen front only runs the forward pass.
+    layers (the tail) and the loss, in the op `front_head`. A frozen front only runs the forward pass.
 
     It saves no checkpoints, because the trunk can always send the weights again. A newer step, attempt or trunk
     instance replaces the work in progress.
     """
 
     plan: Plan
+    """The method's settings from the job file."""
     slot: int
     trunk_task: str = field(default="", name="trunk")
     trunk_instance: str = field(default="", name="life")
@@ -69,6 +77,7 @@ class Front(Machine):
     opt: Ref | None = None
     graph: Handle | None = None
     tail_gradients: Handle | None = field(default=None, name="tail")
+    """With `u_shaped`, the gradients of the tail's weights in the running step."""
     next_step: int = field(default=0, name="next")
     batch_examples: int = field(default=0, name="batch")
     """The number of examples in the running step."""
@@ -77,6 +86,7 @@ class Front(Machine):
     running_op: str = field(default="", name="running")
     """The tag of the op to cancel if the step is abandoned. It is empty for `front_step`, which is never cancelled."""
     waiting_for: str = field(default="step", name="waits")
+    """What the job's status shows this front to be waiting for. It is empty while the front computes."""
     waiting_since: float = field(default=0.0, name="since")
     evaluation: FrontEvaluation | None = None
     """The newest federated evaluation."""
@@ -100,6 +110,7 @@ class Front(Machine):
                 self._is_current_step(trunk_instance, step_number, attempt) and self.graph is not None
             ):
                 assert self.front_weights is not None
+                # With `own`, the op scales the gradients to the mean over this node's rows instead of all `total` rows.
                 values = {**self._op_params(step_number), "total": total_rows, "own": int(self.plan.takes_local_steps)}
                 self._set_waiting("", now, "head")
                 return [
@@ -199,6 +210,7 @@ class Front(Machine):
         return Waiting(self.waiting_for, since=self.waiting_since) if self.waiting_for else None
 
     def progress(self) -> int:
+        """Return the round that the current step belongs to."""
         return 1 + max(0, self.current_step[0] - 1) // self.plan.round_steps
 
     def _set_waiting(self, waiting_for: str, now: float, running_op: str = "") -> None:
@@ -234,7 +246,7 @@ class Front(Machine):
             and self.evaluation.request.trunk_instance == request.trunk_instance
             and self.evaluation.request.attempt >= request.attempt
         ):
-            return []  # a repeated or overtaken message
+            return []  # a repeated or outdated request
         self.evaluation = FrontEvaluation(sender, request, self.slot)
         return [self.evaluation.evaluation_op({})]
 
@@ -291,6 +303,7 @@ class Front(Machine):
         )
 
     def _on_cut_gradient(self, cut_gradient: Ref | None, next_step: int, now: float) -> list[Command]:
+        """Finish the backward pass, and begin `next_step` unless it is 0. A late front gets no gradient."""
         if cut_gradient is None:
             return self._advance_to_step((next_step, self.current_step[1]), next_step, now) if next_step else []
         if self.graph is None or self.front_weights is None:

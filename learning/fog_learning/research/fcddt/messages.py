@@ -1,7 +1,12 @@
-"""The settings of decomposed training (fcddt) and the messages between its tasks.
+"""The settings and messages of `fcddt`, a form of split learning.
 
-The model is cut into a front, which runs on each node with data, and a trunk, which runs on one node.
-`fog_learning.research.fcddt.method` describes the protocol. Tags and `name=` arguments are the names on the wire.
+The method is Fog Computing-based Decomposed Deep Training (Qian and Barzegaran 2021). The model, a sequence of blocks
+(top-level layers), is cut into a front, which runs on each node with data, and a trunk, which runs on one node. A front
+is known by its slot, the number of its part of the data, and a row is one example. `Plan` is the `method` section of
+the job file, and `method.py` describes the protocol.
+
+A `Ref` is a reference to tensors, which travel beside the message. Tags and `name=` arguments are the names on the
+wire. In gradients, l is the loss and z the activations at the cut.
 """
 
 from __future__ import annotations
@@ -18,7 +23,11 @@ from fog_learning.core.costs.cut_codecs import CutCodec
 from fog_learning.job.sections import Count
 
 MIN_MICRO_BATCH_BYTES: Final = 512 * 1024
-"""The minimum size of a micro-batch's activations. For less, a further op costs more than sending early gains."""
+"""The minimum size of a micro-batch's activations.
+
+The trunk divides a step into micro-batches so that the first gradients can travel while it computes the others. Below
+this size, the overhead of one more computation outweighs that gain.
+"""
 MAX_MICRO_BATCHES: Final = 4
 
 
@@ -67,12 +76,13 @@ class Plan(Struct, frozen=True, forbid_unknown_fields=True):
         return not self.is_front_frozen and not self.u_shaped
 
     def micro_batches(self, fronts: int, size_bytes: float) -> int:
-        """Return the number of ops among which the trunk divides a step whose activations total `size_bytes`."""
+        """Return into how many micro-batches the trunk divides a step whose activations total `size_bytes`."""
         return (
             max(1, min(fronts, MAX_MICRO_BATCHES, int(size_bytes // MIN_MICRO_BATCH_BYTES))) if self.is_pipelined else 1
         )
 
     def is_sync(self, step: int) -> bool:
+        """Whether the nodes' fronts are averaged after this step."""
         return step % self.sync_every == 0
 
     def quorum_size(self, live_count: int) -> int:
@@ -109,7 +119,7 @@ def trunk_block_range(plan: Plan, blocks: tuple[str, ...]) -> tuple[int, int]:
 
 
 # -- messages --------------------------------------------------------------------------------
-# Each names the trunk's process, the step and the attempt at it, so that outdated messages can be ignored.
+# Each names the trunk's process (its instance), the step and the attempt at it, so that outdated ones can be ignored.
 
 
 class StepCall(Struct, frozen=True, tag="Step"):

@@ -1,1 +1,4 @@
-"""The tensor code of averaging among neighbours. Read `consensus.py` first."""
+"""The tensor code of average consensus, in which nodes average their models with their neighbours.
+
+Read `consensus.py` first.
+"""

@@ -1,10 +1,15 @@
-"""The tensor ops of average consensus: mixing with neighbours, slicing the result, and measuring disagreement.
+"""The tensor ops of average consensus, in which nodes approach the mean of their models by mixing with neighbours.
 
-A node with weights w and n examples starts with the value y = n·w and the mass m = n. Its estimate of the mean is y /
-m. `value` is y, which is always float64, and `sent` is y in the model's dtype, which is what travels.
+An op is a function that a node's state machine requests by name. It maps named tensor `inputs` and scalar `params` to
+named output tensors and metrics. A node runs `pair` once, `mix` in each iteration, and then `sketch` and `settle`. The
+leader of its cluster runs `spread` on the sketches to measure the error, and `join` to assemble the result.
 
-An iteration adds sum_j W_ij (sent_j - sent_i). W is symmetric, so one end of a link gains exactly what the other loses,
-and the sum over all nodes is preserved despite rounding on the wire. Tensors are flattened in the order of their names.
+A node with weights w and n examples starts with the value y = n·w and the mass m = n. Its estimate of the mean is y/m.
+`value` is y, which is always float64, and `sent` is y in the model's dtype, which is what travels.
+
+An iteration adds sum_j W_ij (sent_j - sent_i). The mixing weights W are symmetric, so one end of a link gains exactly
+what the other loses, and the sum over all nodes is preserved despite rounding on the wire. Tensors are flattened in the
+order of their names.
 """
 
 from __future__ import annotations
@@ -30,7 +35,7 @@ SKETCH_BLOCKS: Final = 8
 def pair(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Make a node's initial `value` and `sent` from the input `weights` and the example count `n`.
 
-    If the input `before` is given, `apply_gain` first scales the change from it by `gain`.
+    If the input `before`, the weights before local training, is given, the change from it is first scaled by `gain`.
     """
     n = float(params["n"])
     if not 0 < n < 2**53:
@@ -45,7 +50,7 @@ def pair(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Argum
 
 
 def mix(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Do one iteration in place: value += sum_i w{i}·(from{i} - sent), where from{i} is neighbour i's share.
+    """Do one iteration in place: value += sum_i w{i}·(from{i} - sent), where from{i} is what neighbour i sent.
 
     The metric `change` is the Euclidean norm of what was added. If from{i} is not finite or does not match the tensors
     of `sent`, nothing changes, and the metric `bad` is i + 1. With the param `clip`, each difference from{i}/m{i} -
@@ -61,7 +66,7 @@ def mix(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Argume
             require_matching_tensors(other, sent)
         except OpError:
             return {"value": value, "sent": sent}, {"bad": i + 1.0}
-    value, clip_factors = value.own(), {}
+    value, clip_factors = value.own(), {}  # `own` copies the arrays unless they are writable
     if clip := float(params.get("clip", 0.0)):
         clip_factors = {
             f"kept{i}": _clip_factor(backend, other, float(params[f"m{i}"]), sent, float(params["m"]), clip)
@@ -75,7 +80,8 @@ def mix(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Argume
         difference = np.empty(tensor.shape)
         for w, other in weighted_shares:
             np.subtract(other[name], own_sent, out=difference)
-            if name in backend.untrained_tensors:  # a mask may hold infinity, which differs from itself by NaN
+            # An untrained tensor, such as an attention mask, may hold infinity, and inf - inf is NaN.
+            if name in backend.untrained_tensors:
                 difference[other[name] == sent[name]] = 0.0
             difference *= w
             added += difference
@@ -119,8 +125,8 @@ def settle(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arg
 def join(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Assemble the inputs slice0, slice1 … into `weights`, and report their size as the metric `bytes`.
 
-    The names, shapes and dtypes are those of the input `like`, apart from the comma-separated blocks in the param
-    `without`.
+    The names, shapes and dtypes are those of the input `like`, apart from the top-level layers that the param
+    `without` lists, separated by commas.
 
     Raises:
         OpError: If the slices hold the wrong number of values, or values that are not finite.
@@ -148,7 +154,8 @@ def sketch(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arg
     and Nelson, Sparser Johnson-Lindenstrauss Transforms, J. ACM 2014). Then E|Sy|^2 = |y|^2, with a relative standard
     deviation of at most sqrt(2 / size), even if y is sparse.
 
-    The param `seed`, a number or a string, fixes the buckets and signs. Sketches that are compared must share it.
+    The param `seed`, a number or a string, fixes the buckets and signs. Sketches that are compared must share it. The
+    top-level layers that the param `without` lists are left out.
     """
     size = int(params["size"])
     untrained = backend.untrained_tensors
@@ -179,8 +186,8 @@ def spread(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arg
     """Measure the consensus error from the members' sketches sketch0, sketch1 … and masses m0, m1 ….
 
     The metric `error` is max_i |y_i/m_i - sum(y)/sum(m)|. Unless `exact` is set, it is multiplied by sqrt(2) to make it
-    an upper bound. The metric `norm` is the norm of the mean. With the params part0, part1 …, each member is compared
-    with the mean of its own connected component.
+    an upper bound. The metric `norm` is the norm of the mean. If the members' graph is disconnected, the params part0,
+    part1 … give each member's connected component, and it is compared with the mean of that component.
 
     With `base` = 1, the last sketch is of the weights from which the members trained. The metrics then also include
     each member's error0, error1 …, and `step`, which is the distance of the mean from those weights.
@@ -221,7 +228,8 @@ def apply_gain(backend: ArrayBackend, weights: Arrays, weights_before: Arrays, g
     """Return weights_before + gain·(weights - weights_before), in float64.
 
     For untrained tensors, such as running variances and counters, the gain is capped at 1, so that a variance stays
-    positive. The tensors of gradient tracking have no earlier value, and are simply multiplied by the gain.
+    positive. The tensors of gradient tracking (a decentralised optimiser, whose state travels with the model) have no
+    earlier value, and are simply multiplied by the gain.
     """
     untrained, result = backend.untrained_tensors, Arrays()
     for name, tensor in weights.items():
@@ -235,7 +243,7 @@ def apply_gain(backend: ArrayBackend, weights: Arrays, weights_before: Arrays, g
             result[name] = (
                 old + tensor_gain * (new - old) if tensor_gain < 0.5 else new + (tensor_gain - 1.0) * (new - old)
             )
-            if name in untrained:  # a mask may hold infinity, which differs from itself by NaN
+            if name in untrained:  # it may hold infinity, and inf - inf is NaN
                 result[name] = np.where(old == new, new, result[name])
     return result
 

@@ -1,4 +1,10 @@
-"""The tensor ops of compressed consensus (CHOCO-Gossip). `share_channel.py` has the update rule and their arguments.
+"""The tensor ops of compressed average consensus (CHOCO-Gossip, Koloskova, Stich and Jaggi 2019).
+
+An op is a function that a node's state machine requests by name. It maps named tensor `inputs` and scalar `params` to
+named output tensors and metrics. Each node has a model `value`, and a *public copy* `public`, which is the sum of all
+changes that it has sent. In each iteration it sends `sent`, the difference between the two, compressed by a `scheme` (a
+codec with its parameter). It accumulates in `pull` how the neighbours' public copies differ from its own, and moves
+`value` in that direction. `share_channel.py` has the formulas.
 
 Buffers, which are the untrained tensors, are not compressed. Those that a node's training has changed are sent in full,
 and are mixed with a step size of 1 on each link whose two ends have both sent them.
@@ -25,7 +31,11 @@ DISAGREEMENT_KEY: Final = "pull"
 
 
 def public_pair(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Make `value` as the op `pair` does with n = 1, and encode its difference from the public copy as `sent`."""
+    """Start a consensus: make `value`, and encode its difference from the public copy as `sent`.
+
+    `value` is before + gain·(weights - before), from the models before and after local training. Without the input
+    `public`, the public copy starts at zero.
+    """
     weights, before = inputs["weights"], inputs["before"]
     layout = VectorLayout(before, backend.untrained_tensors)
     value = Arrays(
@@ -45,6 +55,9 @@ def public_pair(backend: ArrayBackend, task: str, inputs: dict[str, Any], params
 def public_mix(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Do one iteration in place.
 
+    from{i} is what neighbour i sent, and w{i} its mixing weight. `step` is the step size. `next` is the scheme of the
+    following iteration, and is empty after the last.
+
     If from{i} is not a finite change of this model encoded by `scheme`, nothing changes, and the metric `bad` is i + 1.
     """
     layout = VectorLayout(inputs["public"], backend.untrained_tensors)
@@ -61,11 +74,12 @@ def public_mix(backend: ArrayBackend, task: str, inputs: dict[str, Any], params:
             return {name: inputs[name] for name in ("value", "sent")}, {"bad": index + 1.0}
         weight = float(params[f"w{index}"])
         disagreement += weight * np.subtract(change, own_change, dtype=np.float64)
-        for name in buffer_steps.keys() & buffers.keys():  # a mask may hold infinity, which differs from itself by NaN
+        for name in buffer_steps.keys() & buffers.keys():
+            # Equal values count as no difference, because a buffer may hold infinity, and inf - inf is NaN.
             buffer_steps[name] += weight * np.where(
                 buffers[name] == own_buffers[name], 0.0, to_float64(buffers[name]) - to_float64(own_buffers[name])
             )
-    value = inputs["value"].own()
+    value = inputs["value"].own()  # `own` copies the arrays unless they are writable
     weight_steps = VectorLayout({name: value[name] for name in layout.trained_names}, ()).unflatten(
         float(params["step"]) * disagreement, {}
     )

@@ -1,1 +1,1 @@
-"""The tensor code of distillation. Read `consensus.py` first."""
+"""The tensor code of federated distillation, in which nodes exchange model outputs. Read `consensus.py` first."""

@@ -1,5 +1,10 @@
 """The consensus of federated distillation: how the server combines the nodes' outputs, and how a node reads it.
 
+In federated distillation, nodes send their models' outputs instead of weights, and learn from the combination, the
+consensus. The server makes it with the ops here. An op is a function that a state machine requests by name, and maps
+named tensor `inputs` and scalar `params` to named output tensors and metrics. A node is known by its slot, the number
+of its part of the data. Public examples are those that all nodes have.
+
 An update holds OUTPUTS (rows, classes). It has one distribution for each public example of the round, or one for
 each label, with zeros for a label that the node lacks. In a regression it has the scaled predictions for each public
 example.
@@ -43,7 +48,8 @@ def add_outputs(backend: OutputBackend, task: str, inputs: dict[str, Any], param
     """Add the update `add` of `slot` to `sum` in place, or start a new sum. All nodes have the same weight.
 
     The param `rows` is the number of rows in an update, or 0 for one row per label. If `regression` is present, the
-    outputs may be any finite numbers. A malformed update raises OpError and leaves the sum unchanged.
+    outputs may be any finite numbers. A malformed update raises OpError and leaves the sum unchanged. The sum counts
+    its updates under EXAMPLE_COUNT_KEY.
     """
     slot, outputs, total = int(params["slot"]), _read_update_outputs(backend, inputs["add"], params), inputs.get("sum")
     total = (
@@ -78,9 +84,10 @@ def _read_update_outputs(backend: OutputBackend, update: Mapping[str, Array], pa
 def next_consensus(backend: OutputBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Make the consensus that follows `before`. Raise OpError if there is no update.
 
-    It is made from `sum` or, with a robust `rule`, from the updates add0, add1 and so on, with the params of the op
-    `combine`. `rows` and `regression` mean the same as in `add_outputs`. `temperature` is that of a softmax over the
-    mean (DS-FL), or 0 for the plain mean (FedMD).
+    It is made from `sum` or, with a robust `rule` such as the median, from the updates add0, add1 and so on, with the
+    params of the op `combine`. `rows` and `regression` mean the same as in `add_outputs`. `temperature` is that of a
+    softmax over the mean (DS-FL, distillation-based semi-supervised federated learning, Itahara et al. 2021), or 0 for
+    the plain mean (FedMD, Li and Wang 2019).
     """
     total, temperature, metrics = inputs.get("sum"), float(params["temperature"]), dict[str, float]()
     if "rule" in params:
@@ -93,7 +100,7 @@ def next_consensus(backend: OutputBackend, task: str, inputs: dict[str, Any], pa
             mean = np.exp((mean - mean.max(1, keepdims=True)) / temperature)
             mean /= mean.sum(1, keepdims=True)
         tensors = {OUTPUTS: mean}
-    else:  # each node makes its own mean of the sum, by `mean_of_other_nodes`
+    else:  # the sum is sent, and each node derives its targets from it with `mean_of_other_nodes`
         tensors = {OUTPUTS: total[OUTPUTS], SLOTS: total[SLOTS].copy()}
     consensus_round = np.array(int(inputs["before"][CONSENSUS_ROUND]) + 1, np.int64)
     return {
@@ -108,12 +115,14 @@ def _combine_robustly(
 ) -> tuple[Arrays, dict[str, float]]:
     """Apply the robust rule. Return its result in the form of a sum of one update, and its metrics.
 
-    A median of distributions is not itself a distribution, so the rows are normalised.
+    A median of distributions is not itself a distribution, so the rows are normalised. The metric `median` is 1 if
+    there were too few updates for the rule, so that their median was taken.
     """
     valid_updates = {}
     for name in inputs.keys() - {"before"}:
         with suppress(OpError):
             valid_updates[name] = Arrays({OUTPUTS: to_float64(_read_update_outputs(backend, inputs[name], params))})
+    # The input `like` tells `combine` the shape that an update must have.
     combined, metrics = combine(
         backend,
         task,

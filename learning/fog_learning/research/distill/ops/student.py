@@ -1,8 +1,13 @@
-"""The ops of a node in federated distillation, which learns from the consensus and from its local data.
+"""The ops of a node in federated distillation, in which nodes exchange model outputs instead of weights.
 
-The consensus combines the outputs of all nodes (see `consensus.py`), and the ops get it as `weights`. A node's
-state, `own`, is its model's tensors. With outputs per label it has two more: LAST_UPDATE is the node's newest
-update, and LAST_UPDATE_ROUND the round of the consensus for which that was made.
+An op is a function that the node's state machine requests by name. It maps named tensor `inputs` and scalar `params` to
+named output tensors and metrics. As in FedMD (Li and Wang 2019), a node first "digests" the consensus, the combined
+outputs of all nodes, by training on it. It then "revisits" its slot, which is its numbered part of the training data.
+The outputs that it sends are those on public examples, which all nodes have, or else its mean output for each label
+(Jeong et al. 2018).
+
+The ops get the consensus as `weights`. A node's state, `own`, is its model's tensors. With outputs per label it has two
+more: LAST_UPDATE is the node's newest update, and LAST_UPDATE_ROUND the round of the consensus for which that was made.
 """
 
 from __future__ import annotations
@@ -125,7 +130,7 @@ def revisit(backend: TensorBackend, task: str, inputs: dict[str, Any], params: A
             f"lower train.lr ({backend.job.train.lr:g})"
         )
     update = Weights({OUTPUTS: outputs.to("cpu", backend.dtype)})
-    round_to_grid(as_arrays(update))
+    round_to_grid(as_arrays(update))  # to multiples of 2^-32, so that the server's sum is exact in any order
     if not rows:
         state |= {LAST_UPDATE: update[OUTPUTS], LAST_UPDATE_ROUND: torch.tensor(consensus_round + 1)}
     return {"weights": update, "own": state}, {"examples": float(len(examples)), "loss": loss, "steps": float(steps)}

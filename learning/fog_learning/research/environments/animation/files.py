@@ -1,4 +1,7 @@
-"""Writes the animation of a UAV episode (a flight) to a file, in the format that the file's suffix names."""
+"""Writes the animation of a flight to a file, in the format that the file's suffix names.
+
+A flight is a recorded episode of the reinforcement-learning environment in which drones (UAVs) serve users.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Records an episode of the `uav` environment (a flight) as plain values for an animation. Lengths are in cells."""
+"""Records a flight as plain values for an animation.
+
+A flight is one episode of the reinforcement-learning environment in which drones (UAVs) fly over clusters of users and
+serve their requests. Lengths are in cells of its grid. The environment's arrays have one row for each parallel episode,
+and only one episode is played here, so they are read at index 0.
+"""
 
 from __future__ import annotations
 

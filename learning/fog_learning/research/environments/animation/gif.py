@@ -1,4 +1,9 @@
-"""Draws a recorded UAV episode (a flight) as an animated GIF, with pillow."""
+"""Draws a flight (a recorded episode in which drones serve users) as an animated GIF, with pillow.
+
+`scene.py` lays the flight out as shapes: a Sprite is a group of discs that move together, a Stroke is a line that may
+grow along a drone's path, and a Caption is text. Their positions, colours and texts can change with each step of the
+episode.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +31,7 @@ from fog_learning.research.environments.animation.scene import (
 )
 
 TARGET_FRAME_COUNT: Final = 100
-"""Frames between the steps are added up to about this number."""
+"""Interpolated frames are inserted between the steps until the animation has about this many."""
 _SUPERSAMPLING: Final = 2
 """pillow does not smooth edges, so a frame is drawn this much larger and then reduced."""
 
@@ -72,7 +77,7 @@ def _draw_frame(shapes: Sequence[SceneShape], time_in_steps: float) -> Any:
                     _value_at(shape.texts, step),
                     TEXT_COLOUR,
                     _font(shape.size * _SUPERSAMPLING),
-                    anchor="ls",
+                    anchor="ls",  # the left end of the baseline
                 )
     return image.reduce(_SUPERSAMPLING).quantize(255, Image.Quantize.MAXCOVERAGE, dither=Image.Dither.NONE)
 

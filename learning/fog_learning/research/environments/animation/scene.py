@@ -1,4 +1,7 @@
-"""Lays out a recorded UAV episode (a flight) as shapes that any format can draw.
+"""Lays out a flight as shapes that any image format can draw.
+
+A flight is a recorded reinforcement-learning episode in which drones (UAVs) fly over a square grid of cells, and serve
+the requests of clusters of users. A cluster is busy while its users make requests.
 
 Lengths are in pixels, and y points down. A track is a sequence with one value for each step of the flight, or a
 single constant value. Positions move smoothly from step to step, while colours and texts change halfway.
@@ -16,6 +19,7 @@ from fog_learning.research.environments.animation.flight import FlightRecord, Po
 WIDTH: Final = 480
 HEIGHT: Final = 556
 STEP_S: Final = 0.4
+"""How many seconds one step of the flight lasts in the animation."""
 PAUSE_STEPS: Final = 5
 """The number of steps for which the last picture stays before the animation starts again."""
 BACKGROUND_COLOUR: Final = "#ffffff"
@@ -51,6 +55,8 @@ class Sprite(Struct, frozen=True):
 
 
 class Stroke(Struct, frozen=True):
+    """A line through several points."""
+
     points: tuple[Point, ...]
     colour: str
     width: float
@@ -88,7 +94,7 @@ def build_scene(flight: FlightRecord, title: str) -> list[SceneShape]:
             Stroke((to_pixels((line, 0)), to_pixels((line, last_cell))), _GRID_COLOUR, 1),
             Stroke((to_pixels((0, line)), to_pixels((last_cell, line))), _GRID_COLOUR, 1),
         ]
-    if settings.base is not None:
+    if settings.base is not None:  # the cell where the UAVs start and recharge
         shapes.append(Sprite((to_pixels(settings.base),), (Disc(15, (TEXT_COLOUR,)), Disc(12.5, (BACKGROUND_COLOUR,)))))
     uav_sprites: list[SceneShape] = []
     for uav in range(len(steps[0].uavs)):

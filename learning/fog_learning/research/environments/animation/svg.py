@@ -1,6 +1,9 @@
-"""Draws a recorded UAV episode (a flight) as an animated SVG.
+"""Draws a flight (a recorded episode in which drones serve users) as an animated SVG.
 
-It uses SMIL and no script. A viewer that does not animate shows the last step.
+`scene.py` lays the flight out as shapes: a Sprite is a group of discs that move together, a Stroke is a line that may
+grow along a drone's path, and a Caption is text. Their positions, colours and texts can change with each step of the
+episode. The file uses SVG's own animation elements (SMIL) and no script. A viewer that does not animate shows the last
+step.
 """
 
 from __future__ import annotations
@@ -45,6 +48,7 @@ def _shape_element(shape: SceneShape) -> str:
             line = f'<polyline points="{points}" fill="none" stroke="{shape.colour}" stroke-width="{shape.width}" stroke-linejoin="round"'
             if not shape.grows:
                 return f"{line}/>"
+            # The line is drawn as one long dash, whose offset shrinks so that more of it appears with each step.
             lengths = list(accumulate((dist(*pair) for pair in pairwise(shape.points)), initial=0.0))
             dash_animation = _animation_element(
                 "stroke-dashoffset", [_format_number(lengths[-1] - length) for length in lengths], interpolate=True
