@@ -20,8 +20,10 @@ Check = Callable[[Document, Collection[str]], object]
 
 
 def collect_all_problems(document: Document, first_error: ConfigError, check: Check) -> ConfigError:
-    """Return one error with a line for each problem, in the order of the file. It is `first_error` if there is no
-    other.
+    """Return one error with a line for each problem, in the order of the file.
+
+    `document` is the parsed YAML file, for which `check` has raised `first_error`. That error is returned as it is if
+    there is no other problem.
     """
     problems: list[_Problem] = []
     seen_messages: set[str] = set()
@@ -42,7 +44,7 @@ def collect_all_problems(document: Document, first_error: ConfigError, check: Ch
             break
         except ConfigError as next_error:
             error = next_error
-        except Exception:  # a check has relied on one that was passed over
+        except Exception:  # a check crashed, because it relies on an earlier one that was skipped
             break
     if len(problems) == 1:
         return first_error
@@ -61,7 +63,7 @@ class _Problem:
         self.text, self.key = str(error), error.key
         self.reason = self.text.partition(f"{format_key_path(error.key)}: ")[2] or self.text
         if missing_key_match := re.search(r"key '([\w-]+)' is missing", self.text):
-            section = () if error.key == ("key",) else error.key  # at the top level, the text begins with that word
+            section = () if error.key == ("key",) else error.key  # a top-level "key 'x' is missing" has this path
             self.key = (*section, missing_key_match[1])
         suggestion_match = re.search(r"unknown key, did you mean '([\w-]+)'", self.text)
         self.suggested_key: KeyPath = (*self.key[:-1], suggestion_match[1]) if suggestion_match else self.key

@@ -1,7 +1,8 @@
-"""Maps the server side of a Flower app onto a job, which runs without Flower's server (ADR 80).
+"""Maps the server side of an app for the federated learning framework Flower onto a foglearn job (ADR 80).
 
-The job adopts the app's built-in strategy, is refused if it would lose the app's privacy protection, and warns about
-everything else that is ignored.
+The job runs the app's client without Flower's server. It adopts the app's strategy if that is one of Flower's built-in
+ones, is refused if it would lose the app's privacy protection, and warns about everything else that is ignored. A job's
+keys are the settings in its YAML file.
 """
 
 from __future__ import annotations
@@ -27,18 +28,19 @@ from fog_learning.validation.job_reader import job_from
 
 
 class PrivacyComponent(Struct, frozen=True):
-    """A strategy, workflow or mod that protects the clients only together with Flower's server."""
+    """A strategy, workflow or mod (client middleware) that protects the clients only together with Flower's server."""
 
     name: str
     key: Literal["dp", "secure_aggregation"]
     """The key of the section `privacy` that takes its place."""
     clip: float = 1.0
+    """The clipping norm, for differential privacy."""
     used: bool = True
     """False if the ServerApp's code mentions the component, but started a strategy without it."""
 
 
 class ServerAppInfo(Struct, frozen=True):
-    """What the Learner's process has found in a Flower app."""
+    """What a node has found out about a Flower app's ServerApp, in the process that runs the user's code."""
 
     strategy: FlowerStrategy | None = None
     """The built-in strategy that the ServerApp runs, or from which its own one derives."""
@@ -58,8 +60,9 @@ class ServerAppInfo(Struct, frozen=True):
 
 
 def with_flower_strategy(job: JobFile, strategy: FlowerStrategy) -> JobFile | None:
-    """Return the job with the keys that run its ServerApp's strategy; None if it needs none, or makes a choice of its
-    own.
+    """Return the job with the keys that run its ServerApp's strategy.
+
+    Return None if it needs no further keys, or already chooses its own aggregation.
 
     Raises:
         ConfigError: The strategy is unknown, or does not go with the job. The text has the remedy.
@@ -67,6 +70,7 @@ def with_flower_strategy(job: JobFile, strategy: FlowerStrategy) -> JobFile | No
     keys = job_keys(strategy)
     if strategy.name == "FedAvg" or explicit_aggregation_keys(job):
         return None
+    # Only a robust strategy, which compares individual updates, has a closest built-in aggregation rule.
     spec, rule = job_spec(job), CLOSEST_RULE.get(strategy.name)
     if job.method["name"] == "gossip":
         raise ConfigError("gossip has no server; set `method: {name: fedavg}`")
@@ -81,12 +85,13 @@ def with_flower_strategy(job: JobFile, strategy: FlowerStrategy) -> JobFile | No
             f"{rule}`, which comes closest"
         )
     if rule and isinstance(spec["aggregation"], dict):
+        # The rule `each` keeps every update for the strategy, instead of only their mean.
         keys["aggregation"] = spec["aggregation"] | {"rule": "each"}
     return job_from(spec | keys)
 
 
 def read_server_app_info(job: JobFile, raw_info: object, nodes: int) -> ServerAppInfo:
-    """Parse and check what the Learner's process found in the app. `nodes` is the number of nodes with data.
+    """Parse and check what a node has found in the app. `nodes` is the number of nodes with data.
 
     Raises:
         ConfigError: The job would lose the app's privacy, or could never change the model.
@@ -107,6 +112,7 @@ def read_server_app_info(job: JobFile, raw_info: object, nodes: int) -> ServerAp
         and strategy.name.endswith("Bulyan")
         and not explicit_aggregation_keys(job)
     ):
+        # Bulyan needs 4f + 3 updates to tolerate f malicious ones.
         min_nodes = 4 * int(strategy.arguments["num_malicious_nodes"]) + 3
         if (count := nodes if job.participation is None else job.participation.sample_size(nodes)) < min_nodes:
             raise ConfigError(

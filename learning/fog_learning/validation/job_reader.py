@@ -1,10 +1,11 @@
-"""Reading of a job file into a JobFile whose method and model exist and fit each other. It does not import torch.
+"""Reads a job's YAML file into a JobFile, and checks that its learning method and model exist and fit each other.
 
     load_job("examples/digits.yaml")            # ConfigError: file, line, key, found value, allowed values
     job_from(request.spec, "job digits-7")      # the same for a job from a message
 
-The checks are the rows of `fog_learning.features.table`. Facts that only a node knows (its data, its free memory) are
-checked by the job's preflight, before the first training step.
+The checks come from `fog_learning.features.table`, in which a feature is a capability such as compression or privacy.
+Facts that only a node knows (its data, its free memory) are checked on that node, before the first training step. This
+module does not import torch.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ def load_job(path: str | Path, fit: bool = False) -> JobFile:
 
     Args:
         path: The job file.
-        fit: Also refuse a job that could never start, given what is known of its data set and the limits of a fleet.
+        fit: Also refuse a job that could never start, given what is known of its data set and the limits of nodes.
 
     Raises:
         ConfigError: The job is invalid. The error has a line for each problem.
@@ -75,7 +76,8 @@ def _validate_file(
 def missing_shape_reason(job: JobFile) -> str | None:
     """Return a message if the model's shape cannot be known, and otherwise None.
 
-    That happens if each node has its own files, and neither the data set's name nor the job gives the shape.
+    That happens if each node has its own files (`data.local`), the data set is not a well-known one, the job does not
+    state the shape (`shape_said`), and the model is not a stored one from the registry.
     """
     if job.data.local and known_shape(job.data.name) is None and not job.shape_said and "registry" not in job.model:
         keys = "model.input_shape" if job.regression or job.finds_anomalies else "model.input_shape and model.classes"
@@ -95,7 +97,7 @@ def resolve_method(job: JobFile) -> tuple[Method, Struct]:
 
 
 def rounds_of(job: JobFile) -> int:
-    """Return the job's number of rounds, which is 0 for serving. It raises the errors of `resolve_method`."""
+    """Return the job's number of rounds, which is 0 if it serves a model. It raises the errors of `resolve_method`."""
     method, plan = resolve_method(job)
     return 0 if method.serves else method.rounds(job, plan)
 

@@ -1,6 +1,8 @@
-"""Collects the warnings of a valid job: keys without effect, and settings that may harm the model.
+"""Collects the warnings about a valid job file: keys without effect, and settings that may harm the model.
 
-Most of them come from the job's method and features.
+Most of them come from the job's learning method and from the features (capabilities such as compression or privacy). A
+method has roles, such as server and trainer, and a task is one instance of a role. The method's plan is the job's
+parsed `method` section, and `method.idle` lists the keys that it does not use.
 """
 
 from __future__ import annotations
@@ -23,11 +25,11 @@ from fog_learning.job.sections import JobFile, NodeConstraints, Topology, job_sp
 def collect_warnings(document: Document, job: JobFile, is_flat_fleet: bool = False) -> list[str]:
     """Return a warning with file, line and key for each ineffective or harmful key, in the order of the file.
 
-    `job` was read from `document`. `is_flat_fleet` says that it is known to run on nodes of one tier at one site, and
-    so without cluster heads.
+    `job` was read from `document`. `is_flat_fleet` says that all nodes are known to be of one tier (kind, such as edge)
+    at one site. The job then has no cluster heads, the tasks that aggregate a group of nodes on the way to the server.
     """
     raw_job = document.root
-    if raw_job.keys() >= job_spec(job).keys():  # a stored job has all defaults, which nobody has asked for
+    if raw_job.keys() >= job_spec(job).keys():  # a stored job spells out all defaults, which deserve no warning
         raw_job = {"method": job.method, "model": job.model}
     warnings = ineffective_key_warnings(_ineffective_keys(_as_star(job) if is_flat_fleet else job), raw_job)
     for feature in FEATURES:
@@ -57,7 +59,7 @@ def flat_tree_warnings(job: JobFile, roles: Collection[str]) -> list[str]:
 
 
 def has_cluster_head_keys(job: JobFile) -> bool:
-    """Whether the fleet decides if some keys have an effect, so that `flat_tree_warnings` may name them."""
+    """Whether the job has keys that take effect only with cluster heads, which `flat_tree_warnings` may name."""
     return bool(flat_tree_warnings(job, {method_of(job).root}))
 
 
@@ -73,7 +75,7 @@ def _ineffective_keys(job: JobFile) -> Iterator[IneffectiveKeys]:
     yield from _ineffective_placement_keys(job, method, plan)
     if job.nodes.select.names:
         yield IneffectiveKeys("nodes.select", ("tier",), "nodes.select.names chooses the nodes, whatever their tier")
-    # In this case each node evaluates on its view of the test set.
+    # With `data.views`, each node sees its own features of all examples, and evaluates on those of the test set.
     evaluates_on_views = job.evaluation.where == "federated" and job.data.views and not job.data.local
     if job.evaluation.where != "central" and not evaluates_on_views:
         yield IneffectiveKeys(
@@ -81,15 +83,17 @@ def _ineffective_keys(job: JobFile) -> Iterator[IneffectiveKeys]:
             ("test_limit",),
             f"only evaluation.where: central reads the test part, this is {job.evaluation.where}",
         )
-    if not method.learners:
+    if not method.learners:  # only methods that can run a user's training code leave frozen parameters out
         yield IneffectiveKeys("model", ("send_frozen",), f"method {method.name} always sends frozen parameters")
     for feature in FEATURES:
         yield from feature.ineffective_keys(job)
 
 
 def _ineffective_placement_keys(job: JobFile, method: Method, plan: Struct) -> Iterator[IneffectiveKeys]:
+    """Yield the keys of `placement`, the section that chooses nodes for tasks without data, that have no effect."""
     if job.placement is None or method.serves:
         return
+    # A role is `bound` to the nodes with data ("slot"), to the inner nodes of a tree ("tree"), or to none ("free").
     movable_roles = [role for role in method.roles if role.bound != "slot"]
     unused_roles = tuple(
         role.name
@@ -97,6 +101,7 @@ def _ineffective_placement_keys(job: JobFile, method: Method, plan: Struct) -> I
         if role.bound == "free" and not (role.count(job, plan) if callable(role.count) else role.count)
     )
     yield IneffectiveKeys("placement.roles", unused_roles, "this job has no task of that role")
+    # A role that `rates` is an evaluator, which always runs on a node with data.
     if all(role.rates or role.name in unused_roles or role.name in job.placement.roles for role in movable_roles):
         reason = (
             "placement.roles replaces it for every role of this job"
@@ -104,6 +109,7 @@ def _ineffective_placement_keys(job: JobFile, method: Method, plan: Struct) -> I
             else f"method {method.name} has no task without data"
         )
         yield IneffectiveKeys("placement", NodeConstraints.__struct_fields__, reason)
+    # `margin` and `hold_s` govern when a task moves to a cheaper node, which needs the method's costs (`demands`).
     if job.topology == "auto" and (key := key_that_pins_tree(job)):
         yield IneffectiveKeys("placement", ("margin", "hold_s"), f"a job with {key} keeps its first tree")
     elif method.demands is None and job.topology != "auto":

@@ -1,7 +1,10 @@
-"""Finds what would keep a valid job from starting on any fleet, from its file and without building its model.
+"""Finds what would keep a valid job from starting on any set of nodes, from its file and without building its model.
 
 These checks are for a job that is about to be submitted. A job that is already stored must stay readable, so `job_from`
 makes none of them.
+
+The job's method is its learning algorithm, and the plan is its parsed `method` section. A slot is one node's part of
+the training data, and a block is a top-level layer of the model.
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ from fog_learning.models import ModelSpec, is_custom_model, placeholder_spec, re
 from fog_learning.models.groups import job_for_group
 
 MAX_MODEL_BYTES: Final = MAX_BLOB_BYTES
+"""A model must fit into one transfer between nodes."""
 
 
 def check_startable(job: JobFile) -> None:
@@ -36,17 +40,19 @@ def check_startable(job: JobFile) -> None:
         raise ConfigError(
             "topology.layers: a cluster needs 2 members, and the job has 1 node; use more nodes, or remove the key"
         )
+    # The job file does not describe the model if it comes from the user's training code or the model registry.
     if job.learner is not UNSET or "registry" in job.model:
         return
     if method.reads_data:
         _check_data(job)
-    if is_pretrained(job.model):  # its base is not known yet
+    if is_pretrained(job.model):  # its architecture is not known yet
         return
     spec = _resolve_model_spec(job, method)
     if method.branches:
         _check_sources(job, method)
     if is_custom_model(job.model):
         return
+    # `segments` is set for split learning, which cuts the model into parts that run on different nodes.
     if spec is None and method.segments is not None and method.segments.is_cut_automatic(job):
         raise ConfigError(
             f"method.{method.segments.key}: auto needs the shape of {job.data.name}; "
@@ -66,6 +72,7 @@ def check_placement(job: JobFile, method: Method) -> None:
     """Raise ConfigError if the section `placement` asks for a choice that cannot be made."""
     if job.placement is None:
         return
+    # The tasks of a role (such as server or trainer) can be placed freely unless they are bound to a slot's node.
     movable_roles = [role.name for role in method.roles if role.bound != "slot"]
     if unknown_roles := sorted(set(job.placement.roles) - set(movable_roles)):
         raise ConfigError(
@@ -73,7 +80,7 @@ def check_placement(job: JobFile, method: Method) -> None:
         )
     if (
         job.placement.objective != DEFAULT_OBJECTIVE
-        and method.demands is None
+        and method.demands is None  # its resource requirements are unknown
         and not method.serves
         and job.topology != "auto"
     ):
@@ -84,6 +91,7 @@ def check_placement(job: JobFile, method: Method) -> None:
 
 
 def _check_sources(job: JobFile, method: Method) -> None:
+    """In vertical federated learning, each node (a source) needs its own features (a view) of the same examples."""
     if not (job.data.views or job.data.local) and job.stated_slots > 1:
         raise ConfigError(
             f"data: the sources of method {method.name} need the same examples, "
@@ -161,7 +169,7 @@ def _resolve_model_spec(job: JobFile, method: Method) -> ModelSpec | None:
         if method.reads_data
         else None
     )
-    if dataset_shape is None and not job.shape_said:
+    if dataset_shape is None and not job.shape_said:  # nor does the job file state the shape
         return None
     specs = []
     for group in ("", *(job.models or ())):

@@ -1,4 +1,9 @@
-"""The model of a job on one node: its spec, its torch modules and its initial weights."""
+"""Builds the torch model of a training job on one node: its spec (architecture), its modules and its initial weights.
+
+The ops, the named tensor computations such as `train`, get their modules from here. The model is either built in or
+custom, which means that a user's factory function (`spec.factory`) builds it. A custom model may have a frozen base:
+tensors that training does not change, which every node can rebuild and which therefore need not be sent.
+"""
 
 from __future__ import annotations
 
@@ -46,16 +51,16 @@ class ModuleTensors(NamedTuple):
 class Models:
     """Builds and caches a job's torch modules, and copies weights into and out of them.
 
-    A model is a sequence of named blocks, and there is one module for each range of blocks in use. Modules are reused
-    between ops, so each op loads its weights first and copies the result out afterwards.
+    A model is a sequence of named blocks (top-level layers), and there is one module for each range of blocks in use.
+    Modules are reused between ops, so each op loads its weights first and copies the result out afterwards.
 
     Args:
         job: The job.
         device: The device and dtype of the modules.
-        shape_of_slot: Returns the input shape and class count of a slot's data, for a job that does not state them. It
-            raises DataError if the node lacks the data.
+        shape_of_slot: Returns the input shape and class count of a slot (one node's numbered part of the training
+            data), for a job that does not state them. It raises DataError if the node lacks the data.
         allow_models: The factories and modules that `model.import` may name on this node.
-        weight_files: The section `weights:` of the agent's configuration.
+        weight_files: The paths of this node's weights files by name, from `weights:` in the agent's configuration.
         env: The environment, from which FOGLEARN_DATA is read.
     """
 
@@ -73,22 +78,28 @@ class Models:
         self._weight_files, self._env = dict(weight_files or {}), env or {}
         self._spec: ModelSpec | None = None
         self._widened_inputs: Inputs | None = None
+        """The input description for which `widen_for_inputs` has resized the model, if any."""
         self._modules: dict[tuple[int, int | None], nn.Module] = {}
         self._tensors: dict[nn.Module, ModuleTensors] = {}
         self._initial_weights: Weights | None = None
         self._untrained: frozenset[str] = frozenset()
         self._dtypes: dict[str, torch.dtype] = {}
         self._names_in_file: frozenset[str] = frozenset()
+        """Names of the tensors in the `model.weights` file."""
         self._frozen_sizes: dict[str, int] = {}
         """The number of values in each frozen parameter. A tied parameter is listed once."""
         self.omitted_names: frozenset[str] = frozenset()
-        """Names of the frozen tensors that this job's weights lack."""
+        """Names of the frozen tensors that are left out of the weights that this job sends and checkpoints."""
         self.weights_file_digest = ""
         """The digest of the `model.weights` file. It is empty without that key, and until the file is loaded."""
 
     @property
     def spec(self) -> ModelSpec:
-        """The spec of the job's model for the default view of its data. Raises ConfigError or Refused."""
+        """The spec of the job's model.
+
+        If nodes see different features of each example (`data.views`), it is sized for the default view. Raises
+        ConfigError if the model is invalid, or Refused if this node does not allow it.
+        """
         if self._spec is None:
             self._spec = with_weight_files(
                 encoded_spec(
@@ -99,7 +110,9 @@ class Models:
         return self._spec
 
     def branch_spec(self, slot: int, first: int) -> ModelSpec:
-        """Return the spec of the branch that processes one slot's view, when the blocks from `first` on are shared.
+        """Return the spec of one slot's own first layers in vertical federated learning, which are called its branch.
+
+        `first` is the index of the first block that all slots share.
 
         Raises:
             DataError: Only the data can give the input shape, and this node does not have it.
@@ -182,9 +195,7 @@ class Models:
 
     @property
     def untrained(self) -> frozenset[str]:
-        """Names of the model's tensors that no optimiser changes: buffers (running statistics, masks, counters) and
-        frozen parameters.
-        """
+        """Names of the tensors that no optimiser changes: buffers (such as running means) and frozen parameters."""
         if self.spec.factory and not self._dtypes:
             self.initial_weights()
         return self._untrained
@@ -218,11 +229,17 @@ class Models:
         return sum(size for name, size in self._frozen_sizes.items() if name in frozen)
 
     def apply_inputs(self, inputs: Inputs) -> None:
-        """Leave the frozen base out of all weights from now on, if the job's inputs name it."""
+        """Leave the frozen base out of all weights from now on, if `inputs` has its digest.
+
+        `inputs` is the description of the model's inputs on which all nodes agree when the job begins.
+        """
         self.omitted_names = self.frozen_base.omitted_names(inputs) if inputs.frozen else frozenset()
 
     def widen_for_inputs(self, inputs: Inputs) -> None:
-        """Rebuild the model if the encoded columns are wider than the raw row that the preflight used."""
+        """Resize the model if encoding a table's columns, such as categories, changes the width of an example.
+
+        Until the job begins, the model is sized for the raw columns.
+        """
         if encoding_changes_shape(inputs) and self._widened_inputs is None:
             self._widened_inputs, self._spec, self._initial_weights, self._modules, self._tensors = (
                 inputs,
@@ -276,7 +293,8 @@ class Models:
         """Copy a module's tensors to contiguous CPU memory, which the ops that sum weights require.
 
         The tensors in `omitted_names` are left out while they stay frozen. With `packed`, large weights are allocated
-        by `Arrays.packed`, and the caller must not add or remove a tensor.
+        inside one serialised buffer, so that sending them needs no copy. The caller must then not add or remove a
+        tensor.
 
         Raises:
             OpError: A frozen tensor has changed, and the job does not allow that.

@@ -1,7 +1,8 @@
-"""The backend of a light worker, which starts without importing torch (ADR 25).
+"""The numpy backend, with which a worker that only aggregates models can start without importing torch (ADR 25).
 
-It runs the `plain` ops, such as averaging, with numpy. It opens another engine (the backend for another kind of op)
-only when an op first needs it.
+A backend runs one job's ops (named tensor computations, such as `train`) on one node. Each op names its engine, the
+library that computes it. This backend runs the ops of the engine `plain` (numpy) itself, and opens the backend of
+another engine only when an op first needs it.
 """
 
 from __future__ import annotations
@@ -48,8 +49,9 @@ from fog_learning.validation.job_reader import missing_shape_reason
 class PlainBackend(BackendDefaults):
     """Runs plain ops with numpy, and forwards all others to engines that it opens on demand.
 
-    It takes the arguments of TorchBackend and passes them on to those engines, which must accept Arrays as inputs. If
-    an engine cannot run on this node, `on_unfit` is called with the reason before the op fails.
+    It takes the arguments of TorchBackend and passes them on to those engines, which must accept Arrays as inputs.
+    `slots` gives each local task its slot (a numbered part of the training data), and `roster_size` is the number of
+    slots in the job. If an engine cannot run on this node, `on_unfit` is called with the reason before the op fails.
     """
 
     def __init__(
@@ -68,16 +70,18 @@ class PlainBackend(BackendDefaults):
             roster_size,
             options.get("inherited"),
         )
+        """The latest arguments of `assign`. The inputs begin as `inherited`: those of the model to retrain, if any."""
         self._engines: dict[Engine, tuple[Backend, object]] = {}
         """Each open engine with the assignment that it last received. Only the thread that runs ops changes this."""
         self._frozen_base = NO_FROZEN_BASE
+        """The tensors that training does not change. Every node has them, so they need not be sent."""
 
     @property
     def knows_model(self) -> bool:
         """Whether the model's tensors are known without torch.
 
-        For a custom module, `model.weights` must name a file from `fogctl models init`. Raises ConfigError if that file
-        is missing.
+        For a user's own torch module, `model.weights` must name a file that the command `fogctl models init` has
+        written. Raises ConfigError if that file is missing.
         """
         return not is_custom_model(self.job.model) or (
             self._stored_weights is not None and self._stored_weights.untrained is not None
@@ -86,6 +90,7 @@ class PlainBackend(BackendDefaults):
     # -- Backend ---------------------------------------------------------------------------
 
     def preflight(self) -> list[str]:
+        """Return the reasons why the job cannot start here. `public` marks a text that reveals no private data."""
         try:
             return (
                 [public(problem)]
@@ -107,8 +112,8 @@ class PlainBackend(BackendDefaults):
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         """Run an op with numpy if possible, and otherwise on its engine.
 
-        Once torch is open it also runs the plain ops, since their inputs may be its tensors. Ops on a group's model
-        always need torch.
+        Once torch is open it also runs the plain ops, since their inputs may be its tensors. If a group of nodes has a
+        different model from the job's, ops on that model always need torch.
         """
         op_spec = self._method.op(op)
         if op_spec.engine == "plain" and "torch" not in self._engines and MODEL_GROUP_PARAM not in params:
@@ -128,13 +133,15 @@ class PlainBackend(BackendDefaults):
     def decode(self, content: Any) -> Arrays:
         return Arrays.decode(content)
 
-    # -- Completing ------------------------------------------------------------------------
+    # -- the frozen base -------------------------------------------------------------------
 
     @property
     def frozen(self) -> str | UnsetType:
+        """The digest of the frozen base, or UNSET if there is none."""
         return self._frozen_base.digest
 
     def complete(self, content: Buffer) -> bytearray | memoryview | None:
+        """Add the frozen base to serialised weights. Return None if they lack nothing."""
         return self._frozen_base.complete(content)
 
     # -- ArrayBackend ----------------------------------------------------------------------
@@ -183,7 +190,7 @@ class PlainBackend(BackendDefaults):
     def count_rows(self, slot: int) -> int:
         return int(self._engine("torch").run("init", "", {}, {"slot": slot})[1]["examples"])
 
-    # -- inside ----------------------------------------------------------------------------
+    # -- private ---------------------------------------------------------------------------
 
     @property
     def _model_name(self) -> str:
@@ -211,6 +218,7 @@ class PlainBackend(BackendDefaults):
         return data.view(slot).shape(dataset.input_shape), dataset.classes
 
     def _check_model(self) -> list[str]:
+        """Return the model's problems, and record its frozen base and the digests of its weights file and layout."""
         if not self.knows_model:
             return [
                 (
@@ -225,14 +233,15 @@ class PlainBackend(BackendDefaults):
                 self._build_initial_weights(),
                 self._stored_weights.frozen & self.untrained_tensors & self._stored_weights.arrays.keys(),
             )
-        if not any(role.light for role in self._method.roles):  # the node only hands checkpoints over
+        # If no task of the method is `light` (able to run without torch), this node only hands checkpoints over.
+        if not any(role.light for role in self._method.roles):
             return []
         shapes = (
             self._spec.parameter_shapes()
             if self._stored_weights is None
             else {name: array.shape for name, array in self._build_initial_weights().items()}
         )
-        # The workers with torch know cut points and results.
+        # A model that is split into segments, or a result with other tensors, is checked by the workers with torch.
         if self._method.segments is not None or any(op.result for op in self._method.ops):
             return []
         self.layout = shared_layout(

@@ -1,6 +1,10 @@
-"""The preflight: the checks of a job's model and data on one node, before the job starts.
+"""The preflight: the checks of a job's torch model and data on one node, before the job starts.
 
-A problem is a sentence for the user. `public(...)` marks one that reveals nothing about the node's rows.
+A node holds slots (numbered parts of the training data), or only aggregates and evaluates. The model is built in, or is
+a user's custom module (`spec.factory` is then set). The job's method is its learning algorithm, such as `fedavg`.
+
+A problem is a sentence for the user. `public(...)` marks one that reveals nothing about the node's rows (examples), and
+so may leave the node.
 """
 
 from __future__ import annotations
@@ -110,10 +114,11 @@ def dry_run_training_step(backend: TensorBackend, slot: int) -> str | None:
         custom_module = None  # it is built again after the step, which needs the memory
     try:
         for op in method_of(backend.job).ops:
+            # An op is a named tensor computation of the method. `trial` names the function for its dry run, if any.
             if op.trial:
                 resolve_function(op.trial)(small_batch_backend, slot)
         release_spare_buffer()
-        # A module could keep what it sees outside the private step.
+        # Skip the evaluation under DP-SGD, where a module could memorise rows that it sees outside a private step.
         if spec.factory and not backend.job.privacy.per_row_dp:
             custom_module = (
                 backend.models.build_module().to(backend.device).eval() if custom_module is None else custom_module
@@ -141,11 +146,15 @@ def dry_run_training_step(backend: TensorBackend, slot: int) -> str | None:
 
 
 def column_problems(job: JobFile, dataset: Dataset, examples: ExampleSummary) -> list[str]:
-    """Return the problems with job keys that cannot work with the data set's typed columns (`Dataset.columns`)."""
+    """Return the conflicts between the job's settings and a table that has more than plain numbers.
+
+    `dataset.columns` is empty unless the table has missing values, or columns such as words, booleans or times.
+    """
     if not dataset.columns:
         return []
     method, models = method_of(job), model_sections(job).values()
     unscaled_column = next((column for column in dataset.columns if column.kind in UNSCALED_KINDS), None)
+    # The job's settings that need plain numeric columns, each with whether the job uses it.
     conflicts = {
         f"method {method.name}": method.branches,
         "data.views": bool(job.data.views),
@@ -201,8 +210,9 @@ class PreflightFindings:
     layout: str = ""
     """A digest of the names, dtypes and shapes of the tensors in the job's result."""
     blocks: tuple[BlockReport, ...] = ()
-    """The blocks of a custom module. One report is enough, so only a node without data slots measures them."""
+    """The sizes of a custom module's blocks (top-level layers). Only nodes without data slots measure them."""
     frozen_base: FrozenBase = NO_FROZEN_BASE
+    """The tensors that training does not change. Every node has them, so they need not be sent."""
 
 
 def run_preflight(
@@ -215,11 +225,11 @@ def run_preflight(
     """Check the model and then the data. The first problem ends the checks, since later ones build on earlier ones.
 
     Args:
-        backend: The backend to check.
+        backend: Holds the job, and its model and data on this node.
         device: The job's device on this node.
         slots: The data slots of the local tasks.
         evaluates: Whether central evaluation runs here. With None, it does if there are no slots.
-        group_backends: Views of the same backend with the other models that local tasks use.
+        group_backends: Copies of the backend for each other model in use here, if groups of nodes have their own.
     """
     findings, slots = PreflightFindings(), set(slots)
     model_checks: tuple[Callable[[], list[str]], ...] = (
@@ -313,9 +323,10 @@ def _result_layout(backend: TensorBackend, tensors: Mapping[str, tuple[str, Iter
     """
     if result_function := next((op.result for op in method_of(backend.job).ops if op.result), ""):
         default_dtype = DTYPE_NAMES[backend.dtype]
+        # Only buffers have other dtypes. In the result, a buffer's name may have a prefix, so match it as a suffix.
         other_dtypes = {
             f".{name}": dtype_name for name, (dtype_name, _) in tensors.items() if dtype_name != default_dtype
-        }  # buffers, whose copies have their names after a prefix
+        }
         shapes = resolve_function(result_function)(backend)
         return layout(
             (
@@ -339,7 +350,7 @@ def _method_cuts_model(backend: TensorBackend) -> bool:
 
 
 def _build_segments(backend: TensorBackend) -> None:
-    """Build the segments into which the method splits a custom module. Raises ConfigError if it cannot be split."""
+    """Build the segments into which split learning cuts a custom module. Raises ConfigError if it cannot be cut."""
     method, plan = plan_of(backend.job)
     if method.segments is None:
         return
@@ -367,7 +378,8 @@ def _check_weights(backend: TensorBackend, findings: PreflightFindings) -> list[
         backend.models.initial_weights()
     findings.frozen_base = backend.models.frozen_base
     backend.models.release_initial_weights()
-    if findings.frozen_base.omittable_names:  # so the model is not cut, and reported as one block
+    # A model with a frozen base is never split, so it is reported as a single block.
+    if findings.frozen_base.omittable_names:
         findings.blocks = tuple(
             replace(block, frozen_parameters=backend.models.count_parameters(findings.frozen_base.omittable_names))
             for block in findings.blocks
@@ -376,8 +388,11 @@ def _check_weights(backend: TensorBackend, findings: PreflightFindings) -> list[
 
 
 def _evaluates_centrally_here(backend: TensorBackend, slots: set[int], evaluates: bool | None) -> bool:
-    """Whether the job's central evaluation happens here."""
-    if method_of(backend.job).rates_at_slots:
+    """Whether the job's evaluation on the test set happens on this node.
+
+    If `evaluates` is None, a node without slots is taken to run the root, the task that closes rounds.
+    """
+    if method_of(backend.job).rates_at_slots:  # there is no common model, so each slot evaluates its own
         return backend.job.evaluation.where == "central" and bool(slots)
     return backend.job.evaluation.where == "central" and (
         not slots and backend.job.evaluation.by == "root" if evaluates is None else evaluates
@@ -427,6 +442,8 @@ def _check_dataset(
     if dataset.columns and (column_errors := column_problems(job, dataset, rows.examples())):
         return column_errors
     spec, problems = backend.models.spec, []
+    # With `data.views`, each slot sees other features of the same examples. Their shapes may differ only in a method
+    # with `branches`, which gives each slot its own first layers.
     if not method_of(job).branches and (
         shapes := describe_shape_mismatch(job.data.resolved_views, dataset.input_shape)
     ):
@@ -446,7 +463,7 @@ def _check_dataset(
         )
     max_label = int(max(dataset.train_y.max(initial=0), dataset.test_y.max(initial=0)))
     if job.regression and dataset.classes != spec.classes:
-        targets = dataset.classes  # the columns that are learned
+        targets = dataset.classes  # in a regression, the number of target columns
         problems.append(
             public(
                 f"data set {dataset.name} has {targets} numbers to learn per row, the model gives {spec.classes}; "
@@ -570,10 +587,10 @@ def _check_training_step(backend: TensorBackend, slots: set[int]) -> list[str]:
 
 
 def _redact_examples(examples: ExampleSummary, data: Data, owns_data: bool) -> ExampleSummary:
-    """Remove the statistics of local data that the coordinator should not see.
+    """Remove the statistics of a node's own files (`data.local`) that the coordinator should not see.
 
-    Moments are removed if there are so few rows that they reveal individual ones. Moments and vocabularies are removed
-    if no task trains on these rows.
+    The moments (means and variances) are removed if there are so few rows that they reveal individual ones. Moments and
+    vocabularies are removed if no task trains on these rows, which is when `owns_data` is False.
     """
     moments = examples.moments
     if data.local and not owns_data:

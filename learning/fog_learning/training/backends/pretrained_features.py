@@ -1,6 +1,7 @@
-"""Feature extraction for jobs with `train: head`, which train only a head on a frozen pretrained base.
+"""Feature extraction for jobs with `train: head`, which train only the last layers on a frozen pretrained base network.
 
-The job's rows are the base's outputs. They are computed when a batch first needs them.
+Such a job trains on the base's outputs in place of the raw examples. A node computes them when a batch first needs
+them, and caches them in memory and on disk.
 """
 
 from __future__ import annotations
@@ -62,7 +63,11 @@ class FeatureCache:
 
 
 class FeatureExtractor:
-    """Computes features with a pretrained base from `weight_files`, and caches them in the file `cache`."""
+    """Computes features with a pretrained base, and caches them in the file `cache`.
+
+    `section` is the job's choice of base, and `section.pinned` has that base's file digest and output width.
+    `weight_files` maps the names of this node's weights files to their paths.
+    """
 
     def __init__(
         self, section: Pretrained, weight_files: Mapping[str, str], device: Device, cache: Path | None
@@ -85,8 +90,8 @@ class FeatureExtractor:
     def compute(self, example: Array) -> Array:
         """Compute the features of one example.
 
-        Examples are not batched, because the last bits depend on the batch size and a resumed job must get the same
-        ones.
+        Examples are not batched, because rounding errors depend on the batch size, and a resumed job must get exactly
+        the same features.
         """
         with torch.no_grad():
             return self._backbone(torch.tensor(example[None], device=self._device.torch_device))[0].cpu().numpy()
@@ -123,7 +128,10 @@ class FeatureExtractor:
 
 
 class _FeatureReader:
-    """A RowReader that returns features, and keeps those of unaugmented examples in memory."""
+    """Reads the features of the examples `x` for a LazyRows, an array whose rows are loaded on demand.
+
+    It keeps the features of unaugmented examples in memory.
+    """
 
     dtype: np.dtype[Any] = np.dtype(np.float32)
 
@@ -134,6 +142,7 @@ class _FeatureReader:
         self._features_by_row: dict[int, Array] = {}
 
     def read(self, rows: Array, seeds: Array | None = None) -> Array:
+        """Return the features at the indices `rows`. `seeds` has a seed for each row's random augmentation."""
         if seeds is not None and self.augments:
             assert isinstance(self._x, LazyRows)
             features = [

@@ -1,4 +1,8 @@
-"""Converts a data set to the pixels or token ids that a pretrained model takes. This module does not import torch."""
+"""Converts a node's data set to the pixels or token ids that a pretrained model takes, as the data set is loaded.
+
+`public(...)` marks an error text that reveals no private data, and so may leave the node. This module does not import
+torch.
+"""
 
 from __future__ import annotations
 
@@ -28,9 +32,11 @@ Array = np.ndarray[Any, Any]
 def wrap_reader_for_pretrained(
     section: Pretrained | None, weight_files: Mapping[str, str], read: ReadDataset
 ) -> ReadDataset:
-    """Wrap `read` so that it returns the inputs of the pretrained model. Return it unchanged if there is none.
+    """Wrap the data set loader `read` so that it returns the inputs of the pretrained model, if the job has one.
 
-    The wrapper raises DataError for data of the wrong kind. `weight_files` is used to find the model's tokeniser.
+    `section` is the job's choice of model: `source` is its name, and `pinned` has the facts about its file, such as its
+    image format. `weight_files` has the paths of this node's weights files, one of which holds the tokeniser. The
+    wrapper raises DataError for data of the wrong kind.
     """
     if section is None:
         return read
@@ -76,7 +82,7 @@ def _as_pixels(dataset: Dataset, image: ImageInput, source: str) -> Dataset:
 
 
 class _ResizedImageReader:
-    """A RowReader that resizes the images in an array as they are read."""
+    """Resizes the images of an array as they are read, for a LazyRows (an array whose rows are loaded on demand)."""
 
     dtype: np.dtype[Any] = np.dtype(np.uint8)
     augments = False
@@ -97,7 +103,11 @@ class _ResizedImageReader:
 
 
 def _as_tokens(dataset: Dataset, tokenizer: TextTokenizer, source: str) -> Dataset:
-    """Tokenise the table's text column, which the table reader stores as indices into its list of distinct texts."""
+    """Tokenise the table's text column.
+
+    The table reader gives such a column the kind "word", and stores it as indices into `column.words`, the list of its
+    distinct texts.
+    """
     texts = [column for column in dataset.columns if column.kind == "word"]
     texts = [column for column in texts if column.name.lower() == "text"] or texts
     if not texts:
@@ -118,6 +128,7 @@ def _as_tokens(dataset: Dataset, tokenizer: TextTokenizer, source: str) -> Datas
     train, test = (
         tokens[x[:, dataset.features.index(name)].astype(np.int64)] for x in (dataset.train_x, dataset.test_x)
     )
+    # Notes are remarks for the user. The one that lists the non-numeric columns no longer applies.
     notes = [note for note in dataset.notes if note not in kinds_note(dataset.columns)]
     if unused_columns := [each for each in dataset.features if each != name]:
         notes.append(

@@ -1,6 +1,8 @@
-"""A node's training and evaluation rows, and the sources that they come from: local files or other nodes.
+"""Holds the rows (examples) on which a node trains and evaluates, from local files or from other nodes.
 
-A slot is a numbered share of a job's training data. A view (`data.views`) is what one slot sees of each example.
+A slot is one node's numbered part of a job's training data. Usually the slots partition one data set. With
+`data.local`, each node has its own files instead. With `data.views`, every slot has all examples, but sees only its
+view of them, such as some of the channels.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ from fog_learning.models.layers import Shape
 from fog_learning.training.backends.device import Device
 
 Index = np.ndarray[Any, Any]
-"""An array of row indices."""
+"""A numpy array, which holds row indices unless its name says otherwise."""
 CPU_DEVICE: Final = torch.device("cpu")
 
 
@@ -57,8 +59,8 @@ class Examples:
     device: torch.device = CPU_DEVICE
     """The device that the model is on."""
     raw_rows: Index | None = None
-    """Unencoded rows (`Dataset.columns`), kept until the job's vocabulary arrives. Until then `x` is only good for the
-    preflight.
+    """The rows of a table whose columns, such as words, cannot be encoded until the nodes have agreed on a vocabulary.
+    Until then `x` is a placeholder for the checks before the job starts.
     """
 
     def __len__(self) -> int:
@@ -83,7 +85,7 @@ class Examples:
         stored, y = self.unscaled_inputs(index, seeds), self.y[index]
         x = stored.to(self.shift.dtype)
         shift, divide = (each[index] if each.dim() == self.x.ndim else each for each in (self.shift, self.divide))
-        # Without a conversion x may be a view: the rows themselves must stay as they are.
+        # Without a dtype conversion, x may share memory with the stored rows, which must not change.
         x = (x.sub if x is stored else x.sub_)(shift)
         x = x.div_(divide).to(self.dtype)
         return x, y if self.target_scale is None else y.to(torch.float64).sub(self.target_scale[0]).div_(
@@ -120,7 +122,10 @@ def scaling_dtype(stored_dtype: torch.dtype, dtype: torch.dtype) -> torch.dtype:
 
 
 def to_wire_targets(y: Tensor, outputs: int) -> Tensor:
-    """Convert class indices to the compact dtype in which they are sent. Regression targets stay unchanged."""
+    """Convert class indices to the compact dtype in which they are sent to other nodes. `outputs` is the class count.
+
+    Regression targets stay unchanged.
+    """
     return y if y.is_floating_point() else y.to(torch.uint8 if outputs <= 256 else torch.int32)
 
 
@@ -148,7 +153,10 @@ class RowSource(Protocol):
 
 
 class ReceivedRows:
-    """A RowSource of rows that other nodes have sent. Raises OpError for a label outside the model's classes."""
+    """A RowSource of rows that other nodes have sent, each slot's with the tensors that scale them.
+
+    Raises OpError for a label outside the model's classes.
+    """
 
     def __init__(
         self, rows_by_slot: Mapping[int, Mapping[str, Tensor]], device: torch.device, dtype: torch.dtype, classes: int
@@ -173,15 +181,15 @@ class ReceivedRows:
 class FileRows:
     """The rows of one data set that this node reads from its files.
 
-    The rows are partitioned over the job's `roster_size` slots. With `data.views`, every slot instead has all rows, in
-    its view. `read_dataset` loads the data set with the job's limits applied. With `holds_out_rows`, each slot sets
-    rows aside if the job uses federated evaluation.
+    `roster_size` is the number of slots in the whole job. `read_dataset` loads the data set with the job's limits
+    applied. With `holds_out_rows`, each slot sets rows aside if the job uses federated evaluation.
 
     The data set is loaded on demand. `retain_rows` keeps the parts that this node needs and releases the rest. Parts
     are stored under (name, slot): "train" and "held" (held out) for each slot, and "test" and "public" under slot -1.
     Asking for a missing part reads the data set again.
 
-    Until `apply_inputs` supplies the job's scale, rows are scaled by their local statistics.
+    When the job begins, all nodes agree on the scale and column encoding of the model's inputs (`Inputs`). Until
+    `apply_inputs` supplies them, rows are scaled by their local statistics.
     """
 
     def __init__(
@@ -209,7 +217,7 @@ class FileRows:
         the job's settings apply.
         """
         self.captured: Dataset | None = None
-        """Captured examples to append to each local slot's training rows. Set this after `apply_inputs`."""
+        """Examples that were recorded while serving, to add to each slot's training rows. Set after `apply_inputs`."""
         self._rows: dict[tuple[str, int], Examples] = {}
         self._ids: dict[int, tuple[Index, Index]] = {}
         """For each slot whose rows have ids: the sorted ids of its training rows, and the matching row indices."""
@@ -234,7 +242,7 @@ class FileRows:
         return self._get_part("test", -1)
 
     def public(self) -> Examples:
-        """Return the rows of `data.public`, which the job must set. They all have the label 0."""
+        """Return the unlabelled rows that all nodes have. The job must set `data.public`. Their labels are set to 0."""
         return self._get_part("public", -1)
 
     def prefetch_evaluation_rows(self) -> None:
@@ -298,9 +306,9 @@ class FileRows:
             }
 
     def assign(self, slots: Collection[int], roster_size: int) -> None:
-        """Drop the rows of slots that are not in `slots`, or of all slots if the roster's size has changed.
+        """Drop the rows of slots that are not in `slots`, or of all slots if the number of slots has changed.
 
-        The views of the test part are kept, because the root evaluates on all of them.
+        The views of the test part are kept, because central evaluation uses all of them.
         """
         if roster_size != self._roster_size:
             self._roster_size, self._partition = roster_size, None
@@ -327,14 +335,14 @@ class FileRows:
         test_x_by_slot = {
             slot: self._rows_in_view(slot, dataset.test_x, dataset.test_ids) for slot in view_slots if has_shared_views
         }
-        empty: Examples | None = None  # one for all slots
+        empty: Examples | None = None  # shared by all slots that have no held-out rows
         for slot in sorted(slots):
             train, held_out = self._split_train_holdout(slot, dataset)
             x, y = (
                 self._rows_in_view(slot, dataset.train_x, dataset.ids) if data.views else dataset.train_x,
                 dataset.train_y,
             )
-            # Otherwise copy the rows, so that the rest can be freed.
+            # If this node keeps all rows anyway, refer to them lazily. Otherwise copy them, so the rest can be freed.
             if not (dataset.columns or data.views) and (data.local or len(slots) == self._roster_size):
                 x = lazy_if_large(x)
             parts = (
@@ -419,7 +427,8 @@ class FileRows:
         if dataset.train_spans is not None:
             return split_slot_by_time(dataset, rows, self._job.evaluation.holdout)
         holdout_count = min(len(rows) - 1, max(1, round(self._job.evaluation.holdout * len(rows))))
-        # See `fog_learning.data.private_sets.load_in_hash_order`.
+        # Under differential privacy, no row may influence which others are held out. The rows were therefore loaded
+        # in the order of their hashes (`load_in_hash_order`), and the first ones are taken.
         if self._job.evaluates_privately and self._job.data.local:
             return rows[holdout_count:], rows[:holdout_count]
         shuffled = stream("holdout", self._job.seed, slot).permutation(rows)

@@ -1,9 +1,9 @@
-"""Measures a worker's speed on this node with a small benchmark.
+"""Measures how fast this node trains, with a small benchmark that a worker runs before a job starts.
 
 The benchmark is a float32 training step of the built-in `cnn` on 28x28 images, on the worker's threads. Nodes train
 small convolutions, on which they are far slower than their peak on large matrices. A batch of 32 gives the training
 FLOP/s, and its forward pass alone gives the evaluation FLOP/s. The same step on a single 8x8 image, which has almost no
-FLOPs, gives the fixed overhead of an op.
+FLOPs, gives the fixed overhead of an op (one tensor computation, such as a training step).
 """
 
 from __future__ import annotations
@@ -33,7 +33,8 @@ FORWARD_PASSES_PER_STEP: Final = 3
 def measure_speed() -> NodeSpeed:
     """Run the benchmark, which takes about BUDGET_S seconds.
 
-    A single thread is timed by its CPU time, because the current load from other processes says little about later.
+    A single thread is timed by its CPU time, because the load that other processes cause now says little about their
+    load during the job.
     """
     large, small = _BenchmarkModel(28, BATCH_SIZE), _BenchmarkModel(8, 1)
     step_s, forward_s = min(_time_runs(large.step, 0.6 * BUDGET_S)), min(_time_runs(large.forward, 0.2 * BUDGET_S))

@@ -1,6 +1,8 @@
 """The worker's side of a custom Strategy: the user's aggregation code, which runs in a separate process (ADR 52).
 
-Only the job's root task, such as the server of `fedavg`, calls it.
+Only the job's root, the task that closes rounds (such as the server of `fedavg`), calls it. `with_strategy` wraps the
+worker's backend, which runs the ops (named tensor computations), so that the aggregating ops get the Strategy. It also
+adds the Strategy to the preflight, the checks that a node makes before the job starts.
 """
 
 from __future__ import annotations
@@ -33,14 +35,15 @@ from fog_learning.training.process.pipe import PipeMessage
 from fog_learning.training.process.strategy_child import ENTRY_POINT_GROUP
 
 MAX_DRY_RUN_UPDATES: Final = 32
-"""The preflight aggregates one synthetic update for each slot, up to this number."""
+"""The preflight aggregates one synthetic update for each slot (a node's part of the data), up to this number."""
 
 
 class StrategyProcess(Strategy):
     """A proxy that forwards each call to the user's Strategy. Any fault in that code raises a readable OpError.
 
     `project` is the folder with the code, which the caller trusts. Without it, the Strategy must be installed and
-    listed in `allow_models`.
+    listed in `allow_models`. Besides the weights, a Strategy has a `state`, which lasts from round to round, and
+    `extras`, further arrays that it exchanges with the nodes.
     """
 
     def __init__(self, job: JobFile, project: Path | None = None, allow_models: Sequence[str] = ()) -> None:
@@ -96,6 +99,7 @@ class StrategyProcess(Strategy):
         self._process.close()
 
     def _call(self, name: str, groups: Mapping[str, Arrays] | None = None, **values: Any) -> PipeMessage:
+        """Send a request with JSON `values` and named `groups` of arrays, and return the reply's (values, groups)."""
         try:
             return self._process.request(name, groups, reference=self._reference, **values)
         except OpError as error:
@@ -103,6 +107,7 @@ class StrategyProcess(Strategy):
 
     @cached_property
     def _reference(self) -> str:
+        """The Strategy's "module:name". Raises Refused if this node does not allow it."""
         reference = self._section.factory or self._entry_point()
         if (
             not self._is_in_project
@@ -119,6 +124,7 @@ class StrategyProcess(Strategy):
         return reference
 
     def _entry_point(self) -> str:
+        """Return the "module:name" that an installed package registers under the job's `strategy.name`."""
         name, entry_points = self._section.name, self._process.request("offered")[0]["offered"]
         targets = [str(target) for entry_name, target in entry_points if entry_name == name]
         if len(targets) == 1:
@@ -158,7 +164,7 @@ class _BackendWithStrategy:
     ) -> None:
         self._inner, self._job, self._roster_size = inner, job, roster_size
         self._method, plan = plan_of(job)
-        # In the method `fog`, clusters may run local rounds.
+        # In the hierarchical method `fog`, clusters may run rounds of their own between two global ones.
         self._has_cluster_rounds: bool = getattr(plan, "has_blocks", False)
         self._strategy, self._dry_run, self._on_unfit = strategy, dry_run, on_unfit
 
@@ -200,7 +206,10 @@ class _BackendWithStrategy:
         return result
 
     def complete(self, content: Buffer) -> Any:
-        """Forward explicitly, because the check for the protocol `CompletingCodec` ignores `__getattr__`."""
+        """Add omitted frozen tensors to serialised weights.
+
+        This is forwarded explicitly, because the check for the protocol `CompletingCodec` ignores `__getattr__`.
+        """
         return self._inner.complete(content)
 
     def close(self) -> None:
@@ -211,7 +220,8 @@ class _BackendWithStrategy:
     def _dry_run_aggregation(self, strategy: StrategyProcess) -> None:
         """Aggregate synthetic updates that lie close to the initial weights.
 
-        A root that does not run the job's Learner has no weights yet, so it only calls `configure`.
+        If the job has a Learner (the user's training code) that does not run on this node, the root knows no tensor
+        layout or weights yet. It then only calls `configure`.
         """
         if not self._inner.layout:
             strategy.configure(1, {})
@@ -225,6 +235,7 @@ class _BackendWithStrategy:
                 name for name, array in sent_weights.items() if name not in untrained and array.dtype.kind == "f"
             ]
             if self._job.learner is not UNSET:
+                # The sidecar consists of additional tensors that carry the Strategy's config and extras to the nodes.
                 sent_weights = custom.initial_with_sidecar(strategy, sent_weights, self._has_cluster_rounds)
 
             def make_update() -> Stored:
@@ -240,6 +251,7 @@ class _BackendWithStrategy:
 
             count = min(max(1, self._roster_size), MAX_DRY_RUN_UPDATES)
             individual_indices = range(count if self._job.averaging.rule == "each" else 0)
+            # Update i has its weights in the input `add{i}`, and its example count and slot in `n{i}` and `slot{i}`.
             inputs = {
                 "strategy": strategy,
                 "weights": sent_weights,

@@ -1,4 +1,7 @@
-"""The interface through which a torch op uses its backend."""
+"""The interface through which an op (a named tensor computation, such as `train`) that uses torch reaches its backend.
+
+The backend holds one job's model and data on one node. `TorchBackend` implements it.
+"""
 
 from __future__ import annotations
 
@@ -16,14 +19,14 @@ from fog_learning.training.losses import Loss
 
 
 class TensorBackend(Backend, Protocol):
-    """A backend whose values are fog_learning.core.torch_weights.Weights, in CPU memory whatever the device is."""
+    """A backend whose ops take and return `Weights`: dicts of torch tensors, in CPU memory whatever the device is."""
 
     @property
     def job(self) -> JobFile: ...
 
     @property
     def roster_size(self) -> int:
-        """The number of data slots in the whole job."""
+        """The number of slots in the whole job. A slot is one node's numbered part of the training data."""
         ...
 
     @property
@@ -36,7 +39,9 @@ class TensorBackend(Backend, Protocol):
     def models(self) -> Models: ...
 
     @property
-    def rows(self) -> NodeRows: ...
+    def rows(self) -> NodeRows:
+        """The training and evaluation examples on this node."""
+        ...
 
     @property
     def batches(self) -> Batches: ...
@@ -47,9 +52,11 @@ class TensorBackend(Backend, Protocol):
         ...
 
     def with_batch_size(self, size: int) -> TensorBackend:
-        """Return a view of this backend whose batches have at most `size` rows."""
+        """Return a shallow copy of this backend whose batches have at most `size` rows."""
         ...
 
     def slot_of(self, task: str, params: Arguments) -> int:
-        """Return a task's data slot. Raises OpError if it has none."""
+        """Return the slot of a task, such as a trainer, unless the op's `params` name one. Raises OpError without
+        either.
+        """
         ...

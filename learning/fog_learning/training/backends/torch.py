@@ -1,4 +1,8 @@
-"""The torch backend, which runs a job's ops with its model and the node's rows."""
+"""The torch backend, which holds a job's model and a node's rows (examples) for the worker on that node.
+
+The job's tasks, such as its server and trainers, request ops from it: named tensor computations, such as `train` or
+`evaluate`.
+"""
 
 from __future__ import annotations
 
@@ -49,27 +53,29 @@ Operation = Callable[[TensorBackend, str, dict[str, Any], Arguments], OpResult]
 class TorchBackend:
     """Runs the ops of one job on one node with torch.
 
-    It combines the node's rows, their batches and the model. The worker calls `preflight` to check that the job can
-    run, `assign` whenever the node's slots or the job's inputs change, and `run` for each op. Results are a function of
-    the job, its seed, the slot and the step. They are identical on every run with the same thread count and kind of
-    processor, so an op can be repeated after a crash.
+    The worker calls `preflight` to check that the job can run, and `run` for each op. It calls `assign` whenever the
+    node's slots change, or the job's `Inputs` (the shape, scaling and classes of the examples, on which all nodes
+    agree).
+
+    Results are a function of the job, its seed, the slot and the step. They are identical on every run with the same
+    thread count and kind of processor, so an op can be repeated after a crash.
 
     Args:
         job: The job.
-        slots: The data slot of each local task that has one. A slot is a numbered share of the training data.
+        slots: The data slot of each local task that has one. A slot is a numbered part of the training data.
         roster_size: The number of slots in the whole job.
-        paths: The section `datasets:` of the agent's configuration.
-        weights: The section `weights:` of the agent's configuration.
+        paths: The paths of this node's data sets by name, from `datasets:` in the agent's configuration.
+        weights: The paths of this node's weights files by name, from `weights:` in the agent's configuration.
         allow_models: The factories and modules that `model.import` may name on this node.
         device: Overrides `nodes.device`.
         threads: Overrides `resources.threads`.
         env: Replaces the process's environment variables.
         evaluates: Whether central evaluation runs here. With None, it does if no local task has a slot.
         read: Loads a data set, with the signature of `load_dataset`.
-        groups: The groups in the job's section `models` that the preflight checks, with '' for the main model. None
-            means all.
+        groups: The job's section `models` gives named groups of nodes a different model. These are the groups whose
+            models the preflight checks, with '' for the main model. None means all.
         feature_cache: The file in which this node caches the features of pretrained bases.
-        inherited: The input description of the model version that `retrain` names.
+        inherited: For a job that retrains a served model, the `Inputs` of that model.
     """
 
     def __init__(
@@ -97,6 +103,7 @@ class TorchBackend:
         self.allow_models, self._evaluates = allow_models, evaluates
         self._device = Device(job, device or "")
         read = wrap_reader_for_pretrained(section := pretrained_of(job.model), weights or {}, read)
+        # Retraining uses the examples that were captured while serving, and the original data if `old_rows` is set.
         captured = (
             captured_dataset(job, paths[CAPTURED_DATASET_NAME], inherited, weights or {})
             if inherited and paths and CAPTURED_DATASET_NAME in paths
@@ -120,6 +127,7 @@ class TorchBackend:
         read_job_dataset = partial(job_dataset, job, read, paths or {}, environment)
         if inherited is not None:
             read_job_dataset = partial(read_matching_version, inherited, read_job_dataset)
+        # A method with `branches` gives each slot its own first layers, as in vertical federated learning.
         self.rows = NodeRows(
             job, roster_size, self._device, read_job_dataset, holds_out_rows=not method_of(job).branches
         )
@@ -168,14 +176,16 @@ class TorchBackend:
             self._evaluates,
             [self.for_group(group) for group in other_groups],
         )
-        if self._findings.blocks and is_pretrained(self.job.model):  # its weights never hold the frozen base
+        # A pretrained model's weights hold only what is trained, so the rest of each block (top-level layer) is frozen.
+        if self._findings.blocks and is_pretrained(self.job.model):
             sent_parameters = sum(tensor.numel() for tensor in self.models.initial_weights().values())
             self._findings.blocks = tuple(
                 replace(block, frozen_parameters=max(0, block.parameters - sent_parameters))
                 for block in self._findings.blocks
             )
         if first_group:
-            self._findings.layout = ""  # only the job's model can be the result
+            # The layout is a digest of the result's tensor names and shapes, and only the main model can be the result.
+            self._findings.layout = ""
         return self._findings.problems
 
     def speed(self) -> NodeSpeed:
@@ -196,9 +206,9 @@ class TorchBackend:
         self.rows.assign(self.slots.values(), roster_size)
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
-        """Run one of the method's ops. Weights among the inputs may be torch tensors or Arrays.
+        """Run one op of the job's learning method. Weights among the inputs may be torch tensors or numpy Arrays.
 
-        An op of the `plain` engine runs with numpy on the tensors' memory. Values that are not dicts, the input
+        An op whose engine is `plain` runs with numpy on the tensors' memory. Values that are not dicts, the input
         `argument` and the output `result` are not converted.
         """
         # Compute the evaluation features in the first round, so that no later round is slow and misses a deadline.
@@ -229,22 +239,25 @@ class TorchBackend:
     def decode(self, content: bytes | bytearray | memoryview) -> Weights:
         return decode(content)
 
-    # -- PrivateBackend --------------------------------------------------------------------
+    # -- differential privacy --------------------------------------------------------------
 
     def poisson_schedule(self, slot: int) -> tuple[float, int]:
+        """Return the probability with which DP-SGD takes a row into a batch, and its number of steps in a round."""
         rows, train = self.count_rows(slot), self.job.train
         return min(1.0, train.batch_size / rows), train.steps_for(rows, getattr(plan_of(self.job)[1], "local_steps", 1))
 
     def data_sets(self, slot: int) -> list[str]:
         return [self.job.data.name]
 
-    # -- Completing ------------------------------------------------------------------------
+    # -- the frozen base: tensors that training does not change, and that are not sent ------
 
     @property
     def frozen(self) -> str | UnsetType:
+        """The digest of the frozen base, or UNSET if there is none."""
         return self._findings.frozen_base.digest
 
     def complete(self, content: Buffer) -> bytearray | memoryview | None:
+        """Add the frozen base to serialised weights. Return None if they lack nothing."""
         return self._findings.frozen_base.complete(content)
 
     # -- ArrayBackend ----------------------------------------------------------------------
@@ -277,7 +290,7 @@ class TorchBackend:
         return self._device.dtype
 
     def for_group(self, group: str) -> TorchBackend:
-        """Return a view of this backend with a group's model. The empty name selects the job's main model."""
+        """Return a shallow copy of this backend with a group's model. The empty name selects the main model."""
         if not group:
             return self
         if group not in self._models_by_group:

@@ -1,11 +1,13 @@
-"""Runs numpy ops on models that hold different subsets of the frozen base. This module does not import torch.
+"""Lets a worker aggregate models in which different layers have been unfrozen. This module does not import torch.
 
-A module may unfreeze a layer during training, at a different time on each node. A model then holds the base tensors
-that have changed, and a tensor that it lacks still has its initial value. The ops expect the same names in all their
-inputs, so `run_aligned` fills in what is missing.
+The frozen base consists of the tensors that are frozen when a job begins. Every node has them, so they are not sent.
+But a module may unfreeze a layer during training, at a different time on each node. A model then holds the base tensors
+that have changed, and a tensor that it lacks still has its initial value. The ops (named numpy computations, such as
+averaging) expect the same tensor names in all their inputs, so `run_aligned` fills in what is missing.
 
-Three ops need special handling. In a cluster's consensus, `settle` computes one member's slice of the averaged model,
-and `join` concatenates the slices. `code_change` compresses the difference from a reference model.
+Four ops need special handling. After the nodes of a cluster have averaged their models by consensus, `settle` computes
+one member's slice of the average, and `join` concatenates the slices. `code_change` compresses the difference from a
+reference model, and `follow_changes` applies such differences.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ from fog_learning.training.backends.frozen import FrozenBase, drop_tensors
 MODEL_INPUTS: Final = frozenset(
     {"add", "base", "before", "like", "mean", "own", "public", "reference", "trained", "weights"}
 )
-"""The names of the op inputs that are models, without any numeric suffix."""
+"""The names that the various ops give to inputs that are whole models. A number may follow, as in `add3`."""
 
 
 def run_aligned(
@@ -43,7 +45,8 @@ def run_aligned(
     if op_spec.name == "join":
         return _join_slices(backend, base, op_spec, task, inputs, params, unfrozen)
     if op_spec.name == "code_change":
-        # The receivers must arrive at the same reference, and they learn of a tensor only when a change of it travels.
+        # Receivers learn of an unfrozen tensor only when a change of it is sent. Drop those that have not changed yet,
+        # so that the sender and the receivers arrive at the same reference model.
         weights, reference = inputs["weights"], inputs.get("reference", {})
         unchanged = {
             name for name in unfrozen - reference.keys() if not has_changed(weights[name], base.initial_weights[name])
@@ -60,7 +63,7 @@ def run_aligned(
 def _unfrozen_in(base: FrozenBase, inputs: Mapping[str, Any]) -> set[str]:
     """Return the names of the base tensors that any input holds.
 
-    An input `page…` is a batch of compressed changes, whose tensors are named `INDEX/NAME`.
+    An input named `page0`, `page1` and so on is a batch of compressed changes, whose tensors are named `INDEX/NAME`.
     """
     names: set[str] = set()
     for key, value in inputs.items():
@@ -72,9 +75,9 @@ def _unfrozen_in(base: FrozenBase, inputs: Mapping[str, Any]) -> set[str]:
 def _fill_missing_tensors(
     backend: ArrayBackend, base: FrozenBase, key: str, value: Any, params: Arguments, unfrozen: Collection[str]
 ) -> Any:
-    """Return the input `key` with the unfrozen tensors that it lacks.
+    """Return `value`, the op's input named `key`, with the unfrozen tensors that it lacks.
 
-    A compressed change needs none, because it holds only what differs from its reference.
+    A compressed change (one with PAYLOAD_TENSOR) needs none, because it holds only what differs from its reference.
     """
     if (
         not isinstance(value, Arrays)
@@ -82,14 +85,14 @@ def _fill_missing_tensors(
         or not (missing := base.missing_tensors(value, unfrozen))
     ):
         return value
-    # Round them as in an update that holds them, so that sums do not depend on the order of arrival.
+    # Round a copy of them to the fixed-point grid of all updates, so that sums do not depend on the order of arrival.
     initial = round_to_grid(missing.own())
     kind = key.rstrip(digits)
     if kind in MODEL_INPUTS:
         added = initial
-    elif kind == "sum":
+    elif kind == "sum":  # a sum of models, each weighted by its number of examples
         added = _scale_arrays(initial, float(value[EXAMPLE_COUNT_KEY]))
-    elif kind == "value":  # a consensus value: a model multiplied by its mass `m`
+    elif kind == "value":  # a consensus value: a model multiplied by its weight in the average, `m`
         added = _scale_arrays(initial, float(params.get("m", 1)))
     elif kind in ("sent", "from"):  # consensus values as sent by this node and by its neighbours
         shares = _scale_arrays(initial, float(params["m" + key.removeprefix(kind)]))
@@ -115,6 +118,7 @@ def _scale_arrays(tensors: Arrays, factor: float) -> Arrays:
 def _settle_slice(
     backend: ArrayBackend, op_spec: Op, task: str, value: Arrays, params: Arguments, unfrozen: Collection[str]
 ) -> OpResult:
+    """Run `settle`: divide the consensus `value` by its weight `m`, and keep slice number `part` out of `of`."""
     outputs, metrics = run_numpy_op(backend, op_spec, task, {"value": drop_tensors(value, unfrozen)}, params)
     for name in sorted(unfrozen):
         part = _slice_of(value[name], int(params["part"]), int(params["of"]))
@@ -131,7 +135,10 @@ def _join_slices(
     params: Arguments,
     unfrozen: Collection[str],
 ) -> OpResult:
-    """Join the members' slices into a full model. Raises OpError for a slice that does not fit its tensor."""
+    """Run `join`: assemble the members' slices into a model with the tensors of the input `like`.
+
+    Raises OpError for a slice that does not fit its tensor.
+    """
     weights = run_numpy_op(backend, op_spec, task, {**inputs, "like": drop_tensors(inputs["like"], unfrozen)}, params)[
         0
     ]["weights"]

@@ -1,1 +1,1 @@
-"""DP-SGD for torch modules, in the built-in loop and in a TorchLearner. Read `sgd.py` first."""
+"""Differentially private SGD (DP-SGD) for torch modules, in foglearn's own training loops. Read `sgd.py` first."""

@@ -1,10 +1,11 @@
-"""Stops a module from carrying information from one private row to the next, or into the result.
+"""Under differential privacy, stops a torch module from carrying information from one row (example) to the next, or
+into the result.
 
-Clipping bounds only the gradients. A forward pass can also write to a weight, as `nn.Embedding(max_norm=…)` does, or
-keep a running mean in an attribute. Changes to weights and buffers are refused. Attributes are restored after each row
-instead, because most are harmless, such as caches or values for a plot.
+DP-SGD's clipping bounds only the gradients. A forward pass can also write to a weight, as `nn.Embedding(max_norm=…)`
+does, or keep a running mean in an attribute. Changes to weights and buffers are refused. Attributes are restored after
+each row instead, because most are harmless, such as caches or values for a plot.
 
-This module also runs in the user's environment.
+This file is also imported by the user's own Python interpreter, which may lack foglearn's dependencies.
 """
 
 from __future__ import annotations
@@ -40,8 +41,8 @@ They stay refused, because a second attempt might find nothing left to change.
 def isolate_rows(module: nn.Module, loss: object = None) -> Iterator[Callable[[], str | None]]:
     """Watch a module and its loss while they compute on private rows.
 
-    The block calls the function that it gets after each row. That puts the attributes back, and returns the name of one
-    that had changed.
+    This yields a function to call after each row. It restores the attributes, and returns the name of one that had
+    changed, or None.
 
     Raises:
         ConfigError: A weight, a buffer or another array of theirs has changed.
@@ -131,7 +132,7 @@ class _Snapshot:
             if not isinstance(value, tuple):
                 self._containers.append((name, value, value.copy()))
             for each in value.values() if isinstance(value, dict) else value:
-                self._visit(each, name)  # without its key, which may come from a row
+                self._visit(each, name)  # the name goes into errors, so omit the key, which may come from a row
         elif isinstance(value, MethodType):
             self._visit(value.__self__, name)
         elif isinstance(value, partial):
@@ -157,7 +158,10 @@ class _Snapshot:
 
 
 def _is_user_package(module: str | None) -> bool:
-    """Whether a module is outside torch and the standard library, whose objects lead to the entire process."""
+    """Whether a Python module is outside torch and the standard library.
+
+    Objects from those two are not searched, because nearly everything in the process is reachable from them.
+    """
     package = str(module).partition(".")[0]
     return package != "torch" and package not in sys.stdlib_module_names
 
@@ -179,7 +183,7 @@ def _is_same(current: Tensor | None, original: Tensor) -> bool:
 def _checksum(array: Tensor | np.ndarray[Any, Any]) -> int:
     """Return a CRC of the values.
 
-    A copy would double the memory of a large frozen base, and a tensor's version counter misses writes through `.data`.
+    A copy would double the memory of a large model, and a tensor's version counter misses writes through `.data`.
     """
     if isinstance(array, Tensor):
         values = array.detach().to_dense().cpu().contiguous()

@@ -1,8 +1,10 @@
-"""The fast path of DP-SGD: per-row gradient norms from one pass over the batch, with Opacus's ghost clipping.
+"""The fast path of differentially private SGD: the gradient norm of each row (example) from one pass over the batch.
 
+It uses the ghost clipping of the library Opacus, which computes these norms without storing a gradient for each row.
 Opacus is silently wrong for a module that mixes or reorders rows, or uses a weight twice, and a test on a few rows
-cannot rule that out. It is therefore used only for a chain of layers that are known to do neither. This module also
-runs in the environment of a user's Learner.
+cannot rule that out. It is therefore used only for a chain of layers that are known to do neither.
+
+This file is also imported by the user's own Python interpreter, which may lack foglearn's dependencies.
 """
 
 from __future__ import annotations
@@ -44,9 +46,8 @@ KNOWN_LAYERS: Final[dict[type[nn.Module], Callable[[Any, Tensor], bool]]] = {
     nn.Sequential: lambda layer, x: True,
     nn.Flatten: lambda layer, x: layer.start_dim % x.dim() > 0,
     nn.Unflatten: lambda layer, x: layer.dim % x.dim() > 0,
-    nn.Linear: lambda layer, x: (
-        x.dim() == 2
-    ),  # over a sequence, the terms of the ghost norm can cancel below the precision of float32
+    # Over a sequence, the terms of the ghost norm can cancel below the precision of float32.
+    nn.Linear: lambda layer, x: x.dim() == 2,
     nn.GroupNorm: lambda layer, x: True,
     nn.LayerNorm: lambda layer, x: x.dim() > len(layer.normalized_shape),
     nn.Embedding: lambda layer, x: (

@@ -1,7 +1,10 @@
-"""The gradients of DP-SGD (Abadi et al. 2016): Poisson sampling, per-row clipping, and Gaussian noise on the sum.
+"""The gradients of differentially private SGD (DP-SGD; Abadi et al. 2016), for training a torch module on a node.
 
-Each row goes through the module alone, unless `row_norms` supports the module. We draw the noise ourselves, because the
-secure mode of Opacus needs `torchcsprng`. This module also runs in the environment of a user's Learner.
+Each step draws a batch of rows (examples) by Poisson sampling, clips each row's gradient, and adds Gaussian noise to
+the sum. Each row goes through the module alone, unless Opacus's ghost clipping (`row_norms`) can get all their gradient
+norms from one pass. We draw the noise ourselves, because the secure mode of Opacus needs `torchcsprng`.
+
+This file is also imported by the user's own Python interpreter, which may lack foglearn's dependencies.
 """
 
 from __future__ import annotations
@@ -32,9 +35,7 @@ def require_opacus() -> None:
 
 
 def refuse_batch_norm(module: nn.Module) -> None:
-    """Raise ConfigError if a module in training mode has layers that mix the rows of a batch, or keep statistics of
-    them.
-    """
+    """Raise ConfigError if a layer in training mode mixes the rows of a batch, or keeps statistics of them."""
     for name, layer in module.named_modules():
         if layer.training and (isinstance(layer, _BatchNorm) or getattr(layer, "track_running_stats", False)):
             raise ConfigError(
@@ -52,17 +53,19 @@ def noisy_gradients(
     separable: bool = False,
     loss: object = None,
 ) -> Iterator[list[Tensor]]:
-    """Yield the gradients of the module's trainable parameters for each step. The caller updates the weights in
-    between.
+    """Yield the gradients of the module's trainable parameters for each step.
+
+    The caller updates the weights between two steps.
 
     Args:
         module: The module to train.
         compute_losses: Computes the per-row losses of a batch.
         row_count: The number of training rows on this node.
-        mechanism: The steps, sampling rate, clipping norm, noise multiplier and secret key.
+        mechanism: The number of `steps`, the sampling `rate`, the clipping norm `clip`, the noise multiplier `sigma`,
+            and the secret `key` from which all randomness is derived.
         separable: True if `compute_losses` calls the module once, and otherwise neither mixes rows nor uses a weight.
             Only then can a batch be processed in one pass.
-        loss: The user's loss, which must not keep anything of a row either.
+        loss: The user's loss object. Like the module, it is checked for state that it keeps from row to row.
 
     Raises:
         ConfigError: The forward pass changes the module.
@@ -117,7 +120,7 @@ def _sum_row_by_row(
     for row in batch[:, None]:
         gradients = _gradients(compute_losses(row).sum(), parameters)
         restore_state()
-        if (norm := _norm(gradients)).isfinite():  # a NaN in the result would give its row away
+        if (norm := _norm(gradients)).isfinite():  # a NaN in the result would reveal that this row was used
             torch._foreach_add_(totals, gradients, alpha=clip / max(clip, float(norm)))
     return totals
 

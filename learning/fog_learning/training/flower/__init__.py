@@ -1,4 +1,7 @@
-"""A Flower app as a Learner. All of it runs in the Learner's process. Read `client.py` first."""
+"""Runs an app of the federated learning framework Flower as a Learner, foglearn's interface for a user's training code.
+
+All of it runs in the child process that a worker starts for that code. Read `client.py` first.
+"""
 
 from fog_common.compat.deprecation import keep_old_names
 

@@ -1,13 +1,14 @@
-"""Adapts a Flower client to the Learner interface, by acting as its Flower server (docs/how-to/flower.md).
+"""Lets a client written for the federated learning framework Flower train in a foglearn job (docs/how-to/flower.md).
 
-This runs in the Learner's process.
+It adapts the client to `Learner`, foglearn's interface for a user's training code, by acting as its Flower server. This
+runs in the child process that a worker starts for that code. `public(...)` marks an error text that reveals no private
+data, and so may leave the node.
 """
 
 from __future__ import annotations
 
-from fog_learning.training.flower.releases import (
-    legacy,  # first, because it refuses a Flower that lacks the modules below
-)
+# This comes first, because it refuses a release of Flower that lacks the modules below.
+from fog_learning.training.flower.releases import legacy
 
 # isort: split
 import re
@@ -42,11 +43,11 @@ class FlowerLearner(Learner):
     """A Learner that turns each call into a Flower message for the user's client.
 
     Args:
-        context: Where the Learner runs.
+        context: Where the Learner runs. Its `slot` is the number of this node's part of the data, out of `slots`.
         client: A ClientApp, a `client_fn`, or a NumPyClient instance or class.
-        arguments: The job's `learner.arguments`.
-        config: The job's `learner.config`.
-        folder: The project's folder.
+        arguments: The job's `learner.arguments`, which set up this adapter.
+        config: The job's `learner.config`, which is added to the config of each message.
+        folder: The folder with the Flower project's code.
     """
 
     def __init__(
@@ -70,8 +71,10 @@ class FlowerLearner(Learner):
             **arguments.get("node_config", {}),
         }
         self._private_mods = skip_private_mods(self._app, keep_clipping="clipping_norm" in config)
+        """Descriptions of the privacy mods (Flower's client middleware) that were disabled."""
         self._module = FlowerModule(arguments, folder) if "module" in arguments else None
-        if self._module is not None:  # on the instance, since the export asks whether a Learner has replaced `module`
+        if self._module is not None:
+            # The export to ONNX checks whether a Learner overrides `module`, so override it only on this instance.
             vars(self).update(module=self._module.with_weights, example_input=self._module.example_input)
             vars(self).update({key: arguments[key] for key in EXPORT_DECLARATIONS if key in arguments})
         elif ineffective_keys := [key for key in ("example_input", *EXPORT_DECLARATIONS) if key in arguments]:
@@ -84,7 +87,10 @@ class FlowerLearner(Learner):
         self._examples: int | None = None
 
     def server_side(self, client: str) -> dict[str, Any]:
-        """Return the fields of `fog_learning.validation.flower_app.ServerAppInfo`. `client` is the app's module."""
+        """Describe the strategy and privacy components of the app's ServerApp, as the fields of a `ServerAppInfo`.
+
+        `client` is the name of the Python module that defines the ClientApp.
+        """
         description = self._project.describe(client, self.context.slots)
         return description | {"private": [*description["private"], *self._private_mods]}
 
@@ -164,7 +170,10 @@ class FlowerLearner(Learner):
         return examples, _normalise_metric_names(metrics, "eval_")
 
     def _send(self, message_type: str, content: Any, state: Arrays) -> Any:
-        """Send the client a message, and return its reply's content. Its Context.state is kept in `state`."""
+        """Send the client a message, and return its reply's content.
+
+        Flower's `Context.state` is kept, serialised, in `state["flower"]`, which becomes part of the node's checkpoint.
+        """
         node_id = self.context.slot + 2  # 1 is Flower's server
         records = (
             serde.recorddict_from_proto(StoredRecords.FromString(state["flower"].tobytes()))
@@ -234,7 +243,10 @@ def _require_success(result: Any) -> Any:
 
 
 def _normalise_metric_names(metrics: Mapping[str, Any], prefix: str) -> dict[str, float]:
-    """Keep the scalar metrics, under names that a job's history accepts and without `prefix`."""
+    """Keep the scalar metrics, under names that a job's history accepts and without `prefix`.
+
+    A name that foglearn reserves, or that does not begin with a letter, gets the prefix `client_`.
+    """
     renamed = {}
     for original_name, value in metrics.items():
         name = re.sub(r"\W", "_", original_name, flags=re.ASCII).removeprefix(prefix)

@@ -1,6 +1,8 @@
-"""The torch module that a job names for its Flower app, so that the result can be exported and served.
+"""Rebuilds the torch module of an app for the federated learning framework Flower, so that its result can be served.
 
-This runs in the Learner's process.
+A Flower client shares only arrays, but the export to ONNX needs a module, which the job names in `learner.arguments`.
+This runs in the child process of the job's Learner, the adapter around the user's training code. `public(...)` marks an
+error text that reveals no private data.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from fog_learning.training.learner import Arrays
 from fog_learning.training.project_code import import_project_callable
 
 EXPORT_DECLARATIONS: Final = ("classes", "features", "image", "sound")
-"""The arguments that become attributes of the Learner, where the export reads them."""
+"""The arguments that describe the served model's inputs and outputs. They become attributes of the Learner."""
 EXAMPLE_HINT: Final = (
     'the shape of a batch, as in [1, 3, 32, 32], or a function that returns one, as in "pkg.task:example"'
 )

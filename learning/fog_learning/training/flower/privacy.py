@@ -1,7 +1,11 @@
-"""Finds the privacy components of a Flower app that work only with Flower's server. Runs in the Learner's process.
+"""Finds the privacy components of an app for the federated learning framework Flower that need Flower's own server.
 
-Each is described by a dict with the fields of `fog_learning.validation.flower_app.PrivacyComponent`. A mod is Flower's
-term for middleware around a client.
+foglearn runs the app without that server, so the job's section `privacy` must take their place. A component is a
+strategy, a workflow or a mod (Flower's middleware around a client).
+
+Each is described by a dict with the fields of `fog_learning.validation.flower_app.PrivacyComponent`: its `name`, the
+`key` in the section `privacy` that replaces it, its clipping norm `clip`, and whether it is `used` or only mentioned.
+This runs in the child process of the user's code.
 """
 
 from __future__ import annotations
@@ -63,7 +67,7 @@ def skip_private_mods(app: Any, keep_clipping: bool) -> list[dict[str, Any]]:
     """Disable the mods of a ClientApp that need Flower's server, and describe them.
 
     With `keep_clipping`, the clipping mods stay, because the job's config supplies their norm. Flower chains an app's
-    mods in closures (`make_ffn`), each of which holds a mod and the rest of the chain.
+    mods in closures (`make_ffn`), each of which holds a mod (`_mod`) and the rest of the chain (`_ffn`).
     """
     names = []
     for chain in (app._call, *app._registered_funcs.values()):

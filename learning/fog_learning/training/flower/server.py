@@ -1,6 +1,8 @@
-"""Reads what a Flower client needs from its project: the run config, the initial weights and each round's config.
+"""Reads the server-side settings of an app for the federated learning framework Flower.
 
-The project's ServerApp is run until it has built its strategy, and is stopped before the first round.
+foglearn runs the app's client without Flower's server, but the client still needs the run config, the initial weights
+and each round's config. To get them, the project's ServerApp is run until it has built its strategy, and is stopped
+before the first round.
 """
 
 from __future__ import annotations
@@ -84,6 +86,7 @@ class FlowerProject:
             traceback.print_exc()
             self._failure = type(error).__name__
         self._settings_strategy = find_settings_strategy(self._server_start.strategy)
+        """The strategy that holds FedAvg's settings, which may be inside a wrapper."""
         if self.initial_weights is None:
             self.initial_weights = self._server_initial_weights()
         self.arrays_key: str = getattr(self._settings_strategy, "arrayrecord_key", "arrays")
@@ -99,9 +102,11 @@ class FlowerProject:
         return dict(config) | (proximal_config(self._settings_strategy) if kind == "train" else {})
 
     def describe(self, client: str, node_count: int) -> dict[str, Any]:
-        """Return the fields of `fog_learning.validation.flower_app.ServerAppInfo`.
+        """Return what the job must adopt, refuse or warn about, as the fields of a `flower_app.ServerAppInfo`.
 
-        `client` is the ClientApp's module, and `node_count` is the number of nodes with data.
+        Among them, "custom" names the user's own aggregation code, "private" lists the privacy components, and
+        "ignored" the settings that have no effect here. `client` is the ClientApp's module, and `node_count` is the
+        number of nodes with data.
         """
         started, files = self._server_start, self._server_files(client)
         if started.strategy is None:
@@ -165,7 +170,7 @@ def _run_until_started(server: Any, context: Any) -> _ServerStarted:
         return _ServerStarted(driver.strategy, drivers={f"the server {type(driver).__name__}": driver})
 
     def attribute(strategy: Any, name: str) -> Any:
-        """Also stops a subclass's own `start`, whose code belongs on the server."""
+        """Intercept `start` on lookup, so that a subclass's override, which is server code, does not run either."""
         value = object.__getattribute__(strategy, name)
         return partial(_stop_at_start, strategy, value) if name == "start" else value
 
@@ -201,7 +206,7 @@ def _stop_at_start(strategy: Any, start: Any, /, *values: Any, **keywords: Any) 
 
 
 class _NoGrid:
-    """A stub for Flower's Grid. Using it stops the ServerApp, which evidently has a custom loop."""
+    """A stub for Flower's Grid, the link to the clients. A ServerApp that uses it has a custom loop, and is stopped."""
 
     def __getattr__(self, name: str) -> Any:
         raise _ServerStarted

@@ -1,4 +1,8 @@
-"""Reads the strategy that a Flower ServerApp has built, of either of Flower's APIs. Runs in the Learner's process."""
+"""Inspects the strategy that an app for the federated learning framework Flower has built, in Flower's old or new API.
+
+foglearn runs such an app without Flower's server. It therefore needs to know which of its own strategies is equivalent,
+and which settings it would ignore. This runs in the child process of the user's code.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +50,7 @@ _METRIC_FUNCTIONS: Final = (
     "evaluate_metrics_aggregation_fn",
 )
 _WEIGHTED_MEAN_FUNCTIONS: Final = ("aggregate_metricrecords", "weighted_average")
-"""Flower's default function for metrics, and that of its quickstarts. A job computes the same."""
+"""Flower's default function for metrics, and that of its quickstarts. foglearn computes the same weighted mean."""
 MAX_DEPTH: Final = 8
 MAX_ITEMS: Final = 64
 """The maximum number of items or attributes of one object that are searched for strategies."""
@@ -86,7 +90,7 @@ def find_settings_strategy(strategy: Any) -> Any:
 
 
 def proximal_config(settings: Any) -> dict[str, float]:
-    """Return what FedProx adds to the config for training."""
+    """Return what FedProx (Li et al. 2020) adds to the training config: mu, the weight of its proximal term."""
     if not any(base.__name__ == "FedProx" and is_defined_by_flower(base) for base in type(settings).__mro__):
         return {}
     return {"proximal_mu" if isinstance(settings, LegacyStrategy) else "proximal-mu": settings.proximal_mu}
@@ -95,10 +99,12 @@ def proximal_config(settings: Any) -> dict[str, float]:
 def describe_strategy(strategy: Any, node_count: int) -> dict[str, Any]:
     """Return the strategy's fields of `fog_learning.validation.flower_app.ServerAppInfo`.
 
-    `node_count` is the number of nodes with data.
+    "strategy" is foglearn's equivalent, "custom" names the user's own aggregation code, and "ignored" lists what has no
+    effect here. "sampled" is the fraction of the `node_count` nodes that train in a round, and "evaluates" says whether
+    the server evaluates the model itself.
     """
     ignored: list[str] = []
-    while describe_privacy_part(strategy):  # the job's section `privacy` stands for such a wrapper
+    while describe_privacy_part(strategy):  # unwrap it, since the job's section `privacy` replaces the wrapper
         ignored += _overridden_methods(strategy, _AGGREGATING_METHODS + _OTHER_METHODS)
         strategy = strategy.strategy
     built_in, settings = _built_in_equivalent(strategy), find_settings_strategy(strategy)

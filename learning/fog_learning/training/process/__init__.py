@@ -1,4 +1,7 @@
-"""The process in which a user's Learner or Strategy runs. Read `parent.py`, the worker's end, and then `child.py`."""
+"""The child process in which a worker runs a user's training code (a Learner) or aggregation code (a Strategy).
+
+Read `parent.py`, the worker's end, and then `child.py`.
+"""
 
 from fog_common.compat.deprecation import keep_old_names
 

@@ -1,4 +1,7 @@
-"""Connects `breakpoint()` and pdb in the user's process to the simulator's terminal. The other end is terminal.py.
+"""Makes `breakpoint()` and pdb work in a user's training code during a local simulation.
+
+That code runs in a child process without a terminal. This module sends pdb's prompts over a socket to the parent, where
+terminal.py shows them and reads the user's commands.
 
 pdb is patched only once the user's code imports it, because pdb's imports would shadow a user's module named `code` or
 `cmd`.
@@ -31,7 +34,7 @@ NOT_MAIN_THREAD_ERROR: Final = (
 
 
 def install(socket_fd: int, has_terminal: bool) -> None:
-    """Let pdb ask for its commands over the socket to the worker.
+    """Let pdb ask for its commands over the socket to the parent process.
 
     Without a terminal there, a breakpoint raises OpError.
     """
@@ -53,7 +56,7 @@ class _RemoteConsole:
 
     def require_terminal(self) -> socket.socket:
         if self._socket is None:
-            raise OpError(public(NO_TERMINAL_ERROR))
+            raise OpError(public(NO_TERMINAL_ERROR))  # `public` marks a text as free of private data
         if os.getpid() != self._pid or threading.current_thread() is not threading.main_thread():
             raise OpError(public(NOT_MAIN_THREAD_ERROR))
         return self._socket
@@ -113,7 +116,7 @@ def _adapt_pdb(console: _RemoteConsole) -> None:
 
         def set_trace(self, frame: FrameType | None = None, **options: Any) -> None:
             console.require_terminal()
-            signal.setitimer(signal.ITIMER_REAL, 0)  # the preflight's time limit
+            signal.setitimer(signal.ITIMER_REAL, 0)  # cancel the time limit of a dry run
             super().set_trace(frame or sys._getframe(1), **options)
 
         def interaction(self, frame: FrameType | None, traceback: Any) -> None:
@@ -122,7 +125,7 @@ def _adapt_pdb(console: _RemoteConsole) -> None:
                 console.pending_output = ""
                 self.set_continue()
                 return
-            signal.setitimer(signal.ITIMER_REAL, 0)
+            signal.setitimer(signal.ITIMER_REAL, 0)  # cancel the time limit of a dry run
             super().interaction(frame, traceback)
 
         def set_quit(self) -> None:

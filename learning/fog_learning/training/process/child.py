@@ -1,10 +1,15 @@
-"""The child side of the process that runs a user's code. The other end is parent.py.
+"""The child process in which a worker runs a user's code, such as a Learner (training code). The other end is
+parent.py.
 
 It answers the worker's requests: it builds the user's Learners, calls them, validates what they return, and turns their
-exceptions into readable errors. Besides the user's code, it imports only numpy and the standard library.
+exceptions into readable errors. Besides the user's code, it needs only numpy and the standard library.
 
 A request or reply consists of JSON values and named groups of arrays. A request's `trial_s` is the time limit of a dry
 run, and is 0 otherwise. A reply's `numbers` holds the metrics.
+
+An error's text may quote private data, so a `Problem` has three forms: the full text, a `public` one that reveals
+nothing about the data, and an `unsealed` one that may travel without encryption. `public(...)` marks a text that is
+safe as it is.
 """
 
 from __future__ import annotations
@@ -79,7 +84,7 @@ class _DryRunTimeout(BaseException):
 
 
 class _SeedWasPublic(Exception):
-    """The call has loaded a library that adds privacy noise, after its generators got a public seed."""
+    """The call has loaded a library that adds privacy noise, but its generators got a seed that others can derive."""
 
 
 class _RecordingPaths(Mapping[str, str]):
@@ -101,7 +106,11 @@ class _RecordingPaths(Mapping[str, str]):
 
 
 class UserCodeHost:
-    """The base class for hosting a user's code in this process. Each public method of a subclass handles a request."""
+    """Loads and calls a user's code in this process. Each public method of a subclass handles the request of its name.
+
+    `setup` is the worker's first message. Its `reference` is the code's "module:name", `project` its folder, and
+    `section` the section of the job file that names it.
+    """
 
     def __init__(self, setup: Mapping[str, Any]) -> None:
         self._setup = setup
@@ -160,13 +169,19 @@ class UserCodeHost:
 
 
 class LearnerHost(UserCodeHost):
-    """Hosts the instances of one job's Learner: one for each slot, and one for central evaluation."""
+    """Hosts the instances of one job's Learner.
+
+    There is one for each slot (a node's numbered part of the training data), and one for central evaluation. If
+    `setup["flower"]` is set, the user's code is a client for the federated learning framework Flower, and is wrapped as
+    a Learner.
+    """
 
     def __init__(self, setup: Mapping[str, Any]) -> None:
         super().__init__(setup)
         self._instances: dict[tuple[int, bool], Learner] = {}
+        # `places` has the paths of the node's data sets and weights files.
         self._weight_files = _RecordingPaths(setup["places"]["weight_files"])
-        # Flower's own simulation also shares a project's modules between clients.
+        # Each instance gets its own copy of the project's Python modules. Flower clients share them, as under Flower.
         self._modules = ProjectModules("" if setup["flower"] else self.folder)
         self._import_rng = ImportRngState()
         self._shapes: dict[str, tuple[int, ...]] | None = None
@@ -175,8 +190,10 @@ class LearnerHost(UserCodeHost):
     def describe(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
         """Describe a Learner that has not trained yet.
 
-        If the request sets `count`, the reply has the number of examples. If it sets `first`, the reply also has what
-        is the same on all nodes: the initial weights, the buffer names and the base's digest.
+        The reply's `declarations` is a digest of the class and feature names and input formats that the Learner
+        declares. If the request sets `count`, the reply has the number of examples. If it sets `first`, the reply also
+        has what is the same on all nodes: the initial weights, the buffer names, and as `base` a digest of the frozen
+        weights.
         """
         learner = self._get_learner(request)
         examples = self._count_examples(learner) if request["count"] else 0
@@ -211,6 +228,11 @@ class LearnerHost(UserCodeHost):
             raise InterfaceViolation(Problem(text, f"the nodes' Learners share different arrays; {remedy}", text))
 
     def train(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
+        """Train for one round, with DP-SGD if the request has its parameters as `mechanism`.
+
+        The reply's `seconds` is the time of a full round, extrapolated if the Learner ran only a fraction. If a dry run
+        reaches its time limit, the reply has only the elapsed time.
+        """
         learner, setup = self._get_learner(request), self._setup
         seed = round_seed(setup["seed"], request["slot"], request["round"])
         config, is_dry_run = {**setup["config"], **request.get("config", {})}, bool(request["trial_s"])
@@ -249,7 +271,10 @@ class LearnerHost(UserCodeHost):
         return {"seconds": time.perf_counter() - started_at}, {}
 
     def privacy(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
-        """Return the data sets that the Learner has asked for, and with `per_row` the schedule of its DP-SGD."""
+        """Return the names of the data sets that the Learner has asked for, and a (sampling rate, steps) schedule.
+
+        With `per_row`, which means that privacy protects each example, the schedule is that of DP-SGD.
+        """
         learner = self._get_learner(request)
         schedule = (
             self._call_seeded("DP-SGD", _require_built_in_loop(learner).poisson_schedule)
@@ -288,7 +313,7 @@ class LearnerHost(UserCodeHost):
         return {"seconds": time.perf_counter() - started_at}, {}
 
     def opened_weights(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
-        """Return the names of the weights whose paths the code has asked for."""
+        """Return the names of the weights files whose paths the user's code has asked for."""
         return {"names": sorted(self._weight_files.requested_names)}, {}
 
     def forget(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
@@ -320,7 +345,7 @@ class LearnerHost(UserCodeHost):
             try:
                 with self._import_rng.replay():
                     factory = self._load_factory()
-            except Exception:  # an import may register something that a library takes only once
+            except Exception:  # a second import may fail, such as by registering a name with a library again
                 if not self._modules.fall_back_to_shared():
                     raise
                 warn(
@@ -337,9 +362,8 @@ class LearnerHost(UserCodeHost):
         if not self._setup["flower"]:
             factory: Callable[..., Any] = self._import_reference(self._setup["reference"])
             return factory
-        self.current_activity = (
-            "importing Flower"  # before the app, whose own imports would fail with a release that is too old
-        )
+        # Import Flower before the app, whose own imports would fail obscurely with a release that is too old.
+        self.current_activity = "importing Flower"
         from fog_learning.training.flower.client import FlowerLearner
 
         flower_client = self._import_reference(self._setup["reference"])
@@ -386,6 +410,7 @@ def build_learner(factory: Callable[..., Any], context: Context, arguments: Mapp
 
 
 def _require_built_in_loop(learner: Any) -> Any:
+    """Return the Learner if it leaves the training loop to foglearn, which can then run DP-SGD."""
     if not getattr(learner, "uses_our_loop", False):
         raise InterfaceViolation(
             f"privacy.dp: this {type(learner).__name__} runs its own training loop, "
@@ -480,6 +505,7 @@ def as_arrays(method_name: str, value: object, what: str = "weights") -> Arrays:
         )
     arrays = {}
     for name, tensor in value.items():
+        # These prefixes are reserved for compressed payloads, gradient tracking and the safetensors header.
         if (
             not isinstance(name, str)
             or not name.isprintable()

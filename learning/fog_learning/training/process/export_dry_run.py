@@ -1,7 +1,8 @@
-"""The worker's side of the preflight's export dry run (ADR 78). The other end is serving/export/dry_run.py.
+"""Tries before training whether the model of a Learner (a user's training code) can be exported to ONNX (ADR 78).
 
-The export runs in separate processes, so that it cannot affect the Learner that trains and its libraries do not stay in
-memory.
+A worker calls this during its checks before a job starts, so that the user is warned early. The export runs in separate
+processes (serving/export/dry_run.py), so that it cannot affect the Learner that trains and its libraries do not stay in
+memory. `public(...)` marks a warning that reveals no private data.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ def export_warnings(
     """Export the Learner with its initial weights, discard the file, and return any warnings. This never raises.
 
     Args:
-        process: The process with the Learner of slot 0. It is only asked whether there is a module.
+        process: The Learner's running process. It is only asked whether the Learner has a torch module to export.
         job: A job with a Learner.
         options: The keyword arguments of LearnerProcess that give paths and permissions.
         memory_bytes: The memory limit of this process and its descendants. 0 means the machine's memory.
@@ -76,8 +77,8 @@ def export_warnings(
 
 def _run_subprocess(folder: str, memory_bytes: int) -> str | None:
     """Run the export, and return the reason if it failed or was stopped. Return None if it finished."""
-    # The agent kills a worker whose direct children exceed memory_mb. Behind a shell they do not count, and the dry run
-    # is stopped instead.
+    # The agent kills a worker that, with its direct children, exceeds the job's memory limit. The shell makes the
+    # export a grandchild, which does not count. If memory runs low, the loop below stops only the export.
     command = command_tied_to_parent("/bin/sh", "-c", '"$@"; exit $?', "sh", *COMMAND, folder)
     env, devnull = child_environment(TMPDIR=folder, PYTHONBREAKPOINT="0"), subprocess.DEVNULL
     child = subprocess.Popen(command, stdin=devnull, stdout=devnull, stderr=devnull, env=env, start_new_session=True)

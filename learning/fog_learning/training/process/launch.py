@@ -1,8 +1,12 @@
-"""The entry script of a user-code process: `python launch.py PACKAGES_JSON PARENT_PID SOCKET_FD STACK_FD`.
+"""The entry script of the child process in which a worker runs a user's training or aggregation code.
 
-The interpreter need not have foglearn installed. It imports foglearn's packages from the worker's installation, and no
-other package from there. This file must be valid Python 3.6, so that an old interpreter reports its version instead of
-crashing.
+    python launch.py PACKAGES_JSON PARENT_PID SOCKET_FD STACK_FD
+
+PACKAGES_JSON maps foglearn's packages to their folders in the worker's installation, so the interpreter need not have
+foglearn installed. No other package is imported from there. Requests arrive on SOCKET_FD, and STACK_FD takes the stack
+dump of a crash.
+
+This file must be valid Python 3.6, so that an old interpreter reports its version instead of crashing.
 """
 
 import json
@@ -35,7 +39,7 @@ def _interpreter_problem() -> "str | None":
 
 
 def _run(packages: str, parent_pid: int, socket_fd: int, stack_fd: int) -> None:
-    # 3.10 ignores PYTHONSAFEPATH, and our metrics.py would hide a library's.
+    # Take this script's folder off the path, where its modules could shadow others. Python 3.10 ignores PYTHONSAFEPATH.
     if sys.path[0] == os.path.dirname(os.path.realpath(__file__)):
         del sys.path[0]
     problem = _interpreter_problem()
@@ -46,6 +50,7 @@ def _run(packages: str, parent_pid: int, socket_fd: int, stack_fd: int) -> None:
     from fog_learning.training.process import breakpoints, child
 
     def open_host(setup: Any) -> child.UserCodeHost:
+        """Return the object that loads the user's code and answers requests, given the worker's first message."""
         breakpoints.install(socket_fd, setup["terminal"])
         if setup["section"] == "strategy":
             from fog_learning.training.process.strategy_child import StrategyHost

@@ -1,7 +1,7 @@
-"""Reports the versions of Python and of the libraries that the user's process has imported.
+"""Finds the versions of Python and of the libraries that a user's training code has imported, for the worker to report.
 
-It reads the names of the .dist-info and .egg-info folders directly. importlib.metadata needs a second to match modules
-to packages, and misses most of them on Python 3.10.
+It runs in that code's process, and reads the names of the .dist-info and .egg-info folders directly. importlib.metadata
+takes about a second to match modules to packages, and misses most of them on Python 3.10.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""The worker's side of the process that runs a job's Learner or Strategy (ADR 52). The other end is child.py."""
+"""Starts and calls the child process in which a worker runs a user's code (ADR 52). The other end is child.py.
+
+That code is a Learner, which trains and evaluates, or a Strategy, which aggregates. A fault in it becomes an OpError
+with a text for the user. Such a text may quote private data, so a `Problem` also carries redacted forms that may leave
+the node, and `public(...)` marks a text that is safe as it is.
+"""
 
 from __future__ import annotations
 
@@ -81,7 +86,7 @@ class OutputForwarder:
         os.close(self._fd)
 
     def _log_line(self, line: bytes) -> None:
-        visible_text = line.rstrip(b"\r").rpartition(b"\r")[2]  # of a progress bar, its last state
+        visible_text = line.rstrip(b"\r").rpartition(b"\r")[2]  # keep only the last state of a progress bar
         if not (text := printable(visible_text[: 4 * MAX_LINE_CHARS].decode(errors="replace"), MAX_LINE_CHARS)).strip():
             return
         self.last_line, self._line_count = text, self._line_count + 1
@@ -103,12 +108,12 @@ _NO_TELEMETRY_ENV: Final = {"FLWR_TELEMETRY_ENABLED": "0", "HF_HUB_DISABLE_TELEM
 class UserCodeProcess:
     """A child process that runs the user's code, and handles one request at a time.
 
-    The first request starts the process and sends it `setup`, which configures its UserCodeHost. An exception in the
+    The first request starts the process and sends it `setup`, which says what code to load and how. An exception in the
     user's code fails only that request. After a timeout, a crash or an interrupt, the whole process group is killed,
-    and the next request starts a new process. A result that turns out to have drawn privacy noise from a public seed is
-    discarded, and the request is repeated in a new process with secret seeds.
+    and the next request starts a new process. A result that turns out to have drawn privacy noise from the job's seed,
+    which others know, is discarded, and the request is repeated in a new process with secret seeds.
 
-    `section` is the section of the job file that names the code.
+    `section` is the section of the job file that names the code, and `project` is the code's folder.
     """
 
     def __init__(
@@ -136,7 +141,9 @@ class UserCodeProcess:
         """Whether the code may add privacy noise, so that its random numbers do not follow from the job's seed."""
 
     def request(self, name: str, groups: Mapping[str, Arrays] | None = None, **values: Any) -> pipe.PipeMessage:
-        """Call the method `name` of the child's host, and return the reply's values and groups of arrays.
+        """Call the method `name` of the child's UserCodeHost with JSON `values` and named `groups` of arrays.
+
+        Return the reply's values and groups of arrays.
 
         Raises:
             OpError: The user's code failed, crashed or timed out. The text is written for the user.
@@ -175,7 +182,7 @@ class UserCodeProcess:
                 f"{self._section}: this code may add privacy noise, "
                 "so it gets secret seeds and its results are not repeatable\n"
             )
-        if "seed_was_public" in reply:  # the result could be stripped of its noise, so it ends with its process
+        if "seed_was_public" in reply:  # anyone could subtract its noise, so discard the result and the process
             self.close()
             return self.request(name, groups, **values)
         return reply, arrays
@@ -208,7 +215,8 @@ class UserCodeProcess:
             pipe.send(child.socket, {"line": line}, {})
             child.wait_for_answer(math.inf)
             reply, arrays = pipe.receive(child.socket)
-        if "seconds" in reply:  # the simulator takes them for the time that the code needs
+        # The simulator takes `seconds` as the code's running time, so leave out the time spent at the prompt.
+        if "seconds" in reply:
             reply["seconds"] *= 1 - prompt_s / (time.monotonic() - started_at)
         return reply, arrays
 
@@ -224,7 +232,7 @@ class UserCodeProcess:
                         f"check ${PYTHON_ENV_VAR}"
                     )
                 ) from None
-            with contextlib.suppress(OSError):  # the call finds out why the process has ended
+            with contextlib.suppress(OSError):  # if the process has ended, the request that follows reports why
                 pipe.send(self._child.socket, {**self._setup, "terminal": terminal.has_terminal()}, {})
         return self._child
 
@@ -260,7 +268,7 @@ class LearnerProcess(UserCodeProcess):
     """The process of a job's Learner.
 
     `project` is the folder with the code, which the caller trusts. Without it, the Learner must be installed and listed
-    in `allow_models`. `paths` and `weights` are the sections `datasets:` and `weights:` of the agent's configuration.
+    in `allow_models`. `paths` and `weights` give the paths of this node's data sets and weights files by name.
 
     Raises:
         Refused: The Learner is not allowed on this node.
@@ -324,7 +332,11 @@ class LearnerProcess(UserCodeProcess):
         central: bool = False,
         **values: Any,
     ) -> pipe.PipeMessage:
-        """Call a method of `child.LearnerHost` for the slot's instance. Raises OpError if the user's code fails."""
+        """Call a method of `child.LearnerHost`. Raises OpError if the user's code fails.
+
+        The child has a Learner for each `slot` (a node's numbered part of the training data, out of `slots`), and a
+        `central` one that evaluates on the test set.
+        """
         return self.request(name, groups, slot=slot, slots=slots, central=central, **values)
 
     def call_function(self, function: str, arrays: Arrays, **arguments: Any) -> tuple[Arrays, Any]:
@@ -372,7 +384,7 @@ class _Child:
             child_socket.close()
             os.close(output_write_fd)
             os.close(stack_write_fd)
-        # However this process ends, the pipe closes, and what the Learner has started is killed.
+        # When the worker ends in any way, the watchdog's stdin closes, and it kills the child's process group.
         watchdog = subprocess.Popen(
             ["/bin/sh", "-c", f"read line; kill -s KILL -- -{self.process.pid}"],
             stdin=subprocess.PIPE,
@@ -385,7 +397,7 @@ class _Child:
         )
 
     def wait_for_answer(self, timeout_s: float) -> None:
-        """Wait until the reply can be read, and suspend the child as the training throttle requires.
+        """Wait until the reply can be read. If the node is slowing training down, suspend the child at intervals.
 
         Raises:
             TimeoutError: The reply did not arrive in time.
@@ -417,7 +429,7 @@ class _Child:
 def _call_text(call: str, values: Mapping[str, Any]) -> str:
     """Describe a call for a message, as in ' in train (slot 1, round 2)'."""
     details = ["central" if values["central"] else f"slot {values['slot']}"] if "slot" in values else []
-    if values.get("trial_s"):
+    if values.get("trial_s"):  # the time limit of a dry run, which is part of the checks before a job starts
         details.append("preflight")
     elif "round" in values:
         details.append(f"round {values['round']}")

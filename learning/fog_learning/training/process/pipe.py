@@ -1,6 +1,8 @@
-"""Messages between a worker and its Learner's process: JSON, followed by the bytes of named groups of arrays.
+"""The messages between a worker and the child process that runs a user's training or aggregation code.
 
-There is no pickle and no library, because the two ends may be different interpreters with different versions of numpy.
+A message is an 8-byte length, a JSON header, and then the bytes of named groups of arrays, such as "weights". It uses
+neither pickle nor a serialisation library, because the two ends may be different interpreters with different versions
+of numpy.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ import numpy as np
 from fog_learning.training.learner import Arrays
 
 PipeMessage = tuple[dict[str, Any], dict[str, Arrays]]
+"""The JSON values, and the groups of arrays. Each group is a dict of numpy arrays by name."""
 
 
 def send(sock: socket.socket, values: Mapping[str, Any], groups: Mapping[str, Arrays]) -> None:

@@ -1,6 +1,8 @@
-"""Gives each Learner in a process a separate copy of the project's modules, as it would have on a real node.
+"""Gives each simulated node a separate copy of the Python modules in a user's project folder, as a real node would
+have.
 
-This module imports only the standard library.
+In a simulation, one process holds the Learners (instances of the user's training code) of many nodes. This module
+imports only the standard library.
 """
 
 from __future__ import annotations

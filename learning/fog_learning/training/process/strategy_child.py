@@ -1,4 +1,8 @@
-"""Inside a Strategy's process: builds the user's Strategy and calls it. The other end is backends/strategy.py."""
+"""Builds and calls a Strategy (a user's aggregation code) in the child process that a worker has started for it.
+
+The other end is backends/strategy.py. Each public method of `StrategyHost` answers the request of its name. Requests
+and replies consist of JSON values and named groups of arrays.
+"""
 
 from __future__ import annotations
 
@@ -18,12 +22,15 @@ ENTRY_POINT_GROUP: Final = "foglearn.strategies"
 
 
 class StrategyHost(UserCodeHost):
-    """One job's Strategy. Each request names it by `reference`, which the worker has allowed."""
+    """Holds one job's Strategy. Each request names it by `reference`, a "module:name" that the worker has allowed.
+
+    Calls that may add privacy noise go through `_call_with_noise_seed`, which uses a secret seed if they do.
+    """
 
     _instance: Strategy | None = None
 
     def offered(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
-        """Return the entry points of the installed packages, without importing any."""
+        """Return the strategies that installed packages register as entry points, without importing any."""
         return {
             "offered": sorted(
                 {(point.name, f"{point.module}:{point.attr}") for point in entry_points(group=ENTRY_POINT_GROUP)}
@@ -34,6 +41,7 @@ class StrategyHost(UserCodeHost):
         return {"needs_each_update": bool(self._get_strategy(request).needs_each_update)}, {}
 
     def configure(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
+        """Return the settings that the Strategy sends to the nodes for a round."""
         strategy, state, round_number = self._get_strategy(request), _read_only(groups["state"]), request["round"]
         config = self._call_with_noise_seed(
             "configure", lambda seed: strategy.configure(round_number, state), self._seed(round_number)
@@ -50,6 +58,7 @@ class StrategyHost(UserCodeHost):
         return {"config": config}, {}
 
     def extras(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
+        """Return the arrays that the Strategy sends to the nodes besides the weights."""
         strategy, weights, state = (
             self._get_strategy(request),
             _read_only(groups["weights"]),
@@ -62,6 +71,13 @@ class StrategyHost(UserCodeHost):
         }
 
     def aggregate(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
+        """Return the next weights, and the `state` that the Strategy keeps from round to round.
+
+        The request's `each` lists the example count and slot (the number of the node's part of the data) of each
+        update, and `facts` has further arguments of `Updates`, such as the round. The arrays of update 0 are in the
+        groups "0" and "0/extras", and those of the mean in "mean" and "mean/extras".
+        """
+
         def update(name: str, examples: float, slot: int = -1) -> Update:
             return Update(_read_only(groups[name]), examples, _read_only(groups[f"{name}/extras"]), slot)
 

@@ -1,4 +1,8 @@
-"""Lets a debugger in the user's process use the simulator's terminal. The other end is breakpoints.py."""
+"""Shows the prompts of a debugger on the terminal of a local simulation, and reads the user's commands.
+
+The debugger runs in a child process, with the user's training code (a Learner) or aggregation code (a Strategy). Its
+end of the exchange is breakpoints.py.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +18,7 @@ PauseOutput = Callable[[], AbstractContextManager[object]]
 """Keeps other output, such as a progress bar, off the terminal during a block."""
 
 _debug_terminal: ContextVar[tuple[int, PauseOutput] | None] = ContextVar("terminal", default=None)
+"""The id of the process that may use the terminal, and how it pauses other output. None forbids debugging."""
 
 
 @contextlib.contextmanager
@@ -41,7 +46,7 @@ def read_command(text: str) -> str:
     terminal = _debug_terminal.get()
     output, newline, prompt = text.rpartition("\n")
     with terminal[1]() if terminal is not None else contextlib.nullcontext():
-        has_line_editing = sys.stdout.isatty()  # otherwise `input` would write its prompt into the command's result
+        has_line_editing = sys.stdout.isatty()  # otherwise `input` would write its prompt into redirected output
         if has_line_editing:
             with contextlib.suppress(ImportError):
                 import_module("readline")

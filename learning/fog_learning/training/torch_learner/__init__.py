@@ -1,4 +1,4 @@
-"""`foglearn.TorchLearner`: a Learner around a user's torch module and loaders. Read `learner.py` first."""
+"""`foglearn.TorchLearner`, which trains a user's torch module and loaders in a job. Read `learner.py` first."""
 
 from fog_common.compat.deprecation import keep_old_names
 

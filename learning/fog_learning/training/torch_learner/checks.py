@@ -1,6 +1,10 @@
-"""Checks that a TorchLearner's model, optimiser, scheduler and loader belong together, which torch does not do.
+"""Checks that a user's model, optimiser, scheduler and loader belong together, which torch does not do.
 
-This module also runs in the user's environment.
+The user passes them to a TorchLearner, which trains them in a federated job. Its `extras` are further objects with
+state, and `keep_state` carries all such state from round to round. Given `loss=`, it runs its built-in training loop in
+place of the user's. `public(...)` marks a text that reveals no private data.
+
+This file is also imported by the user's own Python interpreter, which may lack foglearn's dependencies.
 """
 
 from __future__ import annotations
@@ -102,7 +106,7 @@ def record_input_shapes(model: nn.Module) -> Iterator[list[tuple[int, ...]]]:
 
 
 def check_input(batch: Any, shapes: Sequence[tuple[int, ...]]) -> None:
-    """Warn if the training loop gives the model a different shape from the loader's, which the export would use."""
+    """Warn if the training loop gives the model a different shape from the loader's, which the ONNX export uses."""
     if isinstance(batch, Tensor) and shapes and (loader_shape := tuple(batch.shape[1:])) not in shapes:
         warn(
             f"train_loader gives examples of shape {loader_shape}, but your loop gives the model {shapes[0]}. "

@@ -1,4 +1,7 @@
-"""Finds the parts of a training batch that are a module's inputs. This also runs in the user's environment."""
+"""Finds the parts of a training batch that are a torch module's inputs, as an example for exporting it to ONNX.
+
+This file is also imported by the user's own Python interpreter, which may lack foglearn's dependencies.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,10 @@
-"""A Learner that wraps a torch module, its loaders and the user's training and evaluation functions.
+"""`TorchLearner`, which trains a user's torch module in a federated job, with their loaders and functions.
 
-This module also runs in the user's environment.
+It implements `Learner`, the interface through which a node trains and evaluates. Before a job starts, each node calls
+`train` once as a dry run (`round.trial`) and discards the result. `public(...)` marks a message that reveals no private
+data, and so may leave the node.
+
+This file is also imported by the user's own Python interpreter, which may lack foglearn's dependencies.
 """
 
 from __future__ import annotations
@@ -37,8 +41,8 @@ class TorchLearner(Learner):
     """Train a torch module with your own functions, and share its trainable parameters and running statistics.
 
     Pass `train` and `evaluate`, or write a subclass with `train_model` and `evaluate_model`. The module stays on the
-    device that you put it on. With `loss` in place of `train`, a round is one epoch of our loop, which is what
-    `privacy.dp` needs.
+    device that you put it on. With `loss` in place of `train`, a round is one epoch of the built-in loop, which
+    differential privacy (`privacy.dp`) needs.
 
     Args:
         context: What the job passed to your factory.
@@ -102,6 +106,7 @@ class TorchLearner(Learner):
             raise ValueError("loss= replaces train=, and needs optimizer=")
         self._train, self._evaluate, self.__loss = train, evaluate, loss
         self.__mechanism: Sequence[Any] | None = None
+        """The fields of a DpSgdMechanism while `train_privately` runs, and otherwise None."""
         self.__unoptimised: list[str] | None = None
         """Trainable parameters that no optimiser holds; None until they are compared."""
         self._keep_state, self._example_input = keep_state, example_input
@@ -187,9 +192,8 @@ class TorchLearner(Learner):
             return self._train_on(self.train_loader, weights, round)
         try:
             if self.__mechanism is None and (batches := self._count_batches(self.train_loader)) > DRY_RUN_BATCHES:
-                with contextlib.suppress(
-                    Exception
-                ):  # the code may need a whole pass, so only an error with the real loader counts
+                # Try a few batches first. The user's code may need a whole pass, so on failure use the full loader.
+                with contextlib.suppress(Exception):
                     loader = TruncatedLoader(self.train_loader, batches, self.num_examples())
                     with checks.record_input_shapes(self.model) as shapes:
                         trained, metrics = self._train_on(loader, weights, round)
@@ -199,7 +203,8 @@ class TorchLearner(Learner):
                         return trained, metrics
                 round.fraction = 1.0
             return self._train_on(self.train_loader, weights, round)
-        finally:  # model and optimiser may be a module's globals, which the next instance takes for new
+        finally:
+            # Undo the dry run. Model and optimiser may be globals, which the next instance would take as untrained.
             self._write_shared_weights(self._initial_arrays)
             self._load_state_dicts(copy.deepcopy(self._initial_optimizer_state))
 
@@ -222,6 +227,7 @@ class TorchLearner(Learner):
             round.state.update(_pack_state(self._collect_state_dicts()))
         if isinstance(loader, TruncatedLoader) and loader.skipped_s:
             spent_s = perf_counter() - started_at
+            # The node extrapolates the time of a full round from this.
             round.fraction = spent_s / (spent_s + loader.skipped_s)
         trained = self._read_shared_weights()
         if self.uses_our_loop or not round.trial:  # the user's loop may step a second optimiser only every few batches
@@ -252,6 +258,7 @@ class TorchLearner(Learner):
         return self._statistics
 
     def base_digest(self) -> str:
+        """Return a digest of the frozen parameters and constant buffers, which must be the same on all nodes."""
         frozen = {
             name: parameter for name, parameter in self.model.named_parameters() if name not in self._initial_arrays
         } | self._constant_buffers
@@ -289,7 +296,7 @@ class TorchLearner(Learner):
 
     @property
     def uses_our_loop(self) -> bool:
-        """Whether it was given `loss`, and overrides neither `train` nor `train_model`."""
+        """Whether the built-in loop trains it: it was given `loss`, and overrides neither `train` nor `train_model`."""
         is_overridden = (
             getattr(getattr(self, name), "__func__", None) is not getattr(TorchLearner, name)
             for name in ("train", "train_model")
@@ -306,9 +313,9 @@ class TorchLearner(Learner):
     def train_privately(
         self, mechanism: Sequence[Any], weights: Arrays, round: Round
     ) -> tuple[Arrays, dict[str, float]]:
-        """Train with DP-SGD.
+        """Train with differentially private SGD (DP-SGD), whose parameters are in `mechanism`.
 
-        The node calls this instead of `train` once the round is recorded in its privacy ledger. It also calls it for
+        The node calls this instead of `train` once it has charged the round to its privacy budget. It also calls it for
         the dry run, whose result it discards.
         """
         self.__mechanism = mechanism
@@ -376,6 +383,7 @@ class TorchLearner(Learner):
                 )
 
     def _report_untrained(self, trained: Arrays, start_weights: Arrays) -> None:
+        """Warn about trainable parameters that did not change because no optimiser seems to hold them."""
         candidate_names = self._trainable if self.optimizer is None else self.__unoptimised or ()
         unchanged = [name for name in candidate_names if np.array_equal(trained[name], start_weights[name])]
         remedy = "add them to it, or freeze them with requires_grad_(False), which also saves their traffic"
@@ -420,7 +428,7 @@ def _select_statistics(
 
 
 def _to_numpy(tensor: torch.Tensor) -> np.ndarray[Any, Any]:
-    """Copy a tensor. 16-bit floats become float32, which averaging and the codecs use. Numpy has no bfloat16."""
+    """Copy a tensor. 16-bit floats become float32, which averaging and compression use. Numpy has no bfloat16."""
     dtype = torch.float32 if tensor.dtype in (torch.bfloat16, torch.float16) else tensor.dtype
     return tensor.detach().to("cpu", dtype, copy=True, memory_format=torch.contiguous_format).numpy()
 

@@ -1,4 +1,10 @@
-"""Counts, seeds and shortens the loaders of a TorchLearner. Also runs in the user's environment."""
+"""Counts, seeds and shortens the data loaders that a user passes to a TorchLearner for training in a federated job.
+
+The count of examples is the node's weight in the average. A shortened loader serves for the dry run that a node makes
+before the job starts. `public(...)` marks an error text that reveals no private data.
+
+This file is also imported by the user's own Python interpreter, which may lack foglearn's dependencies.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +75,7 @@ def check_count(loader: Any, examples: int, first_batch: Any) -> None:
         or getattr(loader, "batch_sampler", None) is not None
         or len(_batch_parts(first_batch)) < 2
     ):
-        return  # its batches may differ in size, or a single tensor's first axis may be any
+        return  # its batches may differ in size, or a lone tensor's first axis may not be the batch axis
     if not batches or len(sizes) != 1 or not (size := sizes.pop()):
         return
     if not (batches - 1) * size / 2 <= examples <= batches * size * 2:
@@ -103,8 +109,7 @@ class TruncatedLoader:
         self._loader, self._skipped_batches, self._examples = loader, batches - DRY_RUN_BATCHES, examples
         self.first_batch: Any = None
         self.skipped_s = 0.0
-        """The estimated time of the skipped batches. It is based on the last batch, since the first includes warm-up.
-        """
+        """The time of the skipped batches, estimated from the last batch, since the first includes warm-up."""
 
     def __iter__(self) -> Iterator[Any]:
         started_at = ended_at = perf_counter()
@@ -134,7 +139,10 @@ def length_or_none(sized: Any) -> int | None:
 
 
 def reseed_loader(loader: Any) -> Any:
-    """Make the random numbers that a DataLoader carries from pass to pass follow from this call's seed."""
+    """Reseed a DataLoader's own generators and workers from torch's current seed, and return the loader.
+
+    Otherwise its random numbers would depend on its earlier passes.
+    """
     for owner in (
         loader,
         getattr(loader, "sampler", None),

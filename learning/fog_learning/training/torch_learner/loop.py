@@ -1,6 +1,9 @@
-"""The loop of a TorchLearner that was given a loss: one epoch, plain or with DP-SGD.
+"""The built-in training loop of a TorchLearner, for a user who gives a loss in place of a training function.
 
-Also runs in the user's environment.
+A round is one epoch, either plain or with differentially private SGD (DP-SGD). A row is one example, and `public(...)`
+marks an error text that reveals no private data.
+
+This file is also imported by the user's own Python interpreter, which may lack foglearn's dependencies.
 """
 
 from __future__ import annotations
@@ -27,7 +30,11 @@ Loss = Callable[[Any, Any], Any]
 def train_epoch(
     model: nn.Module, loader: Any, loss: Loss, optimizer: Any, scheduler: Any, mechanism: Sequence[Any] | None
 ) -> float | None:
-    """Train for one epoch, and return the mean loss. With a DP-SGD `mechanism` the loss is private, so return None."""
+    """Train for one epoch, and return the mean loss.
+
+    `mechanism` has the parameters of DP-SGD (the fields of a DpSgdMechanism), if it is used. The loss is then private,
+    so None is returned.
+    """
     losses = []
     if mechanism is None:
         takes_closure = bool(required_arguments(optimizer.step))  # as L-BFGS does
@@ -68,7 +75,8 @@ def poisson_schedule(model: nn.Module, loader: Any, optimizer: Any) -> tuple[flo
     require_opacus()
     refuse_batch_norm(model)
     if supports_ghost_clipping(model):
-        import_module("opacus")  # now, so that the dry run does not count the import as step time
+        # Opacus's ghost clipping will compute the gradient norms. Import it now, so that it is not timed as a step.
+        import_module("opacus")
     model_parameter_ids = {id(each) for each in model.parameters()}
     for parameter in (each for group in optimizer.param_groups for each in group["params"]):
         if parameter.requires_grad and id(parameter) not in model_parameter_ids:
@@ -102,8 +110,8 @@ def _run_dp_sgd_steps(model: nn.Module, loader: Any, loss: Any, optimizer: Any, 
     if type(loss).__module__ == nn.CrossEntropyLoss.__module__:  # the mean over one row would cancel its class weight
         loss = copy(loss)
         loss.reduction = "none"
-    # The user's own loss may use the weights, as a penalty does, and the user's own collate function may pad, sort or
-    # mix the rows.
+    # A batch is separable if one pass gives each row's own loss. That is not certain with the user's own loss, which
+    # may use the weights as a penalty does, or own collate function, which may pad, sort or mix the rows.
     is_torch_loss = getattr(loss, "__module__", "") in (nn.CrossEntropyLoss.__module__, nn.functional.__name__)
     separable = is_torch_loss and loader.collate_fn is default_collate
     items: dict[int, Any] = {}

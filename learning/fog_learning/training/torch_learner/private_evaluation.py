@@ -1,6 +1,9 @@
-"""A TorchLearner's evaluation under `privacy.dp`: a count of correct predictions, which has sensitivity 1.
+"""Evaluates a user's torch classifier under differential privacy (`privacy.dp`), by counting its correct predictions.
 
-The user's evaluation function has no such bound, so it is not called. This module also runs in the user's environment.
+One row (example) changes that count by at most 1, which bounds the noise that the node must add. The user's evaluation
+function has no such bound, so it is not called.
+
+This file is also imported by the user's own Python interpreter, which may lack foglearn's dependencies.
 """
 
 from __future__ import annotations
@@ -33,6 +36,7 @@ def count_correct(model: nn.Module, loader: Any, loss: Loss | None) -> tuple[int
         )
     examples, correct = len(loader.dataset), 0
     seed_from_secret(os.urandom(32))  # with a public seed, one row would shift the random transforms of all later ones
+    # `restore_state` undoes whatever a row has left in the model's attributes.
     with torch.no_grad(), isolate_rows(model) as restore_state:
         for row in range(examples):
             outputs, target = forward(model, loader.collate_fn([loader.dataset[row]]))
