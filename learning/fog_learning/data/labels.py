@@ -65,7 +65,7 @@ def natural_sort_key(name: str) -> tuple[Any, ...]:
         else:
             digits = piece.lstrip("0")
             key.append((len(digits), digits))
-    return (*key, name)
+    return tuple(key), name
 
 
 def class_names(location: object, label_names: Iterable[str]) -> tuple[tuple[str, ...], int]:

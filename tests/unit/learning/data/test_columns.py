@@ -45,6 +45,11 @@ def agreed_inputs(datasets: list[Dataset], **keys: Any) -> Inputs:
     return with_encoded_columns(raw, merge_vocabularies(raw.features, column_kinds(raw), map(vocabulary_of, summaries)))
 
 
+def test_a_column_sorts_before_those_that_add_a_number_to_its_name(tmp_path: Path) -> None:
+    dataset = read(tmp_path, "temp10,temp2,temp,y 1,2,3,0 4,5,6,1")
+    assert dataset.features == ("temp", "temp2", "temp10")
+
+
 def test_the_vocabulary_holds_the_words_that_some_node_has_in_ten_rows(tmp_path: Path) -> None:
     one = read(tmp_path / "1", "w,y" + " b,0" * 10 + " rare,1" * 9 + " a,1", "w,y c,0 b,1 new,0")
     other = read(tmp_path / "2", "w,y" + " c,0" * 10 + " a,1" * 10 + " rare,1" * 9)
