@@ -1,13 +1,11 @@
 """Invariants of the coordinator's jobs that hold after every event. Tests and fault-injection runs check them.
 
-A job's *table* lists its assignments of tasks to nodes, which the texts below call "seats", and the *view* is the
-table's version. A task is *live* while it has an incarnation, the non-zero number of the worker process that runs it. A
-*slot* is one node's numbered part of the data, and `roster` has the node of each slot. The job's *clock* counts the
-time for which it has run.
+A job's *table* lists its assignments of tasks to nodes, and the *view* is the table's version. A task is *live* while it
+has an incarnation, the non-zero number of the worker process that runs it. A *slot* is one node's numbered part of the
+data, and `roster` has the node of each slot. The job's *clock* counts the time for which it has run.
 
-The "cuts" are the state of a model that is served split across nodes. There an *entry* task takes requests, and passes
-them along a *chain* of *helpers*, which compute later blocks of the model. A `JobEntry` is unrelated to that: it is a
-job together with its history.
+If a model is served split across nodes, an *entry* task takes requests, and passes them along a *chain* of *helpers*,
+which compute later blocks of the model. A `JobEntry` is unrelated to that: it is a job together with its history.
 """
 
 from __future__ import annotations
@@ -35,12 +33,12 @@ def _job_violations(entry: JobEntry) -> Iterator[str]:
     job, history = entry.job, entry.history
     tasks = [assignment.task for assignment in job.assignments]
     if len(tasks) != len(set(tasks)):
-        yield f"a task has two seats: {sorted(tasks)}"
+        yield f"a task has two assignments: {sorted(tasks)}"
     assignments_by_task = {assignment.task: assignment for assignment in job.assignments}
     if job.state in PLACED_STATES and entry.assignments != assignments_by_task:
-        yield f"the index of seats ({sorted(entry.assignments)}) differs from the table ({sorted(tasks)})"
+        yield f"the index of assignments ({sorted(entry.assignments)}) differs from the table ({sorted(tasks)})"
     if job.state in PLACED_STATES and not (job.assignments or job.serves):
-        yield "the job is placed, and has no seats"
+        yield "the job is placed, and has no assignments"
     if job.state == RUNNING and job.started_at is None:
         yield "the job runs, and never started"
     if job.under_way and (job.state == RUNNING) != (job.paused_at is None):
@@ -48,7 +46,7 @@ def _job_violations(entry: JobEntry) -> Iterator[str]:
     if job.paused_at is not None and any(assignment.incarnation for assignment in job.assignments):
         yield "the job's clock stands still, and a task is live"
     if job.state in ENDED_STATES and job.ended_at is None:
-        yield "the job has ended without an end"
+        yield "the job has ended without an end time"
     if history.newest_round != max(history.rounds, default=0) or history.last_reported_round > history.newest_round:
         yield (
             f"history: newest {history.newest_round}, seen {history.last_reported_round}, "
@@ -60,9 +58,9 @@ def _job_violations(entry: JobEntry) -> Iterator[str]:
     watched = {assignment.task for assignment in entry.watched_assignments}
     for assignment in job.assignments:
         if not all(assignment in job.assignment_index.involving(node) for node in assignment.nodes):
-            yield f"the index of seats lacks {assignment.task} on one of {assignment.nodes}"
+            yield f"the index of assignments lacks {assignment.task} on one of {assignment.nodes}"
         if job.state in PLACED_STATES and not assignment.is_settled and assignment.task not in watched:
-            yield f"{assignment.task} is not at rest, and is not watched"
+            yield f"{assignment.task} is not settled, and is not watched"
         if assignment.live_since_view > job.view:
             yield f"{assignment.task} is live since view {assignment.live_since_view}, which is still to come"
         if assignment.incarnation and (assignment.node, assignment.incarnation) != assignment.last_instance:
@@ -74,7 +72,7 @@ def _job_violations(entry: JobEntry) -> Iterator[str]:
             yield f"{assignment.task} has slot {assignment.slot} of {len(job.roster)}"
         elif assignment.slot >= 0 and job.roster[assignment.slot] != assignment.node:
             yield (
-                f"{assignment.task} sits on {assignment.node}, "
+                f"{assignment.task} is assigned to {assignment.node}, "
                 f"slot {assignment.slot} belongs to {job.roster[assignment.slot]}"
             )
 
@@ -87,13 +85,13 @@ def _split_violations(job: Job, split_state: SplitState) -> Iterator[str]:
     unassigned_tasks = split_state.entries.keys() - entry_tasks
     unassigned_tasks |= split_state.capacities.keys() - entry_tasks - helper_tasks
     if unassigned_tasks:
-        yield f"the cuts name {sorted(unassigned_tasks)}, which have no such seat"
+        yield f"the split state names {sorted(unassigned_tasks)}, which have no such assignment"
     rebuilt_index = HelperIndex(split_state.entries)
     if (split_state.index.partners, split_state.index.chains) != (rebuilt_index.partners, rebuilt_index.chains):
-        yield "the index of the cuts is out of date"
+        yield "the index of the helpers is out of date"
     for entry, cuts in split_state.entries.items():
         if not helper_tasks.issuperset(cuts.helpers):
-            yield f"{entry} has helpers without a seat: {cuts.helpers}"
+            yield f"{entry} has helpers without an assignment: {cuts.helpers}"
         for version, choice in cuts.versions.items():
             if len(choice.older_chains) > MAX_OLDER_CHAINS or len(set(choice.chains)) != len(choice.chains):
                 yield f"{entry} has too many chains of version {version}, or one twice"

@@ -75,7 +75,7 @@ def check(job: JobFile, plan: TeamPlan) -> None:
     if transitions_before_last < job.train.batch_size:
         raise ConfigError(
             f"{key}: the rounds before the last play at most {transitions_before_last} transitions, too few for a "
-            f"batch of {job.train.batch_size}, so that nothing would be learned; raise train.rounds or method.episodes"
+            f"batch of {job.train.batch_size}, so that nothing would be learned; raise {key} or method.episodes"
         )
     if job.nodes.device == "cuda":
         raise ConfigError("nodes.device: the agents' networks compute on the CPU; use auto or cpu")

@@ -118,16 +118,16 @@ class JointSettings(Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
     @property
     def first_shared_block(self) -> int | str:
         """The first shared block as the job gives it: a name, a number from 0, -1 for the last block, or `auto`."""
-        raise TypeError(f"{type(self).__name__} does not define start")
+        raise TypeError(f"{type(self).__name__} does not define first_shared_block")
 
     @property
     def first_shared_block_key(self) -> str:
         """The job key that sets the first shared block."""
-        raise TypeError(f"{type(self).__name__} does not define start_key")
+        raise TypeError(f"{type(self).__name__} does not define first_shared_block_key")
 
     def with_first_shared_block(self, block: int) -> Self:
         """Return the same settings with this first shared block."""
-        raise TypeError(f"{type(self).__name__} does not define starting()")
+        raise TypeError(f"{type(self).__name__} does not define with_first_shared_block")
 
     def cut_setting(self) -> dict[str, Any]:
         """Return the key of the `method` section that holds the first shared block, with its value."""
