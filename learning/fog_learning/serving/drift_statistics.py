@@ -43,11 +43,11 @@ def chi2_survival(statistic: float, degrees: int) -> float:
     """
     if statistic <= 0 or degrees < 1:
         return 1.0
-    half, odd = statistic / 2, degrees % 2
-    powers = (index + odd / 2 for index in range(degrees // 2))
-    return odd * math.erfc(math.sqrt(half)) + sum(
-        math.exp(power * math.log(half) - half - math.lgamma(power + 1)) for power in powers
-    )
+    half_statistic = statistic / 2
+    parity = degrees % 2
+    powers = (index + parity / 2 for index in range(degrees // 2))
+    terms = (math.exp(power * math.log(half_statistic) - half_statistic - math.lgamma(power + 1)) for power in powers)
+    return parity * math.erfc(math.sqrt(half_statistic)) + sum(terms)
 
 
 def compare_histograms(reference: Array, window: Array) -> tuple[float, float]:
@@ -59,7 +59,8 @@ def compare_histograms(reference: Array, window: Array) -> tuple[float, float]:
     table = table[:, table.any(0)]
     expected = sizes * table.sum(0) / sizes.sum()
     distance = float(np.abs(np.diff(table / sizes, axis=0)).sum() / 2)
-    return chi2_survival(float(((table - expected) ** 2 / expected).sum()), table.shape[1] - 1), min(1.0, distance)
+    statistic = float(((table - expected) ** 2 / expected).sum())
+    return chi2_survival(statistic, table.shape[1] - 1), min(1.0, distance)
 
 
 def features_of(signature: Signature, inputs: Mapping[str, Array], first_output: Array) -> dict[str, Array]:
@@ -74,8 +75,9 @@ def features_of(signature: Signature, inputs: Mapping[str, Array], first_output:
     else:
         features |= _column_features(signature.outputs[0], first_output, ())
     columns_by_input = {spec.name: columns for spec, columns in column_inputs(signature)}
-    for spec in () if signature.text else signature.inputs:
-        features |= _column_features(spec, inputs[spec.name], columns_by_input.get(spec.name, ()))
+    if not signature.text:  # the tokens of a text are not monitored
+        for spec in signature.inputs:
+            features |= _column_features(spec, inputs[spec.name], columns_by_input.get(spec.name, ()))
     return features
 
 
@@ -124,42 +126,47 @@ class DriftDetector:
 
     def __init__(self, window_rows: int, reference_windows: int, record: DriftRecord | None = None) -> None:
         self.record = record or DriftRecord()
-        self._window_rows, self._reference_windows = window_rows, reference_windows
+        self._window_rows = window_rows
+        self._reference_windows = reference_windows
         self._window: dict[str, Array] = {}
         self._filled_rows = 0
 
     def add(self, features: Mapping[str, Array]) -> list[bool]:
         """Count rows, and return for each window that they close whether it differs from the reference."""
-        self._window = self._window or {
-            name: np.empty(self._window_rows, values.dtype) for name, values in features.items()
-        }
-        consumed_rows, rows, window_results = 0, len(next(iter(features.values()))), []
+        if not self._window:
+            self._window = {name: np.empty(self._window_rows, values.dtype) for name, values in features.items()}
+        rows = len(next(iter(features.values())))
+        consumed_rows = 0
+        window_results = []
         while count := min(rows - consumed_rows, self._window_rows - self._filled_rows):
+            destination = slice(self._filled_rows, self._filled_rows + count)
             for name, values in features.items():
-                self._window[name][self._filled_rows : self._filled_rows + count] = values[
-                    consumed_rows : consumed_rows + count
-                ]
-            consumed_rows, self._filled_rows = consumed_rows + count, (self._filled_rows + count) % self._window_rows
+                self._window[name][destination] = values[consumed_rows : consumed_rows + count]
+            consumed_rows += count
+            self._filled_rows = (self._filled_rows + count) % self._window_rows
             if not self._filled_rows:
                 window_results.append(self._close_window())
         return window_results
 
     def _close_window(self) -> bool:
-        record, windows = self.record, self.record.drift_state.windows + 1
+        record = self.record
+        windows = record.drift_state.windows + 1
         histograms = {name: self._histograms(name, values) for name, values in self._window.items()}
         if windows <= self._reference_windows:
             record.reference = {name: (reference + window).tolist() for name, (reference, window) in histograms.items()}
             record.drift_state = DriftState(windows=windows)
             return False
         tests = {name: compare_histograms(*pair) for name, pair in histograms.items()}
+        # Report the feature with the largest distance, preferring those that differ significantly.
         differs, distance, feature = max(
-            (p < SIGNIFICANCE_LEVEL / len(tests) and variation > MIN_DISTANCE, variation, name)
-            for name, (p, variation) in tests.items()
+            (p_value < SIGNIFICANCE_LEVEL / len(tests) and variation > MIN_DISTANCE, variation, name)
+            for name, (p_value, variation) in tests.items()
         )
         drifting = record.drift_state.state == "drifting"
         record.contradicting_windows = record.contradicting_windows + 1 if differs != drifting else 0
         if record.contradicting_windows >= WINDOWS_TO_CHANGE_STATE:
-            drifting, record.contradicting_windows = differs, 0
+            drifting = differs
+            record.contradicting_windows = 0
         record.drift_state = DriftState(
             "drifting" if drifting else "steady", windows, distance, printable(feature, 100)
         )
@@ -175,9 +182,8 @@ class DriftDetector:
             edges = self.record.edges[name]
             # A value equal to several edges gets the middle bin, so a constant column has bins on both sides.
             # NaN and infinity get an extra bin.
-            values = np.where(
-                finite, (np.searchsorted(edges, values, "left") + np.searchsorted(edges, values, "right")) // 2, BINS
-            )
+            bin_indices = (np.searchsorted(edges, values, "left") + np.searchsorted(edges, values, "right")) // 2
+            values = np.where(finite, bin_indices, BINS)
         reference = self.record.reference.get(name, [])
         window = np.bincount(values, minlength=len(reference))
         return np.array(reference + [0] * (len(window) - len(reference))), window

@@ -48,10 +48,13 @@ def choose_exits(export: Export, blocks: Sequence[str] | None, max_accuracy_loss
         raise ConfigError(
             f"the accuracy that may be lost must be from 0 to 100 points, got {100 * max_accuracy_loss:g}"
         )
-    exit_blocks, table = tuple(name for name in export.exits if blocks is None or name in blocks), export.exit_table
+    exit_blocks = tuple(name for name in export.exits if blocks is None or name in blocks)
     if not exit_blocks:
         return ()
-    counts = next((each for each in table.counts if each.blocks == exit_blocks), None) if table is not None else None
+    table = export.exit_table
+    counts = None
+    if table is not None:
+        counts = next((candidate for candidate in table.counts if candidate.blocks == exit_blocks), None)
     if table is None or counts is None:
         raise ConfigError(
             f"the {export.precision} export has no thresholds for its side heads; `fogctl model export MODEL "
@@ -78,17 +81,12 @@ def accuracy_loss_bounds(counts: ExitCounts, rows: int) -> list[float]:
     `counts.spoiled` are answers that early exit made wrong, and `counts.mended` those it made right. If no answer
     changed, the bound is Z² / rows, as with Wilson's interval.
     """
-    pairs = zip(counts.spoiled, counts.mended, strict=True)
-    return [
-        (
-            became_wrong
-            - became_right
-            + Z_SCORE * Z_SCORE / 2
-            + Z_SCORE * sqrt(became_wrong + became_right + Z_SCORE * Z_SCORE / 4)
-        )
-        / rows
-        for became_wrong, became_right in pairs
-    ]
+    z_squared = Z_SCORE * Z_SCORE
+    bounds = []
+    for became_wrong, became_right in zip(counts.spoiled, counts.mended, strict=True):
+        margin = Z_SCORE * sqrt(became_wrong + became_right + z_squared / 4)
+        bounds.append((became_wrong - became_right + z_squared / 2 + margin) / rows)
+    return bounds
 
 
 def exit_sets(blocks: Sequence[str]) -> list[tuple[str, ...]]:
@@ -101,20 +99,19 @@ def table_problem(export: Export) -> str | None:
     table = export.exit_table
     if table is None:
         return None
-    if not export.exits or [each.blocks for each in table.counts] != exit_sets(list(export.exits)):
+    if not export.exits or [counts.blocks for counts in table.counts] != exit_sets(list(export.exits)):
         return "it is not that of the model's side heads"
     if table.rows < MIN_TABLE_ROWS:
         return f"it has {table.rows} rows, fewer than {MIN_TABLE_ROWS}"
     if any(lower >= higher for higher, lower in pairwise(table.thresholds)):
         return "its thresholds do not fall"
-    for each in table.counts:
-        if len(each.ended) != len(each.blocks) or {*map(len, (each.spoiled, each.mended, *each.ended))} != {
-            len(table.thresholds)
-        }:
+    for counts in table.counts:
+        series = (counts.spoiled, counts.mended, *counts.ended)  # each has one number for each threshold
+        if len(counts.ended) != len(counts.blocks) or set(map(len, series)) != {len(table.thresholds)}:
             return "it lacks numbers, or has too many"
         if not all(
             became_wrong + became_right <= sum(exited_rows) <= table.rows
-            for became_wrong, became_right, *exited_rows in zip(each.spoiled, each.mended, *each.ended, strict=True)
+            for became_wrong, became_right, *exited_rows in zip(*series, strict=True)
         ):
             return "its counts contradict each other"
     return None

@@ -22,9 +22,9 @@ THRESHOLDS: Final = (0.9999, 0.9995, 0.999, 0.998, 0.995, 0.99, *(percent / 100 
 
 def exit_indices(confidences: Sequence[Array], threshold: float) -> Array:
     """Return for each row the index of the first side head that is confident enough, or the head count if none is."""
-    return np.asarray(
-        np.stack([*(each >= threshold for each in confidences), np.ones(len(confidences[0]), bool)]).argmax(0)
-    )
+    is_confident = [head_confidence >= threshold for head_confidence in confidences]
+    full_model_accepts = np.ones(len(confidences[0]), bool)
+    return np.asarray(np.stack([*is_confident, full_model_accepts]).argmax(0))
 
 
 def exit_table(head_scores: Mapping[str, Array], full_scores: Array, labels: Array) -> ExitTable:
@@ -34,10 +34,8 @@ def exit_table(head_scores: Mapping[str, Array], full_scores: Array, labels: Arr
     model's scores, and `labels` has one class per row.
     """
     confidences = {name: confidence(scores) for name, scores in head_scores.items()}
-    head_correct, full_correct = (
-        {name: scores.argmax(1) == labels for name, scores in head_scores.items()},
-        full_scores.argmax(1) == labels,
-    )
+    head_correct = {name: scores.argmax(1) == labels for name, scores in head_scores.items()}
+    full_correct = full_scores.argmax(1) == labels
 
     def counts_for(blocks: tuple[str, ...]) -> ExitCounts:
         exits_taken = np.stack(
@@ -45,12 +43,9 @@ def exit_table(head_scores: Mapping[str, Array], full_scores: Array, labels: Arr
         )
         correct = np.choose(exits_taken, [*(head_correct[name] for name in blocks), full_correct])
         exited_rows = tuple(_count_per_threshold(exits_taken == exit_index) for exit_index in range(len(blocks)))
-        return ExitCounts(
-            blocks,
-            exited_rows,
-            _count_per_threshold(full_correct & ~correct),
-            _count_per_threshold(correct & ~full_correct),
-        )
+        became_wrong = _count_per_threshold(full_correct & ~correct)
+        became_right = _count_per_threshold(correct & ~full_correct)
+        return ExitCounts(blocks, exited_rows, became_wrong, became_right)
 
     return ExitTable(len(labels), THRESHOLDS, tuple(map(counts_for, exit_sets(list(head_scores)))))
 

@@ -34,6 +34,7 @@ from fog_common.wire.text import printable
 EXIT_ENVIRONMENT_ERROR: Final = 3
 WALL_S_PER_CPU_S: Final = 10
 """The wall-clock seconds allowed for each second of the CPU limit."""
+_OUT_OF_MEMORY_MARKERS: Final = ("bad_alloc", "Failed to allocate", "Unable to allocate")
 
 
 def main() -> int:
@@ -60,21 +61,21 @@ def main() -> int:
             "use it in Python with foglearn.load"
         )
     size_mb = max(size_mb, _claimed_mb(options.claimed, options.folder))
-    cpu_s, memory_mb = (
-        options.cpu_s or 20 + (10 * size_mb if options.claimed else size_mb // 4),
-        options.memory_mb or 1024 + 12 * size_mb,
-    )
-    parent = os.getpid()
-    if not (child := os.fork()):
-        die_with_parent(parent)
+    default_cpu_s = 20 + (10 * size_mb if options.claimed else size_mb // 4)
+    cpu_s = options.cpu_s or default_cpu_s
+    memory_mb = options.memory_mb or 1024 + 12 * size_mb
+    parent_pid = os.getpid()
+    child_pid = os.fork()
+    if child_pid == 0:
+        die_with_parent(parent_pid)
         _set_resource_limits(cpu_s, memory_mb)
-        os._exit(
-            _export(
-                options.source, options.folder, options.card, options.claimed, options.card_out, memory_mb=memory_mb
-            )
+        code = _export(
+            options.source, options.folder, options.card, options.claimed, options.card_out, memory_mb=memory_mb
         )
-    code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
-    if code in (0, 2, 3, 4):
+        os._exit(code)
+    _, wait_status = os.waitpid(child_pid, 0)
+    code = os.waitstatus_to_exitcode(wait_status)
+    if code in (0, 2, 3, 4):  # the child has printed its result or its error
         return code
     if code == -signal.SIGXCPU:
         return _report_error(f"the model's trial takes more than {cpu_s} s of CPU")
@@ -92,9 +93,9 @@ def _claimed_mb(claimed: Path | None, folder: Path) -> int:
     """
     with contextlib.suppress(OSError, msgspec.MsgspecError):
         if claimed is not None:
-            return (
-                FolderFileStore(folder).size(msgspec.json.decode(claimed.read_bytes(), type=Export).whole.digest) or 0
-            ) >> 20
+            store = FolderFileStore(folder)
+            full_model_file = msgspec.json.decode(claimed.read_bytes(), type=Export).whole
+            return (store.size(full_model_file.digest) or 0) >> 20
     return 0
 
 
@@ -106,7 +107,8 @@ def _set_resource_limits(cpu_s: int, memory_mb: int) -> None:
         (resource.RLIMIT_CORE, 0),
     ):
         with contextlib.suppress(ValueError):  # the system's own limit is lower
-            resource.setrlimit(kind, (limit, resource.getrlimit(kind)[1]))
+            _, hard_limit = resource.getrlimit(kind)
+            resource.setrlimit(kind, (limit, hard_limit))
     signal.alarm(WALL_S_PER_CPU_S * max(cpu_s, 20))
 
 
@@ -120,12 +122,8 @@ def _export(
 
         card = msgspec.json.decode(card_file.read_bytes(), type=ModelCard) if card_file else None
         if claimed:
-            export = verify_node_export(
-                msgspec.json.decode(claimed.read_bytes(), type=Export),
-                FolderFileStore(folder),
-                source.read_bytes(),
-                card,
-            )
+            node_export = msgspec.json.decode(claimed.read_bytes(), type=Export)
+            export = verify_node_export(node_export, FolderFileStore(folder), source.read_bytes(), card)
         else:
             content = source.read_bytes()
             if card_out and card is None and is_result(content):
@@ -142,9 +140,7 @@ def _export(
             f"the export cannot use {error.filename or folder}: {error.strerror}", EXIT_ENVIRONMENT_ERROR
         )
     except Exception as error:  # the parsers of a hostile file may raise any exception
-        if isinstance(error, MemoryError) or any(
-            marker in str(error) for marker in ("bad_alloc", "Failed to allocate", "Unable to allocate")
-        ):
+        if isinstance(error, MemoryError) or any(marker in str(error) for marker in _OUT_OF_MEMORY_MARKERS):
             return _report_error(f"the model's trial needs more than {memory_mb} MB")
         if isinstance(error, FogError):
             return _report_error(str(error), Refused.exit_code if isinstance(error, Refused) else ConfigError.exit_code)

@@ -67,7 +67,8 @@ class ExportBackend(BackendDefaults):
         weights: Mapping[str, str] | None = None,
         project: Path | None = None,
     ) -> None:
-        registered, (self._method, plan) = registered_model(job), plan_of(job)
+        registered = registered_model(job)
+        self._method, plan = plan_of(job)
         if (
             registered is None
             or registered.card is None
@@ -75,16 +76,16 @@ class ExportBackend(BackendDefaults):
             or not isinstance(plan, ExportPlan)
         ):
             raise ConfigError("the job needs a model of a coordinator's registry; submit it")
-        self.card, self.source, self.precision, self.plan = (
-            registered.card,
-            registered.source,
-            registered.precision,
-            plan,
-        )
+        self.card = registered.card
+        self.source = registered.source
+        self.precision = registered.precision
+        self.plan = plan
         self.version = registered.registry
         self.job = replace(job, loss="mse" if self.card.loss == "mse" else "cross_entropy")
-        self.allow_models, self._paths = allow_models, paths or {}
-        self.weight_files, self._project = weights or {}, project
+        self.allow_models = allow_models
+        self._paths = paths or {}
+        self.weight_files = weights or {}
+        self._project = project
 
     @cached_property
     def dataset(self) -> Dataset:
@@ -97,31 +98,28 @@ class ExportBackend(BackendDefaults):
 
         Raises DataError as `dataset` does.
         """
-        held_out_rows = split_exit_holdout(self._full_dataset, parse_exit_keys(self.card.model).exit_holdout)[1]
+        _, held_out_rows = split_exit_holdout(self._full_dataset, parse_exit_keys(self.card.model).exit_holdout)
         return self._full_dataset.select_training_rows(held_out_rows) if len(held_out_rows) else None
 
     @cached_property
     def _full_dataset(self) -> Dataset:
-        image = (self.card.inputs and self.card.inputs.image) or None
+        image = None
+        if self.card.inputs and self.card.inputs.image:
+            image = self.card.inputs.image
 
         def read(name: str, paths: Mapping[str, str], env: Mapping[str, str], columns: LoadOptions) -> Dataset:
             return load_dataset(name, paths, env, dataclasses.replace(columns, image_input=image))
 
-        return full_dataset(
-            self.job,
-            wrap_reader_for_pretrained(pretrained_of(self.card.model), self.weight_files, read),
-            self._paths,
-            os.environ,
-            self.job.data,
-        )
+        reader = wrap_reader_for_pretrained(pretrained_of(self.card.model), self.weight_files, read)
+        return full_dataset(self.job, reader, self._paths, os.environ, self.job.data)
 
     def learner_process(self) -> LearnerProcess:
         """Prepare the Learner's process, which starts on first use. Raises Refused if its code may not run here."""
-        section = card_learner(self.card)
-        assert section is not None
+        learner_settings = card_learner(self.card)
+        assert learner_settings is not None
         locations: dict[str, Any] = {"project": self._project, "paths": self._paths, "weights": self.weight_files}
         return LearnerProcess(
-            section,
+            learner_settings,
             allow_models=self.allow_models,
             seed=self.card.seed or 0,
             threads=self.job.resources.threads,
@@ -135,11 +133,10 @@ class ExportBackend(BackendDefaults):
         """
         # A Learner may have its own environment, and its process reports the packages missing there.
         needs_torch = needs_torch_to_export(self.card.model)
-        if missing := [
-            name
-            for name in ("onnx", "onnxruntime", *(("torch", "onnxscript") if needs_torch else ()))
-            if find_spec(name) is None
-        ]:
+        packages = ["onnx", "onnxruntime"]
+        if needs_torch:
+            packages += ["torch", "onnxscript"]
+        if missing := [name for name in packages if find_spec(name) is None]:
             extra = "foglearn[export-torch]" if needs_torch else "foglearn[export]"
             return [public(f"this node lacks {', '.join(missing)}: pip install '{extra}', or choose another node")]
         try:

@@ -29,9 +29,11 @@ def block_models(model: BlockModel) -> Iterator[tuple[str, ModelProto]]:
             opset_import=full_model.opset_import,
         )
         block.graph.name = name
-        block.graph.input.extend(info for key, info in available.items() if key in used)
+        block.graph.input.extend(info for tensor_name, info in available.items() if tensor_name in used)
         block.graph.node.extend(
-            node for node in full_model.graph.node if any(key in used and key not in available for key in node.output)
+            node
+            for node in full_model.graph.node
+            if any(tensor_name in used and tensor_name not in available for tensor_name in node.output)
         )
         block.graph.initializer.extend(tensor for tensor in full_model.graph.initializer if tensor.name in used)
         block.graph.output.append(cut_point)
@@ -59,12 +61,12 @@ def keep_exact_cut_points(model: BlockModel) -> BlockModel:
 
     if is_exact(model):
         return model
-    *inner_cut_points, last = model.cut_points.items()
+    *inner_cut_points, final_cut_point = model.cut_points.items()
     exact_cut_points: list[tuple[str, ValueInfoProto]] = []
     for cut_point in inner_cut_points:
-        if is_exact(replace(model, cut_points=dict([*exact_cut_points, cut_point, last]))):
+        if is_exact(replace(model, cut_points=dict([*exact_cut_points, cut_point, final_cut_point]))):
             exact_cut_points.append(cut_point)
-    return replace(model, cut_points=dict([*exact_cut_points, last]))
+    return replace(model, cut_points=dict([*exact_cut_points, final_cut_point]))
 
 
 def _upstream_tensors(graph: GraphProto, value: str, available: Collection[str]) -> set[str]:

@@ -36,11 +36,12 @@ def find_class_output(
                 f"the model has no output {printable(str(output), 60)!r}, only {_format_output_names(outputs)}"
             )
         return by_name[output], names
-    count = len(classes) if isinstance(classes, list | tuple | dict) else None
-    matching = [spec for spec in outputs if spec.shape[-1:] == (count,)]
+    class_count = len(classes) if isinstance(classes, list | tuple | dict) else None
+    matching = [spec for spec in outputs if spec.shape[-1:] == (class_count,)]
     if matching and matching != [outputs[0]] and not first_has_scores:
         raise ValueError(
-            f'it does not say which output has the classes, and fits {_format_output_names(matching)}; write {{"OUTPUT": names}}, or push with --classes'
+            f"it does not say which output has the classes, and fits {_format_output_names(matching)}; "
+            'write {"OUTPUT": names}, or push with --classes'
         )
     return outputs[0], classes
 

@@ -37,7 +37,7 @@ def check_against_module(
     The tolerance is relative for outputs above 1, since a Learner's outputs may be in any unit. An output may differ
     where it results from a tie between scores, and its length may differ if a score lies on a threshold.
     """
-    ties = _TieDetector(proto)
+    tie_detector = _TieDetector(proto)
     for title, test_case in test_cases.items():
         feed = {name: np.asarray(test_case[name], dtype) for name, dtype in session.dtypes.items()}
         for spec, actual in zip(session.outputs, _run_test_case(session, feed, title), strict=True):
@@ -47,10 +47,11 @@ def check_against_module(
                 expected = expected.reshape(actual.shape)
             difference = _describe_difference(actual, expected)
             if difference is not None and actual.shape == expected.shape:
-                tied = ties.tied_rows(spec.name, feed)
+                tied = tie_detector.tied_rows(spec.name, feed)
+                # An output without an axis of rows is compared in full, or not at all if any row has a tie.
                 untied = ~tied if actual.shape[:1] == tied.shape else not tied.any()
                 difference = _describe_difference(actual[untied], expected[untied])
-            elif difference is not None and ties.is_on_threshold(spec.name, feed):
+            elif difference is not None and tie_detector.is_on_threshold(spec.name, feed):
                 continue
             if difference is not None:
                 prefix = f"{spec.name!r} of the export differs from that of the Learner's module"
@@ -66,11 +67,11 @@ def _run_test_case(session: ProbeSession, feed: Mapping[str, Array], title: str)
     try:
         return session.run(feed)
     except ConfigError as error:
-        prefix, cause = (
-            f"the export fails on {title}, which the module takes",
-            str(error).rpartition("Status Message: ")[2].strip(),
-        )
-        cause = cause if len(cause) <= 200 else f"… {cause[-200:].partition(' ')[2]}"
+        prefix = f"the export fails on {title}, which the module takes"
+        cause = str(error).rpartition("Status Message: ")[2].strip()
+        if len(cause) > 200:
+            last_words = cause[-200:].partition(" ")[2]
+            cause = f"… {last_words}"
         remedy = (
             "the first axis must count the rows, in each input and inside the module; "
             "build recurrent layers with batch_first=True"
@@ -83,7 +84,8 @@ def _describe_difference(actual: Array, expected: Array) -> str | None:
         return f"in its shape ({list(actual.shape)}, not {list(expected.shape)})"
     if actual.dtype.kind != "f":
         return None if np.array_equal(actual, expected.astype(actual.dtype)) else "in its values"
-    allowed = TOLERANCE * float(np.abs(expected[np.isfinite(expected)], dtype=np.float64).max(initial=1))
+    magnitude = float(np.abs(expected[np.isfinite(expected)], dtype=np.float64).max(initial=1))
+    allowed = TOLERANCE * magnitude
     difference = largest_difference(actual, expected)
     return f"by {difference:.2g} (allowed is {allowed:.2g})" if difference > allowed else None
 
@@ -107,7 +109,10 @@ class _TieDetector:
             if output in self._downstream_tensors(_choice_tensor(node)):
                 scores, chosen = self._session.run([_scores_tensor(node), _choice_tensor(node)], feed)
                 ties = _has_tie(node, scores, chosen)
-                tied |= ties.reshape(len(tied), -1).any(1) if ties.shape[:1] == tied.shape else ties.any()
+                if ties.shape[:1] == tied.shape:
+                    tied |= ties.reshape(len(tied), -1).any(1)
+                else:
+                    tied |= ties.any()
         return tied
 
     def is_on_threshold(self, output: str, feed: Mapping[str, Array]) -> bool:

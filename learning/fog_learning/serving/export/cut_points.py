@@ -8,11 +8,15 @@ shape of that tensor. The `Signature` describes the full model's inputs and outp
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Final
 
 from fog_common.errors import ConfigError
 from fog_common.wire.serving.deployment import CutPoint, Signature, TensorSpec
 from fog_learning.serving.export.probe import PROBE_ROWS, ProbeSession, random_inputs
 from fog_learning.serving.export.scale import SCALE_INPUTS
+
+_MAX_AXES: Final = 32
+"""The most axes that a TensorSpec may have."""
 
 
 class CutPointCollector:
@@ -49,13 +53,16 @@ class CutPointCollector:
 
         `flops` is by block, in order. The FLOPs of a block without a cut point count towards the next block.
         """
-        if not self._is_sequential or tuple(self._block_outputs.values())[-1:] != self._signature.outputs:
+        ends_at_model_output = tuple(self._block_outputs.values())[-1:] == self._signature.outputs
+        if not self._is_sequential or not ends_at_model_output:
             return {}
-        flops_by_cut_point, pending_flops = {}, 0.0
+        flops_by_cut_point = {}
+        pending_flops = 0.0
         for name, block_flops in flops.items():
             pending_flops += block_flops
             if name in self._block_outputs:
-                flops_by_cut_point[name], pending_flops = pending_flops, 0.0
+                flops_by_cut_point[name] = pending_flops
+                pending_flops = 0.0
         return {
             name: CutPoint(tensor, flops_by_cut_point.get(name, 0.0)) for name, tensor in self._block_outputs.items()
         }
@@ -68,8 +75,7 @@ def batched_output_spec(session: ProbeSession) -> TensorSpec | None:
     except ConfigError:
         return None
     output = session.outputs[0]
-    return (
-        TensorSpec(output.name, output.datatype, (-1, *single_shape[1:]))
-        if single_shape[:1] == (1,) and batch_shape == (PROBE_ROWS, *single_shape[1:]) and len(single_shape) <= 32
-        else None
-    )
+    row_shape = single_shape[1:]
+    if single_shape[:1] != (1,) or batch_shape != (PROBE_ROWS, *row_shape) or len(single_shape) > _MAX_AXES:
+        return None
+    return TensorSpec(output.name, output.datatype, (-1, *row_shape))

@@ -32,6 +32,8 @@ from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES
 METADATA_PREFIX: Final = "foglearn."
 """The prefix of a declaration's key. foglearn 0.2.0 reads the plain key `image`, and would ignore a scale in it."""
 MEDIA_KINDS: Final = ("image", "sound")
+_DECLARATION_ONLY_KEYS: Final = {"scale", "mean", "std", "bgr", "rate"}
+"""Keys that show a metadata value to be a declaration, even if its prefix was forgotten."""
 _DATATYPES: Final[dict[int, Datatype]] = {
     helper.np_dtype_to_tensor_dtype(np.dtype(dtype)): name for name, dtype in DTYPES.items()
 }
@@ -71,17 +73,16 @@ def apply_declarations(
 
 def write_media_declaration(proto: ModelProto, image: Any, sound: Any) -> DeclaredImage | SoundInput | None:
     """Validate a declaration, and write it in place of any that the file has."""
-    entries = {
+    new_metadata = {
         METADATA_PREFIX + kind: json.dumps(to_json_value(keys))
         for kind, keys in zip(MEDIA_KINDS, (image, sound), strict=True)
         if keys is not None
     }
-    if not entries:
+    if not new_metadata:
         return None
     replaced_keys = (*MEDIA_KINDS, *(METADATA_PREFIX + kind for kind in MEDIA_KINDS))
-    helper.set_model_props(
-        proto, {key: value for key, value in _metadata(proto).items() if key not in replaced_keys} | entries
-    )
+    kept_metadata = {key: value for key, value in _metadata(proto).items() if key not in replaced_keys}
+    helper.set_model_props(proto, kept_metadata | new_metadata)
     return apply_declared_shape(proto)
 
 
@@ -92,18 +93,20 @@ def write_classes(proto: ModelProto, classes: Sequence[str] | Mapping[str, Seque
     """
     if isinstance(classes, Mapping) and list(classes) == [info.name for info in proto.graph.output]:
         (classes,) = classes.values()
-    value = (
-        {output: list(names) for output, names in classes.items()} if isinstance(classes, Mapping) else list(classes)
-    )
-    helper.set_model_props(
-        proto, _metadata(proto) | {"classes": json.dumps(value, ensure_ascii=False, separators=(",", ":"))}
-    )
+    value: dict[str, list[str]] | list[str]
+    if isinstance(classes, Mapping):
+        value = {output: list(names) for output, names in classes.items()}
+    else:
+        value = list(classes)
+    classes_json = json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+    helper.set_model_props(proto, _metadata(proto) | {"classes": classes_json})
 
 
 def apply_declared_shape(proto: ModelProto) -> DeclaredImage | SoundInput | None:
     """Give the free axes of a row the sizes that the file declares, and return its declaration."""
     inputs = required_inputs(proto.graph)
-    if (declaration := read_media_declaration(_metadata(proto), tuple(map(tensor_spec, inputs)))) is None:
+    declaration = read_media_declaration(_metadata(proto), tuple(map(tensor_spec, inputs)))
+    if declaration is None:
         return None
     declared, spec = declaration
     for dim, length in zip(inputs[0].type.tensor_type.shape.dim[1:], spec.shape[1:], strict=True):
@@ -116,13 +119,8 @@ def read_media_declaration(
 ) -> tuple[DeclaredImage | SoundInput, TensorSpec] | None:
     """Return a file's validated declaration and its input with the declared sizes, or None if it declares nothing."""
     for kind in MEDIA_KINDS:
-        if isinstance(keys := _parse_json(metadata.get(kind, "")), dict) and keys.keys() & {
-            "scale",
-            "mean",
-            "std",
-            "bgr",
-            "rate",
-        }:
+        keys = _parse_json(metadata.get(kind, ""))
+        if isinstance(keys, dict) and keys.keys() & _DECLARATION_ONLY_KEYS:
             raise ConfigError(
                 f"the metadata `{kind}` of the model is not where a declaration is read; "
                 f"rename the key to `{METADATA_PREFIX}{kind}`"
@@ -156,7 +154,7 @@ def tensor_spec(info: ValueInfoProto) -> TensorSpec:
 
 
 def _metadata(proto: ModelProto) -> dict[str, str]:
-    return {each.key: each.value for each in proto.metadata_props}
+    return {prop.key: prop.value for prop in proto.metadata_props}
 
 
 def _parse_json(text: str) -> Any:

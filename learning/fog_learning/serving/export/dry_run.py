@@ -62,10 +62,12 @@ def dry_run(process: LearnerProcess, private: bool) -> list[Problem]:
 
 def main(folder: Path) -> None:
     die_with_parent(os.getppid())
-    section, options, private = pickle.loads((folder / SETUP_FILE).read_bytes())
-    with closing(LearnerProcess(section, **options)) as process:
+    learner_settings, options, private = pickle.loads((folder / SETUP_FILE).read_bytes())
+    with closing(LearnerProcess(learner_settings, **options)) as process:
         warnings = dry_run(process, private)
-    (folder / WARNINGS_FILE).write_text(json.dumps([[each, each.public, each.unsealed] for each in warnings]))
+    (folder / WARNINGS_FILE).write_text(
+        json.dumps([[warning, warning.public, warning.unsealed] for warning in warnings])
+    )
 
 
 if __name__ == "__main__":

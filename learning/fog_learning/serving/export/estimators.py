@@ -39,16 +39,15 @@ def convert_estimator(estimator: Any, example: Any, opset: int, synthetic: bool)
     """
     steps = [step for _, step in estimator.steps] if isinstance(estimator, Pipeline) else [estimator]
     columns = list(example.columns) if hasattr(example, "columns") else None
-    by_column = columns is not None and any(isinstance(step, ColumnTransformer) for step in steps)
-    inputs = (
-        {str(name): _example_array(example[[name]], "f") for name in columns or ()}
-        if by_column
-        else {"input": _example_array(example, "fiub")}
-    )
+    one_input_per_column = columns is not None and any(isinstance(step, ColumnTransformer) for step in steps)
+    if one_input_per_column:
+        inputs = {str(name): _example_array(example[[name]], float_kinds="f") for name in columns or ()}
+    else:
+        inputs = {"input": _example_array(example, float_kinds="fiub")}
     inputs = {name: _randomise_rows(rows, synthetic) for name, rows in inputs.items()}
     if columns is None:
         estimator_input = inputs["input"]
-    elif by_column:
+    elif one_input_per_column:
         estimator_input = type(example)({name: rows[:, 0] for name, rows in zip(columns, inputs.values(), strict=True)})
     else:
         estimator_input = type(example)(inputs["input"], columns=columns)
@@ -75,12 +74,13 @@ def convert_estimator(estimator: Any, example: Any, opset: int, synthetic: bool)
     if isinstance(steps[-1], SGDClassifier) and len(steps[-1].coef_) > 1:
         _rank_raw_scores(proto.graph)
     _rename_outputs(proto.graph, list(expected))
-    features = [str(name) for name in columns or ()] if not by_column else []
+    features = [str(name) for name in columns or ()] if not one_input_per_column else []
     return ConvertedModel(proto, {"the example": inputs | expected}, features=features)
 
 
 def _make_problem(summary: str, error: Exception, remedy: str) -> Problem:
-    kind, cause = type(error).__name__, " ".join(str(error).split())[:200]
+    kind = type(error).__name__
+    cause = " ".join(str(error).split())[:200]
     return Problem(f"{summary}: {kind}: {cause}; {remedy}", f"{summary}: {kind}; {remedy}")
 
 
@@ -119,9 +119,8 @@ def _expected_outputs(estimator: Any, final_step: Any, rows: Any) -> Arrays:
         return {"output": predicted}
     if hasattr(estimator, "predict_proba"):
         return {"label": predicted, "probabilities": np.asarray(estimator.predict_proba(rows))}
-    has_a_score_per_class = not hasattr(final_step, "support_") and len(getattr(final_step, "coef_", ())) == len(
-        final_step.classes_
-    )
+    is_svm = hasattr(final_step, "support_")  # its scores are for pairs of classes
+    has_a_score_per_class = not is_svm and len(getattr(final_step, "coef_", ())) == len(final_step.classes_)
     if has_a_score_per_class:
         return {"label": predicted, "scores": estimator.decision_function(rows)}
     return {"label": predicted}
@@ -137,16 +136,17 @@ def _check_float32(estimator: Any, final_step: Any, example: Any) -> None:
         return
     rows = example[:MAX_ROWS]
     if hasattr(rows, "columns"):
-        rounded = rows.astype({name: np.float32 for name, dtype in rows.dtypes.items() if dtype.kind in "fiu"}).astype(
-            rows.dtypes.to_dict()
-        )
+        float32_columns = {name: np.float32 for name, dtype in rows.dtypes.items() if dtype.kind in "fiu"}
+        rounded = rows.astype(float32_columns).astype(rows.dtypes.to_dict())
     else:
         rounded = rows.astype(np.float32).astype(rows.dtype) if rows.dtype.kind in "fiu" else rows
-    exact, served = (_expected_outputs(estimator, final_step, each) for each in (rows, rounded))
-    for name, values in exact.items():
-        if values.dtype.kind == "f" and np.abs(values - served[name]).max() > ROUNDING_TOLERANCE * max(
-            1.0, float(np.ptp(values))
-        ):
+    exact_outputs = _expected_outputs(estimator, final_step, rows)
+    rounded_outputs = _expected_outputs(estimator, final_step, rounded)
+    for name, values in exact_outputs.items():
+        if values.dtype.kind != "f":
+            continue
+        largest_change = np.abs(values - rounded_outputs[name]).max()
+        if largest_change > ROUNDING_TOLERANCE * max(1.0, float(np.ptp(values))):
             raise ConfigError(
                 "the answers change when the example is rounded to float32, in which the export computes; "
                 "subtract an offset from columns with many digits, such as times, before they reach the estimator"
@@ -155,7 +155,8 @@ def _check_float32(estimator: Any, final_step: Any, example: Any) -> None:
 
 def _check_encoders(graph: Any) -> None:
     for node in graph.node:
-        if node.op_type == "OneHotEncoder" and any(each.name == "zeros" and not each.i for each in node.attribute):
+        # The attribute `zeros` is 1 if an unknown category is encoded as all zeros, and 0 if it is an error.
+        if node.op_type == "OneHotEncoder" and any(attr.name == "zeros" and not attr.i for attr in node.attribute):
             raise ConfigError(
                 public('a served model must take unknown categories; write OneHotEncoder(handle_unknown="ignore")')
             )
@@ -168,12 +169,14 @@ def _rank_raw_scores(graph: Any) -> None:
     """
     product = [node for node in graph.node if node.op_type == "MatMul"][-1]
     scores = next(node for node in graph.node if node.op_type == "Add" and product.output[0] in node.input)
-    [node for node in graph.node if node.op_type == "ArgMax"][-1].input[0] = scores.output[0]
+    argmax = [node for node in graph.node if node.op_type == "ArgMax"][-1]
+    argmax.input[0] = scores.output[0]
 
 
 def _rename_outputs(graph: Any, names: list[str]) -> None:
     """Give the first outputs these names, and remove the others."""
     del graph.output[len(names) :]
+    # Inner tensors that already have one of the names must give it up.
     displaced_names = {tensor: f"{tensor}.inner" for node in graph.node for tensor in node.output if tensor in names}
     renamed = displaced_names | {info.name: name for info, name in zip(graph.output, names, strict=True)}
     for node in graph.node:

@@ -36,9 +36,9 @@ class RawRows(Struct, frozen=True):
 
     def batches(self, session: ProbeSession) -> Iterator[dict[str, Array]]:
         """Yield batches of all the model's inputs, in the types that it takes."""
-        scale_inputs = (
-            {} if self.scale is None else {key: np.array(getattr(self.scale, key), np.float64) for key in SCALE_INPUTS}
-        )
+        scale_inputs = {}
+        if self.scale is not None:
+            scale_inputs = {key: np.array(getattr(self.scale, key), np.float64) for key in SCALE_INPUTS}
         for start in range(0, len(self.labels), BATCH_ROWS):
             yield scale_inputs | {
                 name: np.asarray(rows[start : start + BATCH_ROWS]).astype(session.dtypes[name])
@@ -64,15 +64,16 @@ def exit_scores(files: ExportFiles, rows: RawRows) -> tuple[dict[str, Array], Ar
     scores: dict[str, list[Array]] = {name: [] for name in heads}
     final_scores = []
     try:
-        for values in rows.batches(next(iter(blocks.values()))):
+        for tensors in rows.batches(next(iter(blocks.values()))):
             for name, block in blocks.items():
-                value = values[block.outputs[0].name] = block.run(values)[0]
+                block_output = block.run(tensors)[0]
+                tensors[block.outputs[0].name] = block_output
                 if name in heads:
-                    scores[name].append(heads[name].run(values)[0])
-            final_scores.append(value)
+                    scores[name].append(heads[name].run(tensors)[0])
+            final_scores.append(block_output)
     except ConfigError:
         raise ConfigError(_RUN_FAILED_MESSAGE) from None
-    return {name: np.concatenate(parts) for name, parts in scores.items()}, np.concatenate(final_scores)
+    return {name: np.concatenate(batches) for name, batches in scores.items()}, np.concatenate(final_scores)
 
 
 def evaluate_metrics(session: ProbeSession, rows: RawRows) -> dict[str, float]:
@@ -83,11 +84,9 @@ def evaluate_metrics(session: ProbeSession, rows: RawRows) -> dict[str, float]:
     if rows.labels.dtype.kind != "f":
         return {"accuracy": float((outputs.argmax(1) == rows.labels).mean())}
     targets = rows.labels.reshape(outputs.shape)
-    return evaluation_metrics(
-        regression_partial_result(
-            np.square(outputs - targets).mean(0).tolist(), targets.mean(0).tolist(), targets.var(0).tolist()
-        )
-    )
+    mean_squared_errors = np.square(outputs - targets).mean(0).tolist()
+    statistics = regression_partial_result(mean_squared_errors, targets.mean(0).tolist(), targets.var(0).tolist())
+    return evaluation_metrics(statistics)
 
 
 def metric_degradation(before: dict[str, float], after: dict[str, float]) -> dict[str, float]:

@@ -25,15 +25,16 @@ def inline_external_data(file: Path) -> tuple[bytes, list[str]] | None:
     except Exception:  # the upload or the coordinator's check says what is wrong
         return None
     tensors = [
-        part
-        for part in walk_messages(model)
-        if isinstance(part, TensorProto) and part.data_location == TensorProto.EXTERNAL
+        message
+        for message in walk_messages(model)
+        if isinstance(message, TensorProto) and message.data_location == TensorProto.EXTERNAL
     ]
     if not tensors:
         return None
     try:
         locations = [_locate_tensor_data(file, tensor) for tensor in tensors]
-        if (size := file.stat().st_size + sum(length for *_, length in locations)) >= MAX_ONNX_BYTES:
+        size = file.stat().st_size + sum(length for *_, length in locations)
+        if size >= MAX_ONNX_BYTES:
             raise ConfigError(
                 f"{file} has {size >> 20} MiB with its external data; a model can have {MAX_ONNX_BYTES >> 20} MiB"
             )
@@ -45,9 +46,8 @@ def inline_external_data(file: Path) -> tuple[bytes, list[str]] | None:
             tensor.ClearField("data_location")
     except OSError as error:
         raise ConfigError(f"the external data of {file} cannot be read: {error.filename}: {error.strerror}") from None
-    return model.SerializeToString(deterministic=True), sorted(
-        {str(path.relative_to(file.parent.resolve())) for path, *_ in locations}
-    )
+    data_files = {str(path.relative_to(file.parent.resolve())) for path, *_ in locations}
+    return model.SerializeToString(deterministic=True), sorted(data_files)
 
 
 def _locate_tensor_data(file: Path, tensor: TensorProto) -> tuple[Path, int, int]:
@@ -56,7 +56,8 @@ def _locate_tensor_data(file: Path, tensor: TensorProto) -> tuple[Path, int, int
     The path comes from the model file, which may be untrusted, and what is read gets uploaded. So only files that are
     inside the model's folder and not hidden may be read.
     """
-    entries, folder = {entry.key: str(entry.value) for entry in tensor.external_data}, file.parent.resolve()
+    entries = {entry.key: str(entry.value) for entry in tensor.external_data}
+    folder = file.parent.resolve()
     location = entries.get("location", "")
     prefix = f"{file} keeps its weights in {printable(location, 200)!r}"
     remedy = "or export the model as one file (torch.onnx.export: external_data=False)"

@@ -73,10 +73,10 @@ def check_onnx_file(content: bytes) -> ExportFiles:
     signature = infer_signature(session)
     _check_worst_case(content, signature)
     rss_growth = psutil.Process().memory_info().rss - rss_before
-    memory = estimate_session_memory(
-        len(content), constant_bytes, row_bytes, signature, session.metadata["tokenizer"] if signature.text else ""
-    )
-    memory = replace(memory, load_bytes=max(memory.load_bytes, rss_growth - rss_growth % MEMORY_GRANULARITY_BYTES))
+    tokenizer = session.metadata["tokenizer"] if signature.text else ""
+    memory = estimate_session_memory(len(content), constant_bytes, row_bytes, signature, tokenizer)
+    measured_load_bytes = rss_growth - rss_growth % MEMORY_GRANULARITY_BYTES
+    memory = replace(memory, load_bytes=max(memory.load_bytes, measured_load_bytes))
     export = Export(
         "float32",
         stored_file(content),
@@ -112,32 +112,29 @@ def _check_worst_case(content: bytes, signature: Signature) -> None:
 def build_export_files(model: BlockModel, precision: Precision = "float32") -> ExportFiles:
     """Return the files of a model, its blocks and its side heads. Raises ConfigError as `check_onnx_file` does."""
     full_model = check_onnx_file(model.proto.SerializeToString(deterministic=True))
-    blocks, contents = {}, dict(full_model.contents)
-    chain = CutPointCollector(full_model.export.signature)
+    blocks = {}
+    contents = dict(full_model.contents)
+    collector = CutPointCollector(full_model.export.signature)
     for name, block in block_models(model):
-        content = (
-            block.SerializeToString(deterministic=True) if len(model.cut_points) > 1 else full_model.full_model_bytes
-        )
+        if len(model.cut_points) > 1:
+            content = block.SerializeToString(deterministic=True)
+        else:
+            content = full_model.full_model_bytes
         blocks[name] = stored_file(content)
         contents[blocks[name].digest] = content
-        chain.add_block(name, ProbeSession(content))
-    cut_points = chain.cut_points(model.block_flops)
+        collector.add_block(name, ProbeSession(content))
+    cut_points = collector.cut_points(model.block_flops)
     exits = {}
-    for name in (name for name in model.heads if name in cut_points):
+    for name in model.heads:
+        if name not in cut_points:
+            continue
         content = head_model(model, name).SerializeToString(deterministic=True)
         exits[name] = ExitHead(stored_file(content), float(model.heads[name].flops))
         contents[exits[name].file.digest] = content
-    return ExportFiles(
-        replace(
-            full_model.export,
-            precision=precision,
-            flops=float(model.flops),
-            blocks=blocks,
-            borders=cut_points,
-            exits=exits,
-        ),
-        contents,
+    export = replace(
+        full_model.export, precision=precision, flops=float(model.flops), blocks=blocks, borders=cut_points, exits=exits
     )
+    return ExportFiles(export, contents)
 
 
 # Names that were moved out of this module can still be imported from it.

@@ -104,15 +104,17 @@ def walk_messages(message: Any) -> Iterator[Any]:
     if not isinstance(message, TensorProto):
         for field, value in message.ListFields():
             if field.message_type is not None:
-                for child in [value] if hasattr(value, "ListFields") else value:
+                is_single_message = hasattr(value, "ListFields")
+                children = [value] if is_single_message else value
+                for child in children:
                     yield from walk_messages(child)
 
 
 def strip_source_info(proto: ModelProto) -> ModelProto:
     """Remove the source lines and paths that torch's exporter notes in a model, and return it."""
-    for part in walk_messages(proto):
-        for field in {"metadata_props", "doc_string"}.intersection(part.DESCRIPTOR.fields_by_name):
-            part.ClearField(field)
+    for message in walk_messages(proto):
+        for field in {"metadata_props", "doc_string"}.intersection(message.DESCRIPTOR.fields_by_name):
+            message.ClearField(field)
     return proto
 
 

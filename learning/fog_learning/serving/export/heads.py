@@ -24,20 +24,19 @@ def build_side_heads(
     """Return the side heads in float32, keyed by the block that each follows."""
     models = {}
     for head in spec.exits:
-        writer, cut_point = GraphWriter(), cut_points[head.after]
+        writer = GraphWriter()
+        cut_point = cut_points[head.after]
         writer.graph.input.append(cut_point)
-        writer.graph.output.append(
-            batched_value_info(
-                write_blocks(writer, cut_point.name, head.spec, weights), TensorProto.FLOAT, (spec.classes,)
-            )
-        )
+        scores = write_blocks(writer, cut_point.name, head.spec, weights)
+        writer.graph.output.append(batched_value_info(scores, TensorProto.FLOAT, (spec.classes,)))
         models[head.after] = BlockModel(writer.proto, writer.cut_points, head.spec.flops)
     return models
 
 
 def head_model(model: BlockModel, block: str) -> ModelProto:
     """Return the side head after a block. If the block's output is quantised, the head dequantises it first."""
-    cut_point, proto = model.cut_points[block], deepcopy(model.heads[block].proto)
+    cut_point = model.cut_points[block]
+    proto = deepcopy(model.heads[block].proto)
     head_input = proto.graph.input[0]
     if cut_point.name != head_input.name:
         quantiser = next(node for node in model.proto.graph.node if cut_point.name in node.output)

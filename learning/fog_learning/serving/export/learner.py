@@ -93,20 +93,15 @@ def export_learner(backend: ExportBackend, source: bytes) -> ExportFiles:
             check_base_digest("the version", backend.card, description["base"])
             return write_and_check_export(partial(write_in_process, process, Arrays.decode(source)), backend.precision)
         except (ConfigError, OpError) as error:
-            raise ConfigError(
-                wrap_problem(
-                    "", problem_of(error), f". With mended code, `{command}` exports it without training again"
-                )
-            ) from None
+            remedy = f". With mended code, `{command}` exports it without training again"
+            raise ConfigError(wrap_problem("", problem_of(error), remedy)) from None
 
 
 def no_module_problem(flower: bool) -> Problem:
     """Return the error of a Learner that has nothing to export."""
-    return public(
-        f"the Flower app has no model to export; {FLOWER_REMEDY}"
-        if flower
-        else f"{NO_MODULE_MESSAGE}; add it, and example_input()"
-    )
+    if flower:
+        return public(f"the Flower app has no model to export; {FLOWER_REMEDY}")
+    return public(f"{NO_MODULE_MESSAGE}; add it, and example_input()")
 
 
 def write_in_process(
@@ -118,9 +113,8 @@ def write_in_process(
     except OpError as error:  # the message names our function `write`, which would mean nothing to the user
         problem = problem_of(error)
         forms = (problem, problem.public, problem.unsealed)
-        raise OpError(
-            Problem(*(form.removeprefix("write: ").replace("write raised", "the export raised", 1) for form in forms))
-        ) from None
+        reworded = (form.removeprefix("write: ").replace("write raised", "the export raised", 1) for form in forms)
+        raise OpError(Problem(*reworded)) from None
 
 
 def write_and_check_export(
@@ -134,7 +128,8 @@ def write_and_check_export(
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder, "model.onnx")
         arrays, raw_report = write(file=str(file), opset=OPSET, sizes=sizes)
-        proto, report = ModelProto.FromString(file.read_bytes()), msgspec.convert(raw_report, ExportReport)
+        proto = ModelProto.FromString(file.read_bytes())
+        report = msgspec.convert(raw_report, ExportReport)
     if report.library == "torch":
         strip_source_info(proto)
     remove_zip_maps(proto)
@@ -146,19 +141,17 @@ def write_and_check_export(
     declared = apply_declarations(
         proto, classes=classes, image=report.image, sound=report.sound, example=arrays.get(f"{REAL_ROWS_PREFIX}example")
     )
-    if declared is not None and (batch := arrays.get(f"{REAL_ROWS_PREFIX}batch")) is not None:
+    batch = arrays.get(f"{REAL_ROWS_PREFIX}batch")
+    if declared is not None and batch is not None:
         notes += batch_notes(declared, batch)
     if precision == "float16":
         proto = with_float16(BlockModel(proto, {})).proto
     with _mark_errors_public():
         files = check_learner_file(proto.SerializeToString(deterministic=True))
     notes = [*report.notes, *notes, *(files.export.notes or ())]
-    return replace(
-        files,
-        export=replace(
-            files.export, precision=precision, flops=report.flops, notes=tuple(note[:500] for note in notes) or UNSET
-        ),
-    )
+    shortened_notes = tuple(note[:500] for note in notes)
+    export = replace(files.export, precision=precision, flops=report.flops, notes=shortened_notes or UNSET)
+    return replace(files, export=export)
 
 
 @contextmanager
@@ -172,9 +165,8 @@ def _mark_errors_public(remedy: str = "") -> Iterator[None]:
 
 def _open_session(proto: ModelProto) -> ProbeSession:
     has_float64 = any(tensor.data_type == TensorProto.DOUBLE and tensor.dims for tensor in proto.graph.initializer)
-    with _mark_errors_public(
-        "; it lacks many operators in float64, so convert module and example with .float()" if has_float64 else ""
-    ):
+    float64_remedy = "; it lacks many operators in float64, so convert module and example with .float()"
+    with _mark_errors_public(float64_remedy if has_float64 else ""):
         return ProbeSession(proto.SerializeToString())
 
 
@@ -183,14 +175,15 @@ def _fix_class_axis(proto: ModelProto, report: ExportReport, arrays: Mapping[str
 
     Torch exports that axis with variable length after `view(rows, length, -1)`.
     """
-    counts = {len(names) for names in report.classes.values()}
-    for info in proto.graph.output if "shorter sequences" in report.test_case_titles else ():
-        dims, widths = (
-            info.type.tensor_type.shape.dim,
-            {arrays.get(f"{title}/{info.name}", np.empty(0)).shape[1:] for title in report.test_case_titles},
-        )
-        if len(dims) == 2 and len(counts) == 1 and widths == {(*counts,)}:
-            (dims[1].dim_value,) = counts
+    class_counts = {len(names) for names in report.classes.values()}
+    if "shorter sequences" not in report.test_case_titles or len(class_counts) != 1:
+        return
+    (class_count,) = class_counts
+    for info in proto.graph.output:
+        dims = info.type.tensor_type.shape.dim
+        row_shapes = {arrays.get(f"{title}/{info.name}", np.empty(0)).shape[1:] for title in report.test_case_titles}
+        if len(dims) == 2 and row_shapes == {(class_count,)}:
+            dims[1].dim_value = class_count
 
 
 def _unpack_test_cases(report: ExportReport, arrays: Mapping[str, Array]) -> dict[str, dict[str, Array]]:
@@ -206,14 +199,11 @@ def _write_feature_names(proto: ModelProto, features: list[str], first_input: Te
     if not features or features == [info.name for info in proto.graph.input]:
         return []
     if first_input.shape[1:] != (len(features),):
-        return [
-            (
-                f"`features` is not used: that needs an input of shape [rows, {len(features)}], "
-                f"but {first_input.name!r} is {list(first_input.shape)}"
-            )
-        ]
-    helper.set_model_props(
-        proto,
-        {each.key: each.value for each in proto.metadata_props} | {"features": msgspec.json.encode(features).decode()},
-    )
+        note = (
+            f"`features` is not used: that needs an input of shape [rows, {len(features)}], "
+            f"but {first_input.name!r} is {list(first_input.shape)}"
+        )
+        return [note]
+    metadata = {prop.key: prop.value for prop in proto.metadata_props}
+    helper.set_model_props(proto, metadata | {"features": msgspec.json.encode(features).decode()})
     return []

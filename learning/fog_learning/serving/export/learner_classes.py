@@ -51,13 +51,13 @@ def assign_classes_to_output(
         )
     if any(spec.name == "logits" and spec.shape[1:] == (len(names),) for spec in candidates):
         return {"logits": names}, []
-    if label_output := next((spec for spec in candidates if _is_label_output(spec, bool(output_name))), None):
-        return {}, [
-            (
-                f"`classes` is not used: {label_output.name!r} has the numbers of classes, "
-                "and answers give them as they are"
-            )
-        ]
+    label_output = next((spec for spec in candidates if _is_label_output(spec, bool(output_name))), None)
+    if label_output:
+        note = (
+            f"`classes` is not used: {label_output.name!r} has the numbers of classes, "
+            "and answers give them as they are"
+        )
+        return {}, [note]
     matching = [spec for spec in candidates if spec.shape[1:] == (len(names),) and spec.datatype != "BYTES"]
     if len(matching) > 1:
         raise ConfigError(_ambiguous_output_problem([spec.name for spec in matching], names))
@@ -71,7 +71,8 @@ def assign_classes_to_output(
         "`classes` is not used, so answers have no class: "
         f"that needs an output of shape [rows, {len(names)}], but {shapes}"
     )
-    if any([size for size in spec.shape[1:] if size != 1] == [len(names)] for spec in candidates):
+    squeezed_row_shapes = ([size for size in spec.shape[1:] if size != 1] for spec in candidates)
+    if [len(names)] in squeezed_row_shapes:
         note += "; return scores.flatten(1) in evaluation mode"
     return {}, [note]
 

@@ -24,7 +24,8 @@ def check_learner_file(content: bytes) -> ExportFiles:
     if proto.producer_name != "pytorch":
         return check_pushed_file(content)
     files = check_onnx_file(content)
-    if not (signature := files.export.signature).classes:
+    signature = files.export.signature
+    if not signature.classes:
         return files
     signature = replace(signature, probabilities=gives_probabilities(proto, ProbeSession(content), signature))
     return replace(files, export=replace(files.export, signature=signature))

@@ -34,9 +34,10 @@ def export_result(path: Path, section: LearnerSection, precision: Precision) -> 
         Refused: The project does not contain the Learner.
     """
     content = path.read_bytes()
-    card, weights = read_card(str(path), content)[0], dict(Arrays.decode(bytearray(content)))
+    card, _ = read_card(str(path), content)
+    weights = dict(Arrays.decode(bytearray(content)))
     with _wrap_user_errors(section.project), open_learner(path, card, section, section.project) as learner:
-        description = describe(learner, weights)[1]
+        _, description = describe(learner, weights)
         if not description["has_module"]:
             raise ConfigError(no_module_problem(flower=bool(section.flower)))
         check_base_digest(str(path), card, description["base"])
@@ -54,9 +55,8 @@ def _wrap_user_errors(project: str) -> Iterator[None]:
         user_frames = [
             frame for frame in traceback.extract_tb(error.__traceback__) if is_user_file(frame.filename, project)
         ]
-        location = (
-            f" ({Path(user_frames[-1].filename).name}:{user_frames[-1].lineno}: {user_frames[-1].line})"
-            if user_frames
-            else ""
-        )
+        location = ""
+        if user_frames:
+            innermost = user_frames[-1]
+            location = f" ({Path(innermost.filename).name}:{innermost.lineno}: {innermost.line})"
         raise ConfigError(f"the Learner raised {type(error).__name__}: {error}{location}") from error

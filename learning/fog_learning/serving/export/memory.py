@@ -46,9 +46,9 @@ def estimate_session_memory(
     input_bytes = sum(prod(spec.concrete_shape(1, 1)) * ITEM_BYTES[spec.datatype] for spec in signature.inputs)
     resident_bytes = weight_bytes + TOKENIZER_COPIES * len(tokenizer)
     return SessionMemory(
-        int(LOAD_COPIES * (file_bytes + weight_bytes)),
-        resident_bytes,
-        int(ARENA_FACTOR * row_bytes) + INPUT_COPIES * input_bytes,
+        load_bytes=int(LOAD_COPIES * (file_bytes + weight_bytes)),
+        held_bytes=resident_bytes,
+        row_bytes=int(ARENA_FACTOR * row_bytes) + INPUT_COPIES * input_bytes,
     )
 
 
@@ -60,11 +60,12 @@ def peak_live_bytes(graph: GraphProto, sizes: Mapping[str, int]) -> int:
     last_used_at |= {info.name: len(graph.node) for info in graph.output}
     conv_outputs = {name for _, node in steps if node.op_type == "Conv" for name in node.output}
     for step, node in steps:
-        if node.op_type in FUSED_OPS and (
-            reusable_inputs := [
-                name for name in dict.fromkeys(node.input) if name in conv_outputs and last_used_at[name] == step
-            ]
-        ):
+        if node.op_type not in FUSED_OPS:
+            continue
+        reusable_inputs = [
+            name for name in dict.fromkeys(node.input) if name in conv_outputs and last_used_at[name] == step
+        ]
+        if reusable_inputs:
             reused, *fused_inputs = sorted(reusable_inputs, key=written_at.__getitem__)
             # The output takes over the oldest input's buffer. The other inputs never need one, because their
             # convolution adds directly into that buffer, as at a skip connection.

@@ -45,7 +45,9 @@ class _BlockInputRecorder(nn.Module):  # type: ignore[misc]
 
     def __init__(self, module: nn.Module, outputs: int, blocks: tuple[str, ...]) -> None:
         super().__init__()
-        self.module, self.outputs, self.blocks = module, outputs, blocks
+        self.module = module
+        self.outputs = outputs
+        self.blocks = blocks
 
     def forward(self, rows: Tensor) -> tuple[Tensor, ...]:
         block_inputs: list[Tensor] = []
@@ -66,7 +68,8 @@ class _SourceListAdapter(nn.Module):  # type: ignore[misc]
 
     def __init__(self, module: nn.Module, outputs: int) -> None:
         super().__init__()
-        self.module, self.outputs = module, outputs
+        self.module = module
+        self.outputs = outputs
 
     def forward(self, rows: list[Tensor]) -> Tensor:
         output: Tensor = self.module(dict(enumerate(rows)))
@@ -96,11 +99,11 @@ def write_module(
     module = build_checked_module(ERROR_SUBJECT, spec, weights, torch.float32, allow_models)
     module.load_state_dict(weights)
     try:
-        names = module_cuts.block_names(module.eval(), spec.input_shape) or ("all",)
+        block_names = module_cuts.block_names(module.eval(), spec.input_shape) or ("all",)
     except ConfigError:
-        names = ("all",)
+        block_names = ("all",)
     proto = _export_with_free_batch(
-        _BlockInputRecorder(module, spec.classes, names[1:]).eval(),
+        _BlockInputRecorder(module, spec.classes, block_names[1:]).eval(),
         module_cuts.probe_examples(module, spec.input_shape, 2),
         spec.name,
     )
@@ -111,15 +114,14 @@ def write_module(
         lambda size: [module_cuts.probe_examples(module, spec.input_shape, size)],
     )
     output, *block_inputs = _insert_graph(writer, proto, [value])
-    for name, info in zip(names, block_inputs, strict=False):
+    for name, info in zip(block_names, block_inputs, strict=False):
         tensor = info.type.tensor_type
         shape = tuple(dim.dim_value for dim in tensor.shape.dim)
         if shape[:1] == (0,) and all(shape[1:]):  # only the first axis varies in length, which ONNX writes as 0
             writer.cut_points[name] = batched_value_info(info.name, tensor.elem_type, shape[1:])
-    writer.block_flops = _block_flops(module, names, spec)
-    return writer.add_cut_point(names[-1], output.name, (spec.classes,)), module_cuts.measure_as_one_block(
-        module, spec.input_shape
-    ).flops
+    writer.block_flops = _block_flops(module, block_names, spec)
+    output_name = writer.add_cut_point(block_names[-1], output.name, (spec.classes,))
+    return output_name, module_cuts.measure_as_one_block(module, spec.input_shape).flops
 
 
 def write_pretrained(
@@ -129,14 +131,15 @@ def write_pretrained(
 
     `section` is the job file's choice of the model, and `section.pinned` what was recorded of its inputs.
     """
-    weights, rng = decode(bytearray(content)), torch.Generator().manual_seed(0)
+    weights = decode(bytearray(content))
+    rng = torch.Generator().manual_seed(0)
     network = build_checked_module(ERROR_SUBJECT, with_weight_files(spec, files), weights, torch.float32, ()).eval()
     network.load_state_dict(weights)
     network.merge_adapters()
 
     def make_examples(size: int) -> list[Tensor]:
         rows = torch.randint(256, (size, *spec.input_shape), generator=rng).float()
-        if section.pinned.image is None:
+        if section.pinned.image is None:  # a text model, which is also tested with padded rows
             rows[1:, section.max_tokens // 2 :] = PADDING_TOKEN
         return [rows]
 
@@ -146,9 +149,9 @@ def write_pretrained(
     )
     if tokenizer := read_description(find_base(section, files), section.source).tokenizer:
         writer.proto.metadata_props.add(key="tokenizer", value=tokenizer)
-    return writer.add_cut_point(
-        "all", _insert_graph(writer, proto, [value])[0].name, (spec.classes,)
-    ), module_cuts.measure_as_one_block(network, spec.input_shape).flops
+    output = _insert_graph(writer, proto, [value])[0]
+    output_name = writer.add_cut_point("all", output.name, (spec.classes,))
+    return output_name, module_cuts.measure_as_one_block(network, spec.input_shape).flops
 
 
 def write_multi_source_module(
@@ -169,21 +172,19 @@ def write_multi_source_module(
     def make_examples(size: int) -> list[Tensor]:
         """Return random rows between 0 and 1, since the module may use its inputs as integers."""
         rng = torch.Generator().manual_seed(size)
-        return [torch.rand(size, *each.shape, generator=rng) for each in sources.values()]
+        return [torch.rand(size, *source.shape, generator=rng) for source in sources.values()]
 
-    names, dynamic_axes = (
-        [f"{INPUT}_{slot}" for slot in range(len(values))],
-        [{0: torch.export.Dim.DYNAMIC} for _ in values],
-    )
+    names = [f"{INPUT}_{index}" for index in range(len(values))]
+    dynamic_axes = [{0: torch.export.Dim.DYNAMIC} for _ in values]
     proto = strip_source_info(
         export_to_onnx(module, (make_examples(2),), (dynamic_axes,), f"model {spec.name}", OPSET, names)
     )
     _check_against_torch(module, proto, spec, make_examples)
     with torch.no_grad(), FlopCounterMode(display=False) as counter:
         module(make_examples(2))
-    return writer.add_cut_point(
-        "all", _insert_graph(writer, proto, values)[0].name, (spec.classes,)
-    ), counter.get_total_flops() // 2
+    output = _insert_graph(writer, proto, values)[0]
+    output_name = writer.add_cut_point("all", output.name, (spec.classes,))
+    return output_name, counter.get_total_flops() // 2  # two rows were counted
 
 
 def _insert_graph(writer: GraphWriter, proto: ModelProto, values: list[str]) -> list[ValueInfoProto]:
@@ -198,7 +199,8 @@ def _insert_graph(writer: GraphWriter, proto: ModelProto, values: list[str]) -> 
 
 def _block_flops(module: nn.Module, names: tuple[str, ...], spec: ModelSpec) -> dict[str, float]:
     """Return the FLOPs of one row from the start of each block to the start of the next."""
-    counter, flops_at_block_start = FlopCounterMode(display=False), [0]
+    counter = FlopCounterMode(display=False)
+    flops_at_block_start = [0]
     hooks = [
         module.get_submodule(name).register_forward_pre_hook(
             lambda *_: flops_at_block_start.append(counter.get_total_flops())
@@ -209,10 +211,8 @@ def _block_flops(module: nn.Module, names: tuple[str, ...], spec: ModelSpec) -> 
         module(module_cuts.probe_examples(module, spec.input_shape, 2))
     for hook in hooks:
         hook.remove()
-    return {
-        name: (end - start) / 2
-        for name, (start, end) in zip(names, pairwise([*flops_at_block_start, counter.get_total_flops()]), strict=True)
-    }
+    spans = pairwise([*flops_at_block_start, counter.get_total_flops()])
+    return {name: (end - start) / 2 for name, (start, end) in zip(names, spans, strict=True)}  # two rows were counted
 
 
 def _export_with_free_batch(module: nn.Module, example: Tensor, name: str) -> ModelProto:
@@ -232,9 +232,8 @@ def _check_against_torch(
     session = ProbeSession(proto.SerializeToString())
     for size in sizes:
         rows = make_examples(size)
-        actual = session.run(
-            {graph_input.name: each.numpy() for graph_input, each in zip(proto.graph.input, rows, strict=True)}
-        )[0]
+        feed = {info.name: tensor.numpy() for info, tensor in zip(proto.graph.input, rows, strict=True)}
+        actual = session.run(feed)[0]
         with torch.no_grad():
             expected = module(rows).reshape(-1, spec.classes).numpy()
         difference = largest_difference(actual, expected)

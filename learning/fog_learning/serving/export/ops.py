@@ -49,7 +49,9 @@ def convert_model(backend: ExportBackend, task: str, inputs: Mapping[str, Any], 
     `params["node"]` is this node's name. If the node's rows allow an evaluation, the metrics say how much was lost and
     on how many `examples`. For a model with side heads they also include EXIT_ROWS.
     """
-    card, precision, job = backend.card, backend.precision, backend.job
+    card = backend.card
+    precision = backend.precision
+    job = backend.job
     source = load_file(inputs["files"], backend.source)
     if card.learner is not msgspec.UNSET:
         return {"converted": msgspec.msgpack.encode(export_learner(backend, source))}, {}
@@ -60,7 +62,8 @@ def convert_model(backend: ExportBackend, task: str, inputs: Mapping[str, Any], 
         )
     model = _build_float32_model(backend, source)
     session = held_out = None
-    if precision != "float32" and not (reason := _reason_not_to_evaluate(backend)):
+    reason = None if precision == "float32" else _reason_not_to_evaluate(backend)
+    if precision != "float32" and not reason:
         session = ProbeSession(model.proto.SerializeToString())
         calibration, held_out = calibration_and_test_rows(
             backend.dataset, job, backend.plan, card, infer_signature(session), str(params["node"])
@@ -79,15 +82,14 @@ def convert_model(backend: ExportBackend, task: str, inputs: Mapping[str, Any], 
     files = build_export_files(model if keep_all_cut_points else keep_exact_cut_points(model), precision)
     reported_metrics = {}
     if session is not None and held_out is not None:
-        reported_metrics = metric_degradation(
-            evaluate_metrics(session, held_out), evaluate_metrics(ProbeSession(files.full_model_bytes), held_out)
-        ) | {EXAMPLES: float(len(backend.dataset.test_y))}
+        float32_metrics = evaluate_metrics(session, held_out)
+        converted_metrics = evaluate_metrics(ProbeSession(files.full_model_bytes), held_out)
+        reported_metrics = metric_degradation(float32_metrics, converted_metrics)
+        reported_metrics[EXAMPLES] = float(len(backend.dataset.test_y))
     if files.export.exits:
         table = _measure_exit_table(backend, files, str(params["node"]))
-        files, reported_metrics[EXIT_ROWS] = (
-            replace(files, export=replace(files.export, exit_table=table)),
-            float(table.rows if table else 0),
-        )
+        files = replace(files, export=replace(files.export, exit_table=table))
+        reported_metrics[EXIT_ROWS] = float(table.rows if table else 0)
     return {"converted": msgspec.msgpack.encode(files)}, reported_metrics
 
 
@@ -98,13 +100,13 @@ def hand_in_files(backend: ExportBackend, task: str, inputs: Mapping[str, Any], 
     policy has been applied to them.
     """
     files = msgspec.msgpack.decode(inputs["converted"], type=ExportFiles)
-    reported_metrics = {name: float(value) for name, value in params.items() if name not in (EXAMPLES, EXIT_ROWS)}
+    degradation = {name: float(value) for name, value in params.items() if name not in (EXAMPLES, EXIT_ROWS)}
     table = files.export.exit_table if params.get(EXIT_ROWS) else None
-    export = replace(files.export, lost=reported_metrics, held_out_rows=int(params.get(EXAMPLES, 0)), exit_table=table)
-    return {
-        EXPORTS: msgspec.json.encode([export]),
-        **{f"file-{index}": content for index, content in enumerate(files.contents.values())},
-    }, {}
+    export = replace(files.export, lost=degradation, held_out_rows=int(params.get(EXAMPLES, 0)), exit_table=table)
+    outputs = {EXPORTS: msgspec.json.encode([export])}
+    for index, content in enumerate(files.contents.values()):
+        outputs[f"file-{index}"] = content
+    return outputs, {}
 
 
 def _build_float32_model(backend: ExportBackend, source: bytes) -> BlockModel:
@@ -112,9 +114,10 @@ def _build_float32_model(backend: ExportBackend, source: bytes) -> BlockModel:
         return build_result_model(source, backend.card)
     from fog_learning.serving.export.module import write_module, write_multi_source_module, write_pretrained
 
-    card, allow_models = backend.card, backend.allow_models
-    if (section := pretrained_of(card.model)) is not None:
-        return build_result_model(source, card, partial(write_pretrained, section, backend.weight_files))
+    card = backend.card
+    allow_models = backend.allow_models
+    if (pretrained := pretrained_of(card.model)) is not None:
+        return build_result_model(source, card, partial(write_pretrained, pretrained, backend.weight_files))
     return build_result_model(
         source,
         card,
@@ -125,10 +128,10 @@ def _build_float32_model(backend: ExportBackend, source: bytes) -> BlockModel:
 
 def _measure_exit_table(backend: ExportBackend, files: ExportFiles, node: str) -> ExitTable | None:
     """Measure the early exits on held-out rows. Return None if there are so few that it would reveal too much."""
-    held_out, data = backend.held_out, backend.job.data
-    if held_out is None or min(len(held_out.train_y), backend.plan.exit_rows) < max(
-        MIN_TABLE_ROWS, data.min_rows if data.local else 0
-    ):
+    held_out = backend.held_out
+    data = backend.job.data
+    min_rows = max(MIN_TABLE_ROWS, data.min_rows if data.local else 0)
+    if held_out is None or min(len(held_out.train_y), backend.plan.exit_rows) < min_rows:
         return None
     rows = exit_table_rows(held_out, backend.job, backend.plan, backend.card, files.export.signature, node)
     head_scores, final_scores = exit_scores(files, rows)

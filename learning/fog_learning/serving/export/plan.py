@@ -38,12 +38,13 @@ def limited_metric(degradation: Mapping[str, float]) -> str:
 def degradation_problem(precision: Precision, degradation: Mapping[str, float], rows: int, node: str) -> str | None:
     """Return why an export with this degradation on `rows` held-out rows is rejected, or None if it is accepted."""
     metric = limited_metric(degradation)
-    if precision == "int8" and (evaluated_rows := rows if metric else 0) < MIN_HELD_OUT_ROWS:
+    evaluated_rows = rows if metric else 0
+    if precision == "int8" and evaluated_rows < MIN_HELD_OUT_ROWS:
         return (
             f"int8 must be evaluated on at least {MIN_HELD_OUT_ROWS} held-out examples, "
             f"but {node} has used {evaluated_rows}; give it more, or use float16"
         )
-    if metric and not degradation[metric] <= MAX_METRIC_LOSS:
+    if metric and not degradation[metric] <= MAX_METRIC_LOSS:  # also true for NaN
         return (
             f"{precision} loses {100 * degradation[metric]:.2f} points of {metric} on {rows} held-out examples of "
             f"{node}, more than {100 * MAX_METRIC_LOSS:g}; use a higher precision"

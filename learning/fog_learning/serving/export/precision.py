@@ -31,7 +31,8 @@ def with_float16(model: BlockModel) -> BlockModel:
     proto = deepcopy(model.proto)
     for tensor in proto.graph.initializer:
         if tensor.data_type == TensorProto.FLOAT and len(tensor.dims) > 1:
-            name, values = tensor.name, numpy_helper.to_array(tensor)
+            name = tensor.name
+            values = numpy_helper.to_array(tensor)
             if np.abs(values).max(initial=0) <= np.finfo(np.float16).max:
                 tensor.CopyFrom(numpy_helper.from_array(values.astype(np.float16), f"{name}.half"))
                 proto.graph.node.insert(0, helper.make_node("Cast", [tensor.name], [name], to=TensorProto.FLOAT))
@@ -59,7 +60,8 @@ def with_int8(model: BlockModel, batches: Iterable[Mapping[str, Array]]) -> Bloc
     from onnxruntime.quantization.calibrate import TensorData
     from onnxruntime.quantization.quant_utils import load_model_with_shape_infer
 
-    feeds, operators = iter(batches), ["Conv", "Gemm", "MatMul", "Relu", "MaxPool"]
+    feeds = iter(batches)
+    operators = ["Conv", "Gemm", "MatMul", "Relu", "MaxPool"]
     with tempfile.TemporaryDirectory() as folder, _silence_root_logger():
         source = Path(folder, "float32.onnx")
         source.write_bytes(model.proto.SerializeToString())
@@ -96,7 +98,8 @@ def with_int8(model: BlockModel, batches: Iterable[Mapping[str, Array]]) -> Bloc
     # Cut after QuantizeLinear, because a cut before it would keep the preceding layer from computing with integers.
     for cut_point in cut_points.values():
         if cut_point.name in quantised:
-            cut_point.name, cut_point.type.tensor_type.elem_type = quantised[cut_point.name], TensorProto.UINT8
+            cut_point.name = quantised[cut_point.name]
+            cut_point.type.tensor_type.elem_type = TensorProto.UINT8
     return replace(model, proto=proto, cut_points=cut_points, heads=_float16_heads(model))
 
 

@@ -60,33 +60,34 @@ class ProbeSession:
     def __init__(self, content: bytes) -> None:
         try:
             self._session = runtime_session(content)
-            self.inputs = tuple(_tensor_spec("input", each) for each in self._session.get_inputs())
-            self.outputs = tuple(_tensor_spec("output", each) for each in self._session.get_outputs())
+            self.inputs = tuple(_tensor_spec("input", info) for info in self._session.get_inputs())
+            self.outputs = tuple(_tensor_spec("output", info) for info in self._session.get_outputs())
             self.metadata: dict[str, str] = self._session.get_modelmeta().custom_metadata_map
         except ConfigError:
             raise
         except Exception as error:  # onnxruntime's exceptions have no common base class
             raise ConfigError(f"onnxruntime cannot load the model: {error}") from None
         self.dtypes = {spec.name: np.dtype(DTYPES[spec.datatype]) for spec in self.inputs}
-        self.has_scale_inputs = len(self.inputs) > 2 and self.inputs[-2:] == tuple(
-            TensorSpec(name, "FP64", (-1,)) for name in SCALE_INPUTS
-        )
+        scale_specs = tuple(TensorSpec(name, "FP64", (-1,)) for name in SCALE_INPUTS)
+        self.has_scale_inputs = len(self.inputs) > 2 and self.inputs[-2:] == scale_specs
         if self.has_scale_inputs:
             self.inputs = self.inputs[:-2]
 
     def run(self, values: Mapping[str, Any]) -> list[Array]:
         """Return all outputs. `values` must have every input by name, in any numeric type, and may have more."""
         try:
-            return list(
-                self._session.run(None, {name: np.asarray(values[name], dtype) for name, dtype in self.dtypes.items()})
-            )
+            feed = {name: np.asarray(values[name], dtype) for name, dtype in self.dtypes.items()}
+            return list(self._session.run(None, feed))
         except Exception as error:
             raise ConfigError(f"the model fails on a trial input: {error}") from None
 
 
 def largest_difference(actual: Array, expected: Array) -> float:
     """Return the largest absolute difference, or infinity if the shapes or the non-finite positions differ."""
-    if actual.shape != expected.shape or not np.array_equal(np.isfinite(actual), finite := np.isfinite(expected)):
+    if actual.shape != expected.shape:
+        return np.inf
+    finite = np.isfinite(expected)
+    if not np.array_equal(np.isfinite(actual), finite):
         return np.inf
     return float(np.abs(np.subtract(actual[finite], expected[finite], dtype=np.float64)).max(initial=0))
 
@@ -102,19 +103,19 @@ def infer_signature(session: ProbeSession) -> Signature:
             raise ConfigError(
                 f"output {spec.name!r} of the model differs from run to run; export the model in evaluation mode"
             )
-    supports_batches = all(
-        spec.shape[:1] == (-1,) and -1 not in spec.shape[1:] for spec in inputs
-    ) and has_independent_rows(session)
+    only_first_axis_is_free = all(spec.shape[:1] == (-1,) and -1 not in spec.shape[1:] for spec in inputs)
+    supports_batches = only_first_axis_is_free and has_independent_rows(session)
     runs = [results]
     if not supports_batches and any(-1 in spec.shape for spec in inputs):
-        for sizes in ((2, length), (1, PROBE_LENGTHS[length])):
+        for rows, other_length in ((2, length), (1, PROBE_LENGTHS[length])):
             with suppress(ConfigError):
-                runs.append(_run_with_sizes(session, *sizes))
+                runs.append(_run_with_sizes(session, rows, other_length))
     outputs = tuple(
         _observed_spec(spec, run_results, supports_batches)
         for spec, *run_results in zip(session.outputs, *runs, strict=True)
     )
-    (outputs, classes), names = _read_classes(session, outputs), _read_metadata(session, "features", Names) or ()
+    outputs, classes = _read_classes(session, outputs)
+    names = _read_metadata(session, "features", Names) or ()
     features = names if (len(names),) == inputs[0].shape[1:2] else ()
     signature = Signature(
         inputs,
@@ -126,7 +127,9 @@ def infer_signature(session: ProbeSession) -> Signature:
         trial_length=length,
     )
     signature = _with_media(session, _with_windows(session, signature))
-    return _with_columns(session, replace(signature, probabilities=False) if classes else signature)
+    if classes:
+        signature = replace(signature, probabilities=False)
+    return _with_columns(session, signature)
 
 
 def _with_columns(session: ProbeSession, signature: Signature) -> Signature:
@@ -140,11 +143,9 @@ def _with_columns(session: ProbeSession, signature: Signature) -> Signature:
         spec.datatype in ("FP64", "BYTES") and spec.shape[1:2] == (len(input_columns),)
         for spec, input_columns in inputs
     )
-    return (
-        with_columns
-        if matches and sum(len(input_columns) for _, input_columns in inputs) == len(columns)
-        else signature
-    )
+    if matches and sum(len(input_columns) for _, input_columns in inputs) == len(columns):
+        return with_columns
+    return signature
 
 
 def _first_run(session: ProbeSession) -> tuple[int, list[Array]]:
@@ -164,10 +165,10 @@ def _first_run(session: ProbeSession) -> tuple[int, list[Array]]:
 
 
 def _run_with_sizes(session: ProbeSession, rows: int, length: int) -> list[Array]:
-    if (
-        sum(prod(spec.concrete_shape(rows, length)) * session.dtypes[spec.name].itemsize for spec in session.inputs)
-        > MAX_TENSOR_BYTES
-    ):
+    input_bytes = sum(
+        prod(spec.concrete_shape(rows, length)) * session.dtypes[spec.name].itemsize for spec in session.inputs
+    )
+    if input_bytes > MAX_TENSOR_BYTES:
         raise ConfigError(f"the model's inputs have more than the {MAX_TENSOR_BYTES >> 20} MB of a request")
     results = session.run(random_inputs(session, rows, 0, length))
     for spec, result in zip(session.outputs, results, strict=True):
@@ -186,11 +187,8 @@ def _tensor_spec(kind: str, argument: Any) -> TensorSpec:
         raise ConfigError(
             f"{kind} {argument.name[:128]!r} of the model needs a name of at most 128 printable characters"
         )
-    return TensorSpec(
-        argument.name,
-        _DATATYPES[argument.type],
-        tuple(n if isinstance(n, int) and n >= 0 else -1 for n in argument.shape),
-    )
+    shape = tuple(size if isinstance(size, int) and size >= 0 else -1 for size in argument.shape)
+    return TensorSpec(argument.name, _DATATYPES[argument.type], shape)
 
 
 def _observed_spec(spec: TensorSpec, results: list[Array], supports_batches: bool) -> TensorSpec:
@@ -198,7 +196,7 @@ def _observed_spec(spec: TensorSpec, results: list[Array], supports_batches: boo
     result = results[0]
     declared = spec.shape if len(spec.shape) == result.ndim else (-1,) * result.ndim
     shape = tuple(
-        length if all(each.shape[axis : axis + 1] == (length,) for each in results) else -1
+        length if all(array.shape[axis : axis + 1] == (length,) for array in results) else -1
         for axis, length in enumerate(declared)
     )
     return TensorSpec(spec.name, spec.datatype, (-1, *result.shape[1:]) if supports_batches else shape)
@@ -212,8 +210,10 @@ def random_inputs(session: ProbeSession, rows: int, seed: int, length: int = 1) 
         samples = rng.random(spec.concrete_shape(rows, length), np.float32)
         if spec.datatype == "BYTES":
             values[spec.name] = np.where(samples > 0.5, SELF_TEST_STRING, "0").astype(object)
+        elif session.dtypes[spec.name].kind == "f":
+            values[spec.name] = samples * 4**seed
         else:
-            values[spec.name] = samples * 4**seed if session.dtypes[spec.name].kind == "f" else samples > 0.5
+            values[spec.name] = samples > 0.5
     return values
 
 
@@ -225,23 +225,22 @@ def has_independent_rows(session: ProbeSession, length: int = 1) -> bool:
         if any(result.shape[:1] != (PROBE_ROWS,) for result in batch_results):
             return False
         for row in range(PROBE_ROWS):
-            row_slice, other_batch = slice(row, row + 1), random_inputs(session, PROBE_ROWS, row + 1, length)
+            row_slice = slice(row, row + 1)
+            other_batch = random_inputs(session, PROBE_ROWS, row + 1, length)
             for spec in session.inputs:
                 other_batch[spec.name][row_slice] = batch[spec.name][row_slice]
             single_results = session.run(batch | {spec.name: batch[spec.name][row_slice] for spec in session.inputs})
-            for in_batch, on_its_own, in_other_batch in zip(
-                batch_results, single_results, session.run(other_batch), strict=True
-            ):
-                if on_its_own.shape != in_batch[row_slice].shape or not np.array_equal(
-                    in_batch[row_slice], in_other_batch[row_slice]
-                ):
+            other_results = session.run(other_batch)
+            for batch_output, alone, other_output in zip(batch_results, single_results, other_results, strict=True):
+                in_batch = batch_output[row_slice]
+                if alone.shape != in_batch.shape or not np.array_equal(in_batch, other_output[row_slice]):
                     return False
-                if in_batch.dtype == object:
-                    if not np.array_equal(in_batch[row_slice], on_its_own):
-                        return False
-                elif not np.allclose(
-                    in_batch[row_slice], on_its_own, rtol=0, atol=1e-3 * float(np.abs(in_batch).max(initial=0))
-                ):
+                if batch_output.dtype == object:
+                    is_same_alone = np.array_equal(in_batch, alone)
+                else:
+                    tolerance = 1e-3 * float(np.abs(batch_output).max(initial=0))
+                    is_same_alone = np.allclose(in_batch, alone, rtol=0, atol=tolerance)
+                if not is_same_alone:
                     return False
     except ConfigError:
         return False
@@ -251,9 +250,10 @@ def has_independent_rows(session: ProbeSession, length: int = 1) -> bool:
 def _with_windows(session: ProbeSession, signature: Signature) -> Signature:
     """Add the metadata's rule for cutting a time series into windows, if the model's input has their shape."""
     windows = _read_metadata(session, "windows", Windowing)
-    takes_windows = windows is not None and [spec.shape[1:] for spec in signature.inputs] == [
-        (len(signature.features), windows.length)
-    ]
+    if windows is None:
+        return signature
+    window_shape = (len(signature.features), windows.length)
+    takes_windows = [spec.shape[1:] for spec in signature.inputs] == [window_shape]
     return replace(signature, windows=windows) if takes_windows else signature
 
 
@@ -270,15 +270,14 @@ def _with_media(session: ProbeSession, signature: Signature) -> Signature:
                 f"the model declares an input of shape {list(declared_spec.shape)}, but leaves its size free; "
                 "export it with that size"
             )
-        return (
-            replace(signature, declared_image=declared)
-            if isinstance(declared, DeclaredImage)
-            else replace(signature, sound=declared)
-        )
+        if isinstance(declared, DeclaredImage):
+            return replace(signature, declared_image=declared)
+        return replace(signature, sound=declared)
     spec, *others = signature.inputs
     if others or spec.shape[:1] not in ((-1,), (1,)):
         return signature
-    image, text = _read_metadata(session, "image", ImageInput), _read_metadata(session, "text", TextInput)
+    image = _read_metadata(session, "image", ImageInput)
+    text = _read_metadata(session, "text", TextInput)
     if image is not None and spec.shape[1:] == image.shape and spec.datatype in ("UINT8", "FP16", "FP32", "FP64"):
         return replace(signature, image=image)
     if (
@@ -303,7 +302,9 @@ def _read_classes(
         names: tuple[str, ...] = msgspec.convert(declared_names, Names)
     except (ValueError, msgspec.MsgspecError, RecursionError):
         return outputs, ()
-    return (move_to_front(scores, outputs), names) if names and (len(names),) == scores.shape[-1:] else (outputs, ())
+    if names and (len(names),) == scores.shape[-1:]:
+        return move_to_front(scores, outputs), names
+    return outputs, ()
 
 
 def _read_metadata(session: ProbeSession, key: str, type: Any) -> Any:

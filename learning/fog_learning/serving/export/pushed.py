@@ -47,6 +47,8 @@ PASS_THROUGH_OPS: Final = (
 )
 """Operators that pass on the values of their first input."""
 _ARGMAX_PRESERVING_OPS: Final = (*PASS_THROUGH_OPS, "ArgMax", "Softmax", "LogSoftmax", "Sigmoid", "Normalizer")
+_LOOKUP_OPS: Final = ("ArrayFeatureExtractor", "Gather")
+"""Operators that index their first input by their second."""
 _LABEL_ATTRIBUTES: Final = ("classlabels_strings", "classlabels_ints", "classlabels_int64s")
 
 
@@ -80,38 +82,38 @@ def producer_chain(graph: GraphProto, name: str, through: Collection[str] = PASS
 
 def ensure_standard_opset(model: ModelProto) -> None:
     """Import the standard operators, unless the model does."""
-    if all(each.domain not in ("", "ai.onnx") for each in model.opset_import):
+    if all(opset.domain not in ("", "ai.onnx") for opset in model.opset_import):
         model.opset_import.append(helper.make_opsetid("", OPSET))
 
 
 def _find_label(graph: GraphProto, output: str) -> ModelLabel | None:
     """Return the output as a label if it is a classifier operator's label, an argmax, or a lookup by an argmax."""
-    if not (nodes := list(producer_chain(graph, output))):
+    nodes = list(producer_chain(graph, output))
+    if not nodes:
         return None
-    last, tensor = nodes[-1], nodes[-2].input[0] if len(nodes) > 1 else output
+    origin = nodes[-1]
+    origin_output = nodes[-2].input[0] if len(nodes) > 1 else output
     values: Any = None
-    if last.op_type.endswith("Classifier") and tensor == last.output[0]:
-        values = _class_labels(last)
-    elif last.op_type == "ArgMax":
+    if origin.op_type.endswith("Classifier") and origin_output == origin.output[0]:
+        values = _class_labels(origin)
+    elif origin.op_type == "ArgMax":
         values = ()
-    elif last.op_type in ("ArrayFeatureExtractor", "Gather") and any(
-        node.op_type == "ArgMax" for node in producer_chain(graph, last.input[1])
+    elif origin.op_type in _LOOKUP_OPS and any(
+        node.op_type == "ArgMax" for node in producer_chain(graph, origin.input[1])
     ):
-        table = next((numpy_helper.to_array(each) for each in graph.initializer if each.name == last.input[0]), None)
-        values = (
-            tuple(table.tolist()) if table is not None and table.ndim == 1 and table.dtype.kind in "biuOUT" else None
-        )
-    return (
-        None
-        if values is None
-        else ModelLabel(output, tuple(str(int(value) if isinstance(value, bool) else value) for value in values))
-    )
+        tables = (numpy_helper.to_array(tensor) for tensor in graph.initializer if tensor.name == origin.input[0])
+        table = next(tables, None)
+        # Labels may be booleans, integers or strings.
+        if table is not None and table.ndim == 1 and table.dtype.kind in "biuOUT":
+            values = tuple(table.tolist())
+    if values is None:
+        return None
+    return ModelLabel(output, tuple(str(int(value) if isinstance(value, bool) else value) for value in values))
 
 
 def _class_labels(node: NodeProto) -> tuple[Any, ...]:
-    values = [
-        value for each in node.attribute if each.name in _LABEL_ATTRIBUTES for value in helper.get_attribute_value(each)
-    ]
+    label_attributes = (attribute for attribute in node.attribute if attribute.name in _LABEL_ATTRIBUTES)
+    values = [value for attribute in label_attributes for value in helper.get_attribute_value(attribute)]
     return tuple(value.decode(errors="replace") if isinstance(value, bytes) else value for value in values)
 
 
@@ -129,8 +131,9 @@ def validate_names(value: Any, text: str, shape: Sequence[int], axis: int, tenso
     if not -len(shape) <= axis < len(shape) or shape[axis] < 0:
         raise ValueError(f"{tensor} has shape {list(shape)}, without a fixed number of columns")
     if len(names) != shape[axis]:
-        commas = "; separate the names with commas" if len(names) == 1 and "," not in text and " " in text else ""
-        raise ValueError(f"its length is {len(names)}, but {tensor} has shape {list(shape)}{commas}")
+        looks_space_separated = len(names) == 1 and "," not in text and " " in text
+        hint = "; separate the names with commas" if looks_space_separated else ""
+        raise ValueError(f"its length is {len(names)}, but {tensor} has shape {list(shape)}{hint}")
     if duplicates := [name for name, count in Counter(names).items() if count > 1]:
         raise ValueError(f"it has {printable(duplicates[0], 60)!r} more than once")
     return names
@@ -161,10 +164,12 @@ def check_pushed_file(content: bytes) -> ExportFiles:
     The file is rewritten only if it outputs maps, drops the batch axis for a single row, or declares sizes for free
     axes.
     """
-    files = check_onnx_file(content := _with_declared_sizes(_without_zip_maps(content)))
+    content = _with_declared_sizes(_without_zip_maps(content))
+    files = check_onnx_file(content)
     session = ProbeSession(content)
     if not files.export.signature.batches and (squeezed := _squeezed_outputs(session, files.export.signature)):
-        files = check_onnx_file(content := _restore_batch_axis(content, squeezed))
+        content = _restore_batch_axis(content, squeezed)
+        files = check_onnx_file(content)
         session = ProbeSession(content)
     return replace(files, export=_describe_outputs(files.export, ModelProto.FromString(content), session))
 
@@ -182,13 +187,11 @@ def _with_declared_sizes(content: bytes) -> bytes:
     if METADATA_PREFIX.encode() not in content:
         return content
     model = parse_model(content)
-    inputs = [*map(tensor_spec, model.graph.input)]
+    original_inputs = list(map(tensor_spec, model.graph.input))
     apply_declared_shape(model)
-    return (
-        content
-        if inputs == [*map(tensor_spec, model.graph.input)]
-        else bytes(model.SerializeToString(deterministic=True))
-    )
+    if original_inputs == list(map(tensor_spec, model.graph.input)):
+        return content
+    return bytes(model.SerializeToString(deterministic=True))
 
 
 def _squeezed_outputs(session: ProbeSession, signature: Signature) -> dict[str, tuple[int, ...]]:
@@ -211,16 +214,17 @@ def _restore_batch_axis(content: bytes, squeezed: dict[str, tuple[int, ...]]) ->
     """Return the model changed so that these outputs always have a batch axis."""
     model = ModelProto.FromString(content)
     graph = model.graph
-    for info in (info for info in graph.output if info.name in squeezed):
-        squeezed_name, shape = _unused_name(graph, f"{info.name}.squeezed"), _unused_name(graph, f"{info.name}.shape")
-        for names in (names for node in all_nodes(graph.node) for names in (node.input, node.output)):
-            names[:] = [squeezed_name if name == info.name else name for name in names]
-        graph.node.append(
-            helper.make_node(
-                "Constant", [], [shape], value=numpy_helper.from_array(np.array([-1, *squeezed[info.name]], np.int64))
-            )
-        )
-        graph.node.append(helper.make_node("Reshape", [squeezed_name, shape], [info.name]))
+    for info in graph.output:
+        if info.name not in squeezed:
+            continue
+        squeezed_name = _unused_name(graph, f"{info.name}.squeezed")
+        shape_name = _unused_name(graph, f"{info.name}.shape")
+        for node in all_nodes(graph.node):
+            for names in (node.input, node.output):
+                names[:] = [squeezed_name if name == info.name else name for name in names]
+        batched_shape = numpy_helper.from_array(np.array([-1, *squeezed[info.name]], np.int64))
+        graph.node.append(helper.make_node("Constant", [], [shape_name], value=batched_shape))
+        graph.node.append(helper.make_node("Reshape", [squeezed_name, shape_name], [info.name]))
         info.type.CopyFrom(helper.make_tensor_type_proto(info.type.tensor_type.elem_type, [None, *squeezed[info.name]]))
     del graph.value_info[:]
     ensure_standard_opset(model)
@@ -228,9 +232,8 @@ def _restore_batch_axis(content: bytes, squeezed: dict[str, tuple[int, ...]]) ->
 
 
 def _unused_name(graph: GraphProto, candidate: str) -> str:
-    used = {name for node in all_nodes(graph.node) for name in node.output} | {
-        each.name for each in (*graph.input, *graph.initializer)
-    }
+    used = {name for node in all_nodes(graph.node) for name in node.output}
+    used |= {tensor.name for tensor in (*graph.input, *graph.initializer)}
     while candidate in used:
         candidate += "_"
     return candidate
@@ -239,14 +242,11 @@ def _unused_name(graph: GraphProto, candidate: str) -> str:
 def _describe_outputs(export: Export, model: ModelProto, session: ProbeSession) -> Export:
     signature, notes = _with_classes(_with_label(export.signature, model.graph), session.metadata.get("classes"))
     first_input = signature.inputs[0]
-    if not signature.features and (text := session.metadata.get("features")) is not None:
+    text = session.metadata.get("features")
+    if not signature.features and text is not None:
         try:
-            signature = replace(
-                signature,
-                features=validate_names(
-                    _parse_literal(text), text, first_input.shape, 1, f"input {first_input.name!r}"
-                ),
-            )
+            features = validate_names(_parse_literal(text), text, first_input.shape, 1, f"input {first_input.name!r}")
+            signature = replace(signature, features=features)
         except ValueError as error:
             notes.append(
                 f"the metadata `features` is not used, so columns are taken in the order in which they come: {error}"
@@ -255,17 +255,19 @@ def _describe_outputs(export: Export, model: ModelProto, session: ProbeSession) 
         signature = replace(signature, probabilities=gives_probabilities(model, session, signature))
     if not signature.batches:
         signature = replace(signature, one_by_one=_needs_single_rows(model, session, signature))
-        notes += [_ONE_BY_ONE_NOTE] if signature.one_by_one and first_input.shape[0] < 0 else []
+        if signature.one_by_one and first_input.shape[0] < 0:
+            notes.append(_ONE_BY_ONE_NOTE)
     return replace(export, signature=signature, notes=tuple(notes) or UNSET)
 
 
 def _with_classes(signature: Signature, text: str | None) -> tuple[Signature, list[str]]:
     """Return the signature with the classes in the metadata `text` (or else the model's labels), and any notes."""
-    label, model_labels = signature.label, signature.label.values if signature.label else ()
+    label = signature.label
+    model_labels = label.values if label else ()
     if label and label.output == signature.outputs[0].name:
-        notes = (
-            [] if text is None else ["the metadata `classes` is not used, as the model gives no score for each class"]
-        )
+        notes = []
+        if text is not None:
+            notes.append("the metadata `classes` is not used, as the model gives no score for each class")
         return replace(signature, classes=()), notes
     fallback_signature = replace(signature, classes=model_labels)
     if text is None:
@@ -294,7 +296,8 @@ def _with_label(signature: Signature, graph: GraphProto) -> Signature:
         for spec in signature.outputs
         if not spec.datatype.startswith(("FP", "BOOL")) and spec.shape[1:] in ((), (1,))
     )
-    labels = [label for spec in scalar_outputs if (label := _find_label(graph, spec.name))]
+    candidates = (_find_label(graph, spec.name) for spec in scalar_outputs)
+    labels = [label for label in candidates if label]
     if len(labels) != 1:
         return signature
     (label,) = labels
@@ -305,9 +308,9 @@ def _with_label(signature: Signature, graph: GraphProto) -> Signature:
     ]
     matching = [spec for spec in matrices if len(label.values) in (0, spec.shape[1])]
     if not matching:
-        return (
-            replace(signature, label=label) if label.values and label.output == signature.outputs[0].name else signature
-        )
+        if label.values and label.output == signature.outputs[0].name:
+            return replace(signature, label=label)
+        return signature
     # Among several other outputs, an ArgMax without a table of labels does not show which one has the class scores.
     if not label.values and len(signature.outputs) > 2:
         return signature
@@ -325,11 +328,12 @@ def _score_origins(graph: GraphProto, name: str) -> set[str]:
     nodes = list(producer_chain(graph, name, _ARGMAX_PRESERVING_OPS))
     origins = {
         name,
-        *(each for node in nodes for each in node.output),
+        *(output for node in nodes for output in node.output),
         *(node.input[0] for node in nodes if node.op_type in _ARGMAX_PRESERVING_OPS),
     }
-    is_lookup = nodes and nodes[-1].op_type in ("ArrayFeatureExtractor", "Gather")
-    return origins | _score_origins(graph, nodes[-1].input[1]) if is_lookup else origins
+    if nodes and nodes[-1].op_type in _LOOKUP_OPS:
+        origins |= _score_origins(graph, nodes[-1].input[1])
+    return origins
 
 
 def gives_probabilities(model: ModelProto, session: ProbeSession, signature: Signature) -> bool:
@@ -339,14 +343,13 @@ def gives_probabilities(model: ModelProto, session: ProbeSession, signature: Sig
         return False
     if any(node.op_type in ("Softmax", "Sigmoid") for node in producer_chain(model.graph, name)):
         return True
-    output_index, sampled_scores = [spec.name for spec in session.outputs].index(name), []
+    output_index = [spec.name for spec in session.outputs].index(name)
+    row_count = PROBE_ROWS if signature.batches else 1
+    sampled_scores = []
     for seed in range(3):
         with suppress(ConfigError):
-            sampled_scores.append(
-                session.run(
-                    random_inputs(session, PROBE_ROWS if signature.batches else 1, seed, signature.trial_length)
-                )[output_index]
-            )
+            outputs = session.run(random_inputs(session, row_count, seed, signature.trial_length))
+            sampled_scores.append(outputs[output_index])
     rows = [
         row for scores in sampled_scores for row in scores.reshape(-1, len(signature.classes)) if np.isfinite(row).all()
     ]

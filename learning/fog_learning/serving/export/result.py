@@ -55,12 +55,13 @@ def write_anomaly_scores(writer: GraphWriter, scaled: str, reconstructed: str, s
     `reconstructed` its outputs. The graph loses its cut points, because the score needs the inputs, which would have to
     cross every cut.
     """
-    columns = (shape[0], prod(shape[1:]))
-    pair = [
-        writer.reshape(reconstructed, columns, "_score.reconstructed"),
-        writer.reshape(scaled, columns, "_score.given"),
+    by_column_shape = (shape[0], prod(shape[1:]))
+    operands = [
+        writer.reshape(reconstructed, by_column_shape, "_score.reconstructed"),
+        writer.reshape(scaled, by_column_shape, "_score.given"),
     ]
-    value = writer.node("Cast", [writer.node("Sub", pair, "_score.errors")], "_score.wide", to=TensorProto.DOUBLE)
+    errors = writer.node("Sub", operands, "_score.errors")
+    value = writer.node("Cast", [errors], "_score.wide", to=TensorProto.DOUBLE)
     value = writer.node("Mul", [value, value], "_score.squares")
     value = writer.node(
         "ReduceMean", [value, writer.constant("_score.places", [2], np.int64)], "_score.columns", keepdims=0
@@ -122,24 +123,23 @@ def build_result_model(
         raise ConfigError(
             f"{ERROR_SUBJECT} may have {MAX_ITEMS} sources, with names of lower-case letters, digits and -"
         )
-    writer, arrays, heads = GraphWriter(), Arrays.decode(content), {}
+    writer = GraphWriter()
+    arrays = Arrays.decode(content)
+    heads = {}
     if sources := source_inputs(ERROR_SUBJECT, card, inputs, ""):
-        values, features = (
-            [write_scaled_input(writer, name, [each]) for name, each in sources.items()],
-            next(iter(sources.values())).features,
-        )
+        values = [write_scaled_input(writer, name, [source]) for name, source in sources.items()]
+        features = next(iter(sources.values())).features
         if is_custom_model(card.model) and write_multi_source is not None:
             spec = resolve_model(card.model, inputs.shape, card.outputs)
             value, flops = write_multi_source(writer, values, spec, sources, content)
         else:
             joint = joint_spec(ERROR_SUBJECT, card, sources, arrays)
-            value, flops, spec = (
-                write_joint_model(writer, values, joint, _cast_to_float32(arrays)),
-                joint_flops(joint),
-                joint.full_model,
-            )
+            value = write_joint_model(writer, values, joint, _cast_to_float32(arrays))
+            flops = joint_flops(joint)
+            spec = joint.full_model
     else:
-        (spec, inputs), features = served_model(card, inputs), inputs.features
+        features = inputs.features
+        spec, inputs = served_model(card, inputs)
         value = scaled = write_scaled_input(writer, INPUT, _input_scales(card, inputs), card.scale == "per_node")
         if spec.input_shape != inputs.shape:
             raise ConfigError(
@@ -149,7 +149,8 @@ def build_result_model(
             check_no_missing_blocks(ERROR_SUBJECT, card, spec, arrays)
             check_shapes(ERROR_SUBJECT, spec, spec.parameter_shapes(), arrays)
             weights = _cast_to_float32(arrays)
-            value, flops = write_blocks(writer, value, spec, weights), sum(facts.flops for facts in spec.facts())
+            value = write_blocks(writer, value, spec, weights)
+            flops = sum(block.flops for block in spec.facts())
             heads = build_side_heads(spec, writer.cut_points, weights)
         elif write_module is None:
             kind = "a network of transformers" if is_full_pretrained_network(spec) else "a custom module"
@@ -157,7 +158,8 @@ def build_result_model(
         else:
             value, flops = write_module(writer, value, spec, content)
     threshold = None if sources else anomaly_threshold(ERROR_SUBJECT, card, spec)
-    if (threshold is None and not 0 < spec.classes <= MAX_FLEET_ITEMS) or len(writer.cut_points) > MAX_ITEMS:
+    has_invalid_output_count = threshold is None and not 0 < spec.classes <= MAX_FLEET_ITEMS
+    if has_invalid_output_count or len(writer.cut_points) > MAX_ITEMS:
         raise ConfigError(
             f"{ERROR_SUBJECT} has {spec.classes} outputs and {len(writer.cut_points)} blocks; "
             f"allowed are 1 to {MAX_FLEET_ITEMS} and {MAX_ITEMS}"
@@ -172,9 +174,9 @@ def build_result_model(
     if classes := class_names(msgspec.structs.replace(card, outputs=spec.classes), inputs):
         classes += tuple(map(str, range(len(classes), spec.classes)))  # model.classes may exceed those of the data
     media = () if sources else (("image", inputs.image), ("text", inputs.text))
-    for key, names in (("classes", classes), ("features", features), ("windows", inputs.windows), *media):
-        if names:
-            writer.proto.metadata_props.add(key=key, value=msgspec.json.encode(names).decode())
+    for key, description in (("classes", classes), ("features", features), ("windows", inputs.windows), *media):
+        if description:
+            writer.proto.metadata_props.add(key=key, value=msgspec.json.encode(description).decode())
     return BlockModel(writer.proto, writer.cut_points, flops, writer.block_flops, heads)
 
 

@@ -46,21 +46,19 @@ def calibration_and_test_rows(
 
     def to_raw_rows(x: Array, y: Array, ids: Array | None) -> RawRows:
         assert ids is not None
-        parts = {name: apply_view(x, ids, view, "view", job.seed, name) for name, view in views.items()}
+        rows_by_view = {name: apply_view(x, ids, view, "view", job.seed, name) for name, view in views.items()}
         if card.sources:
-            return RawRows(parts, y)
+            return RawRows(rows_by_view, y)
         scale = card.scales[node] if signature.own_scale else None
-        view_arrays = list(parts.values())
-        return RawRows(
-            _to_model_inputs(np.concatenate(view_arrays) if view_arrays[1:] else view_arrays[0], dataset, signature),
-            np.concatenate([y] * len(parts)),
-            scale,
-        )
+        view_arrays = list(rows_by_view.values())
+        all_rows = np.concatenate(view_arrays) if len(view_arrays) > 1 else view_arrays[0]
+        inputs = _to_model_inputs(all_rows, dataset, signature)
+        return RawRows(inputs, np.concatenate([y] * len(rows_by_view)), scale)
 
     sample = dataset.with_row_ids().limit_rows(plan.calibration_rows, None, job.seed)
-    return to_raw_rows(sample.train_x, sample.train_y, sample.ids), to_raw_rows(
-        sample.test_x, sample.test_y, sample.test_ids
-    )
+    calibration_rows = to_raw_rows(sample.train_x, sample.train_y, sample.ids)
+    test_rows = to_raw_rows(sample.test_x, sample.test_y, sample.test_ids)
+    return calibration_rows, test_rows
 
 
 def exit_table_rows(
@@ -70,15 +68,14 @@ def exit_table_rows(
 
     Each example appears in only one of the views, because the confidence bound needs independent rows.
     """
-    rows = calibration_and_test_rows(
-        held_out, job, replace(plan, calibration_rows=plan.exit_rows), card, signature, node
-    )[0]
+    exit_plan = replace(plan, calibration_rows=plan.exit_rows)
+    rows = calibration_and_test_rows(held_out, job, exit_plan, card, signature, node)[0]
     count = min(len(held_out.train_y), plan.exit_rows)
     # `rows` has all examples in the first view, then all in the second, and so on. Take the views in turn.
-    indices = np.arange(count) + count * (np.arange(count) % (len(rows.labels) // count))
-    return replace(
-        rows, inputs={name: each[indices] for name, each in rows.inputs.items()}, labels=rows.labels[indices]
-    )
+    view_count = len(rows.labels) // count
+    indices = np.arange(count) + count * (np.arange(count) % view_count)
+    inputs = {name: array[indices] for name, array in rows.inputs.items()}
+    return replace(rows, inputs=inputs, labels=rows.labels[indices])
 
 
 def _to_model_inputs(x: Array, dataset: Dataset, signature: Signature) -> dict[str, Array]:
@@ -88,18 +85,16 @@ def _to_model_inputs(x: Array, dataset: Dataset, signature: Signature) -> dict[s
     """
     if not signature.columns:
         return {signature.inputs[0].name: x}
-    column_indices, vocabularies = (
-        {name: index for index, name in enumerate(signature.features)},
-        {column.name: column.words for column in dataset.columns},
-    )
+    column_indices = {name: index for index, name in enumerate(signature.features)}
+    vocabularies = {column.name: column.words for column in dataset.columns}
 
     def values(column: ServedColumn) -> Array:
         column_values = x[:, column_indices[column.name]]
-        return (
-            np.array([*vocabularies[column.name], ""], object)[np.nan_to_num(column_values, nan=-1).astype(int)]
-            if column.kind == "word"
-            else column_values
-        )
+        if column.kind != "word":
+            return column_values
+        words = np.array([*vocabularies[column.name], ""], object)  # index -1 gives "", the missing value
+        column_words: Array = words[np.nan_to_num(column_values, nan=-1).astype(int)]
+        return column_words
 
     return {
         spec.name: np.stack([values(column) for column in columns], axis=1)
@@ -114,19 +109,21 @@ def _check_dataset_matches(dataset: Dataset, views: list[View], signature: Signa
             "give the data with which it was trained"
         )
 
-    for slot, view in enumerate(views):
-        shape = (
-            (len(signature.columns),)
-            if signature.columns
-            else signature.inputs[min(slot, len(signature.inputs) - 1)].shape[1:]
-        )
+    for view_index, view in enumerate(views):
+        shape: tuple[int, ...]
+        if signature.columns:
+            shape = (len(signature.columns),)
+        else:
+            shape = signature.inputs[min(view_index, len(signature.inputs) - 1)].shape[1:]
         if view.mismatch_reason(dataset.input_shape) or view.shape(dataset.input_shape) != shape:
             raise mismatch_error("examples of shape", dataset.input_shape, shape)
-    if (features := views[0].select_channels(dataset.features)) != signature.features:
+    features = views[0].select_channels(dataset.features)
+    if features != signature.features:
         raise mismatch_error("the columns", features, signature.features)
     word_columns = [column.name for column in dataset.columns if column.kind == "word" and column.name in features]
-    if word_columns != (expected := [column.name for column in signature.columns or () if column.kind == "word"]):
-        raise mismatch_error("words in the columns", word_columns, expected)
+    expected_word_columns = [column.name for column in signature.columns or () if column.kind == "word"]
+    if word_columns != expected_word_columns:
+        raise mismatch_error("words in the columns", word_columns, expected_word_columns)
     if dataset.class_names != signature.classes[: len(dataset.class_names)]:
         raise mismatch_error("the classes", dataset.class_names, signature.classes)
     outputs = signature.outputs[0].shape[-1]

@@ -26,7 +26,8 @@ from fog_learning.serving.export.graph import OUTPUT, GraphWriter, batched_value
 
 STRING_INPUT: Final = "words"
 """The name of the input that takes the categorical (string) columns."""
-ML_DOMAIN, ML_OPSET = "ai.onnx.ml", 2
+ML_DOMAIN: Final = "ai.onnx.ml"
+ML_OPSET: Final = 2
 
 
 def write_columns(writer: GraphWriter, name: str, columns: Sequence[InputColumn]) -> str:
@@ -36,17 +37,15 @@ def write_columns(writer: GraphWriter, name: str, columns: Sequence[InputColumn]
     """
     writer.proto.metadata_props.add(key="columns", value=msgspec.json.encode(served_columns(columns)).decode())
     numeric_columns = [index for index, column in enumerate(columns) if column.kind != "word"]
-    time_columns, word_columns = (
-        [index for index, column in enumerate(columns) if column.kind == kind] for kind in ("time", "word")
-    )
+    time_columns = [index for index, column in enumerate(columns) if column.kind == "time"]
+    word_columns = [index for index, column in enumerate(columns) if column.kind == "word"]
     # `parts` are the encoded tensors, and `origins` gives the raw column behind each of their columns.
     # An origin of -1 marks the raw seconds of a time, which are dropped.
-    parts, origins = (
-        [],
-        [],
-    )
+    parts = []
+    origins = []
     if numeric_columns:
-        parts.append(filled := _write_filled_input(writer, name, [columns[index] for index in numeric_columns]))
+        filled = _write_filled_input(writer, name, [columns[index] for index in numeric_columns])
+        parts.append(filled)
         origins += [-1 if columns[index].kind == "time" else index for index in numeric_columns]
         if time_columns:
             parts.append(_write_time_phases(writer, filled, np.searchsorted(numeric_columns, time_columns).tolist()))
@@ -55,12 +54,14 @@ def write_columns(writer: GraphWriter, name: str, columns: Sequence[InputColumn]
         writer.graph.input.append(batched_value_info(STRING_INPUT, TensorProto.STRING, (len(word_columns),)))
         parts += [_write_one_hot(writer, position, columns[index].words) for position, index in enumerate(word_columns)]
     origins += [index for index in (*time_columns, *word_columns) for _ in range(columns[index].width)]
+    # Restore the order of the raw columns. Those with origin -1 sort first, and are skipped.
     order = np.argsort(origins, kind="stable")[len(time_columns) :]
     joined = writer.node("Concat", parts, f"{name}.parts", axis=1)
     return writer.node("Gather", [joined, writer.constant(f"{name}.order", order, np.int64)], f"{name}.encoded", axis=1)
 
 
 def _write_filled_input(writer: GraphWriter, name: str, columns: Sequence[InputColumn]) -> str:
+    """Add the numeric input, and return its name after missing values have been replaced by each column's `fill`."""
     writer.graph.input.append(batched_value_info(name, TensorProto.DOUBLE, (len(columns),)))
     if all(column.fill is None for column in columns):
         return name
@@ -73,24 +74,18 @@ def _write_filled_input(writer: GraphWriter, name: str, columns: Sequence[InputC
 def _write_time_phases(writer: GraphWriter, numeric_input: str, positions: Sequence[int]) -> str:
     """Encode times as sines and cosines. A cosine is a shifted sine, as older onnxruntime has no Cos in float64."""
     periods = np.tile(np.repeat(TIME_PERIODS_S, 2), len(positions))
-    value = writer.node(
-        "Gather",
-        [numeric_input, writer.constant("_time.places", np.repeat(positions, 2 * len(TIME_PERIODS_S)), np.int64)],
-        "_time.seconds",
-        axis=1,
-    )
+    repeated_positions = writer.constant("_time.places", np.repeat(positions, 2 * len(TIME_PERIODS_S)), np.int64)
+    value = writer.node("Gather", [numeric_input, repeated_positions], "_time.seconds", axis=1)
     value = writer.node("Mod", [value, writer.constant("_time.periods", periods, np.float64)], "_time.within", fmod=1)
     value = writer.node("Mul", [value, writer.constant("_time.speeds", tau / periods, np.float64)], "_time.angles")
-    value = writer.node(
-        "Add",
-        [value, writer.constant("_time.ahead", np.resize([0, tau / 4], len(periods)), np.float64)],
-        "_time.shifted",
-    )
+    phase_offsets = writer.constant("_time.ahead", np.resize([0, tau / 4], len(periods)), np.float64)
+    value = writer.node("Add", [value, phase_offsets], "_time.shifted")
     return writer.node("Sin", [value], "_time.phases")
 
 
 def _write_one_hot(writer: GraphWriter, position: int, vocabulary: Sequence[str]) -> str:
-    name, codes = f"_word{position}", list(range(len(vocabulary)))
+    name = f"_word{position}"
+    codes = list(range(len(vocabulary)))
     value = writer.node(
         "Gather", [STRING_INPUT, writer.constant(f"{name}.place", [position], np.int64)], f"{name}.text", axis=1
     )
@@ -172,7 +167,7 @@ def embed_scale(content: bytes, scale: Scale) -> bytes:
     if tuple(info.name for info in model.graph.input[1:]) != SCALE_INPUTS:
         raise ConfigError("the model has its scale inside and takes no node's numbers")
     columns = model.graph.input[0].type.tensor_type.shape.dim[1].dim_value
-    if {len(scale.shift), len(scale.divide)} - {1, columns}:
+    if len(scale.shift) not in (1, columns) or len(scale.divide) not in (1, columns):
         raise ConfigError(f"the node's scale is not that of the model's {columns} columns or channels")
     del model.graph.input[1:]
     model.graph.initializer.extend(

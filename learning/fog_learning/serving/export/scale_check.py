@@ -23,6 +23,8 @@ AUGMENTATION_MARGIN: Final = 64
 """Grey levels by which augmentation may leave the range."""
 MIN_CORRELATION: Final = 0.5
 """The least correlation of neighbouring pixels at which an example counts as a photo. In noise it is 0."""
+_CHECKED_ROWS: Final = 8
+_MIN_GREY_LEVELS: Final = 8
 
 
 def check_scale(declared: DeclaredImage | SoundInput, example: Array) -> None:
@@ -44,16 +46,17 @@ def batch_notes(declared: DeclaredImage | SoundInput, batch: Array) -> list[str]
 
 def _find_contradiction(declared: DeclaredImage | SoundInput, rows: Array, source: str) -> str | None:
     """Describe how the rows contradict the declaration, or return None. Zeros and moderate noise never do."""
-    values = np.nan_to_num(rows[:8].astype(np.float64))
+    values = np.nan_to_num(rows[:_CHECKED_ROWS].astype(np.float64))
     low, high = declared.value_range
-    kind, evidence = "image" if isinstance(declared, DeclaredImage) else "sound", None
+    kind = "image" if isinstance(declared, DeclaredImage) else "sound"
+    evidence = None
     if not values.size or not np.ptp(values):
         return None
     if np.abs(values).max() > MAX_NOISE_MAGNITUDE * max(1.0, -low, high):
         evidence = "has far larger values"
     elif isinstance(declared, DeclaredImage):
         evidence = _photo_evidence(declared, values)
-    elif high > 1 and np.abs(values).max() <= 1 and (values % 1).any() and _are_integers(values * 32768):
+    elif high > 1 and _look_like_normalised_audio(values):
         evidence = "has samples from -1 to 1"
     if evidence is None:
         return None
@@ -73,7 +76,7 @@ def _photo_evidence(image: DeclaredImage, values: Array) -> str | None:
         return None
     if values.min() >= 0 and values.max() <= 1 and _are_integers(values * 255):
         return "has pixels from 0 to 1"
-    return "spans only a few grey levels of that range" if np.ptp(pixels) < 8 else None
+    return "spans only a few grey levels of that range" if np.ptp(pixels) < _MIN_GREY_LEVELS else None
 
 
 def _look_like_photos(pixels: Array) -> bool:
@@ -86,6 +89,11 @@ def _look_like_photos(pixels: Array) -> bool:
         and energy > 1e-6
         and float((centred[..., 1:] * centred[..., :-1]).sum()) > MIN_CORRELATION * energy
     )
+
+
+def _look_like_normalised_audio(values: Array) -> bool:
+    """Whether the values are 16-bit samples that were divided by 32768."""
+    return bool(np.abs(values).max() <= 1 and (values % 1).any() and _are_integers(values * 32768))
 
 
 def _are_integers(values: Array) -> bool:

@@ -52,24 +52,25 @@ def check_strings(content: bytes) -> None:
     graph = ModelProto.FromString(content).graph
     strings = {info.name for info in required_inputs(graph) if info.type.tensor_type.elem_type == TensorProto.STRING}
     scalar_constants = {tensor.name for tensor in graph.initializer if prod(tensor.dims) == 1}
-    for outer, node in ((top, each) for top in graph.node for each in all_nodes([top])):
-        if strings.isdisjoint(node.input):
-            continue
-        is_standard = node.domain in ("", "ai.onnx", "ai.onnx.ml")
-        if (
-            is_standard
-            and node is outer
-            and (
-                node.op_type in _STRING_PASS_THROUGH_OPS
-                or (node.op_type in _STRING_GATHER_OPS and node.input[1] in scalar_constants)
-            )
-        ):
-            strings.update(node.output)
-        elif not (is_standard and node.op_type in _STRING_LOOKUP_OPS):
-            raise ConfigError(
-                f"the model hands strings of a request to {node.op_type}, so a trial cannot show its cost; "
-                "a served model may only look strings up, as LabelEncoder and OneHotEncoder do"
-            )
+    for top_level_node in graph.node:
+        for node in all_nodes([top_level_node]):
+            if strings.isdisjoint(node.input):
+                continue
+            is_standard = node.domain in ("", "ai.onnx", "ai.onnx.ml")
+            if is_standard and node is top_level_node and _passes_strings_on(node, scalar_constants):
+                strings.update(node.output)
+            elif not (is_standard and node.op_type in _STRING_LOOKUP_OPS):
+                raise ConfigError(
+                    f"the model hands strings of a request to {node.op_type}, so a trial cannot show its cost; "
+                    "a served model may only look strings up, as LabelEncoder and OneHotEncoder do"
+                )
+
+
+def _passes_strings_on(node: NodeProto, scalar_constants: Collection[str]) -> bool:
+    """Whether the node's outputs hold each of its input strings at most once."""
+    if node.op_type in _STRING_GATHER_OPS:
+        return node.input[1] in scalar_constants
+    return node.op_type in _STRING_PASS_THROUGH_OPS
 
 
 MAX_TENSOR_ELEMENTS: Final = 1 << 28
@@ -139,10 +140,10 @@ def screen_model(content: bytes) -> tuple[int, int]:
                 "the model has functions of another opset than its own; export it with its functions inlined"
             )
         inputs = {info.name for info in required_inputs(model.graph)}
-        final_outputs = {info.name for info in model.graph.output} - {
-            name for node in all_nodes(model.graph.node) for name in node.input
-        }
-        return _measure_sizes(model, _check_data_flow(model.graph, inputs, {}, final_outputs, _MaskTracker()))
+        read_tensors = {name for node in all_nodes(model.graph.node) for name in node.input}
+        final_outputs = {info.name for info in model.graph.output} - read_tensors
+        request_dependent = _check_data_flow(model.graph, inputs, {}, final_outputs, _MaskTracker())
+        return _measure_sizes(model, request_dependent)
     except (
         onnx.checker.ValidationError,
         onnx.shape_inference.InferenceError,
@@ -156,32 +157,32 @@ def screen_model(content: bytes) -> tuple[int, int]:
 
 def _check_tensors_and_ops(model: ModelProto) -> None:
     functions = {(function.domain, function.name, function.overload): function for function in model.functions}
-    for part in walk_messages(model):
-        if isinstance(part, TensorProto):
-            if part.external_data or part.data_location != TensorProto.DEFAULT:
+    for proto in walk_messages(model):
+        if isinstance(proto, TensorProto):
+            if proto.external_data or proto.data_location != TensorProto.DEFAULT:
                 raise ConfigError(
-                    f"tensor {part.name!r} of the model is external data, which would be read from the node's disk; "
+                    f"tensor {proto.name!r} of the model is external data, which would be read from the node's disk; "
                     "push the model where the package onnx is installed, or export it as one file (torch.onnx.export: "
                     "external_data=False)"
                 )
-            _checked_element_count(part.name, part.dims)
-        elif isinstance(part, SparseTensorProto):
-            _checked_element_count(part.values.name, part.dims)
-        elif isinstance(part, FunctionProto):
-            if not part.domain or str(part.domain).startswith(_RUNTIME_DOMAINS):
+            _checked_element_count(proto.name, proto.dims)
+        elif isinstance(proto, SparseTensorProto):
+            _checked_element_count(proto.values.name, proto.dims)
+        elif isinstance(proto, FunctionProto):
+            if not proto.domain or str(proto.domain).startswith(_RUNTIME_DOMAINS):
                 raise ConfigError(
-                    f"the model defines {part.name!r} in the reserved domain {part.domain!r}; "
+                    f"the model defines {proto.name!r} in the reserved domain {proto.domain!r}; "
                     "export it with its functions inlined"
                 )
-        elif isinstance(part, NodeProto) and (part.domain, part.op_type, part.overload) not in functions:
-            if part.domain not in _DOMAINS or not onnx.defs.has(part.op_type, _DOMAINS[part.domain]):
+        elif isinstance(proto, NodeProto) and (proto.domain, proto.op_type, proto.overload) not in functions:
+            if proto.domain not in _DOMAINS or not onnx.defs.has(proto.op_type, _DOMAINS[proto.domain]):
                 raise ConfigError(
-                    f"the model has the custom operator {part.op_type!r} of domain {part.domain!r}; "
+                    f"the model has the custom operator {proto.op_type!r} of domain {proto.domain!r}; "
                     "only those of standard ONNX may run"
                 )
-            if part.op_type in _RANDOM_OPS:
+            if proto.op_type in _RANDOM_OPS:
                 raise ConfigError(
-                    f"the model draws random numbers ({part.op_type}), but a repeated request must get the same answer"
+                    f"the model draws random numbers ({proto.op_type}), but a repeated request must get the same answer"
                 )
     for count, _ in enumerate(_expand_function_calls(model.graph.node, functions, 0)):
         if count == MAX_GRAPH_NODES:
@@ -216,14 +217,13 @@ class _MaskTracker:
         That is so if it reads a selection or a count, except to take a size or to pass a count on monotonically.
         `is_mask` says that the node itself selects by a request's values.
         """
-        input_names = {name for each in all_nodes([node]) for name in each.input}
-        reads_selection, reads_count = (
-            not self._selected.isdisjoint(input_names),
-            not self._counts.isdisjoint(input_names),
-        )
+        input_names = {name for nested_node in all_nodes([node]) for name in nested_node.input}
+        reads_selection = not self._selected.isdisjoint(input_names)
+        reads_count = not self._counts.isdisjoint(input_names)
         passes_through = node.op_type in _PASS_THROUGH_OPS and self._counts.isdisjoint(node.input[1:])
         if node.op_type in ("Shape", "Size"):
-            self._counts.update(node.output if reads_selection else ())
+            if reads_selection:
+                self._counts.update(node.output)
             return False
         if reads_count and not reads_selection and (passes_through or node.op_type in _MONOTONIC_OPS):
             self._counts.update(node.output)
@@ -234,7 +234,9 @@ class _MaskTracker:
 
     def read_in_subgraphs(self, node: NodeProto) -> set[str]:
         """Return the selections and counts that a branch or a loop reads. They are not tracked inside it."""
-        input_names = {name for each in all_nodes([node]) for name in each.input} if any(subgraphs(node)) else set()
+        if not any(subgraphs(node)):
+            return set()
+        input_names = {name for nested_node in all_nodes([node]) for name in nested_node.input}
         return input_names & (self._selected | self._counts)
 
 
@@ -254,13 +256,17 @@ def _check_data_flow(
     constants = {**constants, **{tensor.name: tensor for tensor in graph.initializer}}
     for node in graph.node:
         if node.op_type == "Constant":
-            constants.update((node.output[0], each.t) for each in node.attribute if each.name == "value")
-        size_deciding = request_dependent.intersection(node.input[_SIZE_DECIDING_INPUTS.get(node.op_type, slice(0))])
+            constants.update((node.output[0], attribute.t) for attribute in node.attribute if attribute.name == "value")
+        size_deciding_positions = _SIZE_DECIDING_INPUTS.get(node.op_type, slice(0))
+        size_deciding = request_dependent.intersection(node.input[size_deciding_positions])
         depends_on_request = node.op_type not in ("Shape", "Size") and not request_dependent.isdisjoint(node.input)
         if mask_tracker is not None:
             is_mask = bool(size_deciding) and node.op_type in MASK_INPUT_INDEX
             depends_on_request |= mask_tracker.loses_bound(node, is_mask)
-            size_deciding = set() if is_mask else size_deciding | mask_tracker.read_in_subgraphs(node)
+            if is_mask:
+                size_deciding = set()
+            else:
+                size_deciding |= mask_tracker.read_in_subgraphs(node)
         is_loop = node.op_type == "Loop"
         if is_loop and not _is_valid_bound(constants.get(node.input[0])):
             raise ConfigError(f"the model has a loop without a constant bound of at most {MAX_ITERATIONS} iterations")
@@ -268,11 +274,13 @@ def _check_data_flow(
             _check_non_max_suppression(node, constants, final_outputs)
         for body in subgraphs(node):
             # A loop's first two inputs, the counter and the condition, do not depend on the request.
-            request_dependent.update(info.name for info in body.input[2 if is_loop else 0 :])
+            body_inputs = body.input[2:] if is_loop else body.input
+            request_dependent.update(info.name for info in body_inputs)
             _check_data_flow(body, request_dependent, constants)
             depends_on_request |= any(info.name in request_dependent for info in body.output)
             if is_loop:
-                size_deciding |= request_dependent & {body.output[0].name}
+                continue_condition = body.output[0].name
+                size_deciding |= request_dependent & {continue_condition}
         if size_deciding:
             raise ConfigError(
                 f"the values of a request decide how much the model's operator {node.op_type} computes, "
@@ -308,10 +316,7 @@ def _measure_sizes(model: ModelProto, request_dependent: set[str]) -> tuple[int,
     for tensor in model.graph.initializer:
         constant_bytes += prod(tensor.dims) * helper.tensor_dtype_to_np_dtype(tensor.data_type).itemsize
         # Drop large weights, because shape inference copies the model.
-        if prod(tensor.dims) > 1024 and tensor.data_type not in (
-            TensorProto.INT64,
-            TensorProto.INT32,
-        ):
+        if prod(tensor.dims) > 1024 and tensor.data_type not in (TensorProto.INT64, TensorProto.INT32):
             tensor.ClearField("raw_data")
     del model.graph.value_info[:]
     for info in required_inputs(model.graph):
@@ -330,9 +335,8 @@ def _measure_sizes(model: ModelProto, request_dependent: set[str]) -> tuple[int,
                 )
                 sizes[info.name] = element_count * helper.tensor_dtype_to_np_dtype(element_type).itemsize
     constant_bytes += sum(size for name, size in sizes.items() if name not in request_dependent)
-    return constant_bytes, peak_live_bytes(
-        graph, {name: size for name, size in sizes.items() if name in request_dependent}
-    )
+    activation_sizes = {name: size for name, size in sizes.items() if name in request_dependent}
+    return constant_bytes, peak_live_bytes(graph, activation_sizes)
 
 
 def _checked_element_count(name: str, dims: Iterable[int]) -> int:

@@ -93,23 +93,22 @@ def verify_node_export(node_export: Export, store: FileStore, source: bytes, car
         return _with_exit_table(build_export_files(model).export, node_export)
     content = load_file(store, node_export.whole)
     measured = check_onnx_file(content).export
-    actual, expected = ModelProto.FromString(content), model.proto
+    actual = ModelProto.FromString(content)
+    expected = model.proto
     # Only the node has the pretrained model's file, from which the tokenizer comes.
-    actual_metadata = [each for each in actual.metadata_props if each.key != "tokenizer" or not measured.signature.text]
+    actual_metadata = [prop for prop in actual.metadata_props if prop.key != "tokenizer" or not measured.signature.text]
     # An older node writes no `image` metadata.
-    expected_metadata = [each for each in expected.metadata_props if each.key != "image" or measured.signature.image]
-    if (actual.graph.input, actual.graph.output, actual_metadata) != (
-        expected.graph.input,
-        expected.graph.output,
-        expected_metadata,
-    ):
+    expected_metadata = [prop for prop in expected.metadata_props if prop.key != "image" or measured.signature.image]
+    actual_interface = (actual.graph.input, actual.graph.output, actual_metadata)
+    expected_interface = (expected.graph.input, expected.graph.output, expected_metadata)
+    if actual_interface != expected_interface:
         raise ConfigError("the exported file has other inputs, outputs or classes than the version's model")
     if reason := degradation_problem(node_export.precision, node_export.lost, node_export.held_out_rows, "the node"):
         raise ConfigError(reason)
-    chain = CutPointCollector(measured.signature)
-    if node_export.blocks and not _blocks_match_full_model(ProbeSession(content), node_export, store, chain):
+    collector = CutPointCollector(measured.signature)
+    if node_export.blocks and not _blocks_match_full_model(ProbeSession(content), node_export, store, collector):
         raise ConfigError("the chain of the exported blocks does not give the answers of the whole model")
-    cut_points = chain.cut_points(
+    cut_points = collector.cut_points(
         model.block_flops or {name: cut_point.flops for name, cut_point in node_export.borders.items()}
     )
     checked = replace(
@@ -144,7 +143,7 @@ def _check_side_heads(node_export: Export, model: BlockModel, store: FileStore) 
         raise ConfigError("the export has a side head where the version's model has none")
     for name in head_blocks:
         head = check_onnx_file(load_file(store, node_export.exits[name].file)).export.signature
-        head_outputs = [(each.datatype, each.shape) for each in head.outputs]
+        head_outputs = [(spec.datatype, spec.shape) for spec in head.outputs]
         if (
             head.inputs != (node_export.borders[name].tensor,)
             or head.own_scale
@@ -170,26 +169,32 @@ def _with_exit_table(export: Export, node_export: Export) -> Export:
 
 
 def _blocks_match_full_model(
-    full_model: ProbeSession, node_export: Export, store: FileStore, chain: CutPointCollector
+    full_model: ProbeSession, node_export: Export, store: FileStore, collector: CutPointCollector
 ) -> bool:
-    """Whether running all blocks in order gives the full model's output.
+    """Whether running all blocks in order gives the full model's output. Each block is added to `collector`.
 
     Rounding may differ, because the node chose the cut points on another processor.
     """
-    values, output = random_inputs(full_model, PROBE_ROWS, 0), full_model.outputs[0].name
+    values = random_inputs(full_model, PROBE_ROWS, 0)
+    output = full_model.outputs[0].name
     expected = full_model.run(values)[0]
     unread_outputs: set[str] = set()
     for block_name, file in node_export.blocks.items():
-        screen_model(content := load_file(store, file))
+        content = load_file(store, file)
+        screen_model(content)
         block = ProbeSession(content)
-        if len(block.outputs) != 1 or (name := block.outputs[0].name) in values:
+        if len(block.outputs) != 1:
+            return False
+        name = block.outputs[0].name
+        if name in values:
             return False
         try:
             values[name] = block.run(values)[0]
         except ConfigError:
             return False
-        unread_outputs = unread_outputs.difference(block.dtypes) | {name}
-        chain.add_block(block_name, block)
+        block_input_names = block.dtypes.keys()
+        unread_outputs = unread_outputs.difference(block_input_names) | {name}
+        collector.add_block(block_name, block)
     if unread_outputs != {output} or values[output].shape != expected.shape:
         return False
     return np.allclose(values[output], expected, rtol=1e-4, atol=1e-4, equal_nan=True)

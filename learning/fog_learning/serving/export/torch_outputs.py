@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Collection, Iterator, Mapping
-from typing import Any
+from typing import Any, Final
 
 from torch import Tensor
 
 from fog_common.disclosure import public
 from fog_common.errors import ConfigError
 
+_MAX_LISTED_NAMES: Final = 5
 OutputPath = tuple[str | int, ...]
 """The keys and indices that lead to a part of a module's result."""
 
@@ -39,7 +40,9 @@ def named_tensors(result: Any, per_row_lists: Collection[OutputPath] = ()) -> di
             tensors[name] = value
     if not tensors:
         kinds = " and ".join(sorted({type(value).__name__ for _, value in _leaves(result, (), (), ())}))
-        description = type(result).__name__ + (f" of {kinds}" if kinds and _children(result) else "")
+        description = type(result).__name__
+        if kinds and _children(result):
+            description += f" of {kinds}"
         raise ConfigError(
             public(
                 f"the module returns a {description}, without a tensor; "
@@ -56,17 +59,12 @@ def non_tensor_notes(result: Any, per_row_lists: Collection[OutputPath]) -> list
         for name, value in _leaves(result, (), (), per_row_lists)
         if not isinstance(value, Tensor)
     ]
-    more = f" and {len(non_tensors) - 5} more" if len(non_tensors) > 5 else ""
-    return (
-        [
-            (
-                f"outputs that are no tensors are not served: {', '.join(non_tensors[:5])}{more}; "
-                "return tensors to serve them"
-            )
-        ]
-        if non_tensors
-        else []
-    )
+    if not non_tensors:
+        return []
+    listed = ", ".join(non_tensors[:_MAX_LISTED_NAMES])
+    if len(non_tensors) > _MAX_LISTED_NAMES:
+        listed += f" and {len(non_tensors) - _MAX_LISTED_NAMES} more"
+    return [f"outputs that are no tensors are not served: {listed}; return tensors to serve them"]
 
 
 def find_per_row_lists(results: Mapping[int, Any]) -> set[OutputPath]:
@@ -80,7 +78,7 @@ def find_per_row_lists(results: Mapping[int, Any]) -> set[OutputPath]:
 def _children(value: Any) -> list[tuple[str | int, Any]] | None:
     """Return a container's (key, value) pairs, or None for any other value."""
     if isinstance(value, Mapping):
-        return [(str(key), each) for key, each in value.items()]
+        return [(str(key), child) for key, child in value.items()]
     if dataclasses.is_dataclass(value):
         return [(field.name, getattr(value, field.name)) for field in dataclasses.fields(value)]
     if isinstance(value, tuple | list):

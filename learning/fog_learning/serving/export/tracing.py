@@ -58,7 +58,9 @@ class _FlatModule(nn.Module):  # type: ignore[misc]
 
     def __init__(self, module: nn.Module, names: Sequence[str], call: ModuleCaller) -> None:
         super().__init__()
-        self.module, self.names, self.call = module, names, call
+        self.module = module
+        self.names = names
+        self.call = call
         self.row_lists: Collection[OutputPath] = ()
         """Where the module's result has lists with one entry per row, as that of an object detector does."""
 
@@ -99,15 +101,17 @@ def trace(
     inputs, call = _named_inputs(learner, module, example)
     if synthetic:
         inputs = {
-            key: _random_like(each) if each.is_floating_point() else torch.ones_like(each)
-            for key, each in inputs.items()
+            key: _random_like(tensor) if tensor.is_floating_point() else torch.ones_like(tensor)
+            for key, tensor in inputs.items()
         }
-    flat_module, title = _FlatModule(module.cpu(), list(inputs), call).eval(), f"the module of {learner}"
+    flat_module = _FlatModule(module.cpu(), list(inputs), call).eval()
+    title = f"the module of {learner}"
     with _without_fast_path():
         with torch.no_grad():
             results = _results_by_batch_size(flat_module, inputs, title)
-            flat_module.row_lists = find_per_row_lists(results) if len(results) > 1 else ()
-            rows = 1 if flat_module.row_lists or len(results) == 1 else TRACED_ROWS
+            takes_batches = len(results) > 1
+            flat_module.row_lists = find_per_row_lists(results) if takes_batches else ()
+            rows = TRACED_ROWS if takes_batches and not flat_module.row_lists else 1
             random_inputs = _randomised_inputs(flat_module, inputs, rows)
             with FlopCounterMode(display=False) as counter:
                 result = flat_module.raw_output(*_repeat_rows(inputs, rows))
@@ -131,7 +135,8 @@ def trace(
                 or not _has_independent_rows(flat_module, random_inputs or inputs)
             ):
                 raise
-            rows, converted.proto = 1, _export_flat_module(flat_module, inputs, 1, title, opset, list(outputs))
+            rows = 1
+            converted.proto = _export_flat_module(flat_module, inputs, rows, title, opset, list(outputs))
         converted.test_cases = _build_test_cases(
             flat_module, inputs, random_inputs, converted.proto, sizes if rows > 1 else ()
         )
@@ -154,9 +159,8 @@ def sample_real_inputs(learner: Learner, module: nn.Module) -> Arrays:
 
 
 def _first_input(module: nn.Module, example: Any) -> np.ndarray[Any, Any]:
-    rows: np.ndarray[Any, Any] = next(
-        iter(_named_inputs("", module, _select_only_input(module, example))[0].values())
-    ).numpy()
+    inputs, _ = _named_inputs("", module, _select_only_input(module, example))
+    rows: np.ndarray[Any, Any] = next(iter(inputs.values())).numpy()
     return rows
 
 
@@ -193,9 +197,13 @@ def _export_problem(error: BaseException, title: str) -> Problem:
         and "No ONNX function" not in str(error)
     ):
         error = error.__cause__
-    first, _, rest = str(error).strip().partition("\n")
-    cause = f"{first} {next(iter(rest.strip().splitlines()), '')}" if first.endswith(":") else first
-    cause, location, prefix = cause[:400], _user_code_location(error), f"torch cannot export {title}"
+    cause, _, other_lines = str(error).strip().partition("\n")
+    if cause.endswith(":"):
+        second_line = next(iter(other_lines.strip().splitlines()), "")
+        cause = f"{cause} {second_line}"
+    cause = cause[:400]
+    location = _user_code_location(error)
+    prefix = f"torch cannot export {title}"
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     if any(
         "pack_padded" in frame.f_code.co_name or PackedSequence in map(type, frame.f_locals.values())
@@ -217,6 +225,7 @@ def _export_problem(error: BaseException, title: str) -> Problem:
 def _user_code_location(error: BaseException) -> str:
     """Return the last line of the user's code in the traceback, formatted for a message, or an empty string."""
     frames = traceback.extract_tb(error.__traceback__)
+    # The folders of installed packages, of the standard library, and of foglearn.
     libraries = (Path(torch.__file__).parents[1], Path(os.__file__).parent, Path(__file__).parents[2])
     user_frames = [
         frame
@@ -225,11 +234,11 @@ def _user_code_location(error: BaseException) -> str:
         and Path(frame.filename).is_file()
         and not any(map(Path(frame.filename).is_relative_to, libraries))
     ]
-    return (
-        f" ({Path(user_frames[-1].filename).name}:{user_frames[-1].lineno}: {(user_frames[-1].line or '')[:120]})"
-        if user_frames
-        else ""
-    )
+    if not user_frames:
+        return ""
+    innermost = user_frames[-1]
+    source_line = (innermost.line or "")[:120]
+    return f" ({Path(innermost.filename).name}:{innermost.lineno}: {source_line})"
 
 
 @contextmanager
@@ -271,8 +280,8 @@ def _named_inputs(learner: str, module: nn.Module, example: Any) -> tuple[dict[s
             )
             raise ConfigError(public(f"{learner}.example_input gave a {type(value).__name__} as {key!r}; {remedy}"))
     inputs = {key: torch.as_tensor(value).detach().cpu() for key, value in arguments.items()}
-    rows = {tuple(each.shape[:1]) for each in inputs.values()}
-    if len(rows) != 1 or rows & {(), (0,)}:
+    first_axes = {tuple(tensor.shape[:1]) for tensor in inputs.values()}
+    if len(first_axes) != 1 or first_axes & {(), (0,)}:
         rule = "each input needs the same number of rows, at least one, along its first axis"
         text = f"{learner}.example_input gave {_format_shapes(inputs) or 'nothing that forward takes'}; {rule}"
         raise ConfigError(Problem(text, f"{learner}.example_input: {rule}", text))
@@ -293,11 +302,14 @@ def _select_only_input(module: nn.Module, example: Any, synthetic: bool = False)
             return True
         return False
 
-    accepted_keys = [] if accepts({**example, **probes}) else [key for key in tensors if accepts(probes[key])]
+    if accepts({**example, **probes}):
+        return example
+    accepted_keys = [key for key in tensors if accepts(probes[key])]
     return tensors[accepted_keys[0]] if len(accepted_keys) == 1 else example
 
 
 def _bind_arguments(forward: ForwardSignature, example: Any) -> tuple[dict[str, Any], ModuleCaller]:
+    """Return the example's values by input name, and a function that passes such values to `forward`."""
     if isinstance(example, Mapping):
         options = {str(key): value for key, value in example.items() if isinstance(value, bool | int | float | str)}
         tensors = {str(key): value for key, value in example.items() if isinstance(value, Tensor | np.ndarray)}
@@ -310,26 +322,24 @@ def _bind_arguments(forward: ForwardSignature, example: Any) -> tuple[dict[str, 
             if key in forward.keywords and key not in options and value is not None
         }
         accepted = arguments | (tensors if forward.takes_any_keyword else {})
-        return {key: accepted[key] for key in example if key in accepted}, lambda module, inputs: module(
-            **inputs, **options
-        )
+        ordered = {key: accepted[key] for key in example if key in accepted}
+        return ordered, lambda module, inputs: module(**inputs, **options)
     if not isinstance(example, tuple | list) or len(example) < 2:
         arguments = {"input": example[0] if isinstance(example, tuple | list) and example else example}
     elif len(forward.positional) == 1 and not forward.takes_any_position:  # it takes the whole tuple
-        return {f"input_{index}": each for index, each in enumerate(example)}, lambda module, inputs: module(
-            list(inputs.values())
-        )
+        arguments = {f"input_{index}": value for index, value in enumerate(example)}
+        return arguments, lambda module, inputs: module(list(inputs.values()))
     else:
         arguments = {
-            forward.positional[index] if index < len(forward.positional) else f"input_{index}": each
-            for index, each in enumerate(example)
+            forward.positional[index] if index < len(forward.positional) else f"input_{index}": value
+            for index, value in enumerate(example)
         }
     return arguments, lambda module, inputs: module(*inputs.values())
 
 
 def _format_shapes(inputs: Inputs) -> str:
     return ", ".join(
-        f"{key} {str(each.dtype).removeprefix('torch.')} {list(each.shape)}" for key, each in inputs.items()
+        f"{key} {str(tensor.dtype).removeprefix('torch.')} {list(tensor.shape)}" for key, tensor in inputs.items()
     )
 
 
@@ -341,17 +351,15 @@ def _results_by_batch_size(flat_module: _FlatModule, inputs: Inputs, title: str)
         failure = error
     with suppress(Exception):
         return {1: flat_module.raw_output(*_repeat_rows(inputs, 1))}
-    failing_input, remedy = (
-        "its example input",
-        "give example_input=TENSORS, exactly as your training loop passes them to the module",
-    )
+    failing_input = "its example input"
+    remedy = "give example_input=TENSORS, exactly as your training loop passes them to the module"
     with suppress(Exception):
-        flat_module.raw_output(*(each.clone() for each in inputs.values()))
-        failing_input, remedy = (
-            "another number of rows than its example has",
-            "put the rows on the first axis, and take their number from the input",
-        )
-    kind, location = type(failure).__name__, _user_code_location(failure)
+        flat_module.raw_output(*(tensor.clone() for tensor in inputs.values()))
+        # The example itself works, so the module fails only on other batch sizes.
+        failing_input = "another number of rows than its example has"
+        remedy = "put the rows on the first axis, and take their number from the input"
+    kind = type(failure).__name__
+    location = _user_code_location(failure)
     text = (
         f"{title} fails on {failing_input} ({_format_shapes(inputs)}): {kind}: {str(failure)[:200]}{location}; {remedy}"
     )
@@ -369,7 +377,9 @@ def _randomised_inputs(flat_module: _FlatModule, inputs: Inputs, rows: int) -> I
 
     Returns None if the example is not constant, or if the module rejects random values.
     """
-    constant_inputs = [key for key, each in inputs.items() if each.is_floating_point() and each.unique().numel() == 1]
+    constant_inputs = [
+        key for key, tensor in inputs.items() if tensor.is_floating_point() and tensor.unique().numel() == 1
+    ]
     if not constant_inputs:
         return None
     random_inputs = dict(zip(inputs, _repeat_rows(inputs, RANDOM_ROWS), strict=True))
@@ -383,7 +393,8 @@ def _randomised_inputs(flat_module: _FlatModule, inputs: Inputs, rows: int) -> I
 
 def _check_repeatable(flat_module: _FlatModule, inputs: Inputs, rows: int, title: str) -> None:
     first, second = (flat_module.named_outputs(*_repeat_rows(inputs, rows)) for _ in range(2))
-    if name := next((name for name in first if name not in second or not _is_close(first[name], second[name])), None):
+    differing = (name for name in first if name not in second or not _is_close(first[name], second[name]))
+    if name := next(differing, None):
         raise ConfigError(
             public(
                 f"{name!r} of {title} differs from call to call, but a repeated request must get the same answer; "
@@ -398,12 +409,14 @@ def _is_close(one: Tensor, other: Tensor) -> bool:
 
 def _has_independent_rows(flat_module: _FlatModule, inputs: Inputs) -> bool:
     """Whether three different rows get the same answers alone as together."""
-    batch = [each + _random_like(each) if each.is_floating_point() else each for each in _repeat_rows(inputs, 3)]
+    batch = [
+        tensor + _random_like(tensor) if tensor.is_floating_point() else tensor for tensor in _repeat_rows(inputs, 3)
+    ]
     with torch.no_grad(), suppress(Exception):
-        single_outputs = [flat_module(*(each[row : row + 1].clone() for each in batch)) for row in range(3)]
+        single_outputs = [flat_module(*(tensor[row : row + 1].clone() for tensor in batch)) for row in range(3)]
         return all(
-            _is_close(batched_output, torch.cat(parts))
-            for batched_output, *parts in zip(flat_module(*batch), *single_outputs, strict=True)
+            _is_close(batched_output, torch.cat(row_outputs))
+            for batched_output, *row_outputs in zip(flat_module(*batch), *single_outputs, strict=True)
         )
     return False
 
@@ -412,7 +425,8 @@ def _export_flat_module(
     flat_module: _FlatModule, inputs: Inputs, rows: int, title: str, opset: int, outputs: list[str]
 ) -> Any:
     """Export the module for any batch size, or for exactly one row if `rows` is 1."""
-    dim, sequence_inputs = torch.export.Dim, _sequence_inputs(inputs)
+    dim = torch.export.Dim
+    sequence_inputs = _sequence_inputs(inputs)
     if not hasattr(dim, "DYNAMIC"):
         raise ConfigError(
             public(
@@ -424,7 +438,8 @@ def _export_flat_module(
     # AUTO leaves the sequence length free unless the module needs a particular one.
     axes = tuple(batch_axis | ({1: dim.AUTO} if key in sequence_inputs else {}) for key in inputs)
     proto = export_to_onnx(flat_module, _repeat_rows(inputs, rows), (axes,), title, opset, list(inputs), outputs)
-    if rows > 1 and any(each.type.tensor_type.shape.dim[0].dim_value for each in proto.graph.input):
+    # `dim_value` is 0 for a free axis.
+    if rows > 1 and any(info.type.tensor_type.shape.dim[0].dim_value for info in proto.graph.input):
         raise ConfigError(
             public(
                 f"torch cannot export {title} for any number of rows; "
@@ -467,11 +482,11 @@ def _drop_unused_inputs(proto: Any, keep: Collection[str]) -> None:
 def _sequence_inputs(inputs: Inputs) -> set[str]:
     """Return the names of the inputs of variable length: (rows, length) integers such as token ids, and their masks."""
     shapes = {
-        each.shape
-        for each in inputs.values()
-        if each.ndim == 2 and each.shape[1] > 1 and each.dtype in (torch.int32, torch.int64)
+        tensor.shape
+        for tensor in inputs.values()
+        if tensor.ndim == 2 and tensor.shape[1] > 1 and tensor.dtype in (torch.int32, torch.int64)
     }
-    return {key for key, each in inputs.items() if each.shape in shapes}
+    return {key for key, tensor in inputs.items() if tensor.shape in shapes}
 
 
 def _build_test_cases(
@@ -482,39 +497,40 @@ def _build_test_cases(
     if sizes and random_inputs is not None:
         batches["a batch of random values"] = _repeat_rows(random_inputs, RANDOM_ROWS)
     if not sizes:
-        for kind, rows in (("example", inputs), ("random", random_inputs or {})):
-            count = min(RANDOM_ROWS, max(map(len, rows.values()), default=0))
+        for kind, source_inputs in (("example", inputs), ("random", random_inputs or {})):
+            count = min(RANDOM_ROWS, max(map(len, source_inputs.values()), default=0))
             batches |= {
-                f"{kind} row {row + 1}": tuple(each[row : row + 1] for each in rows.values()) for row in range(count)
+                f"{kind} row {row + 1}": tuple(tensor[row : row + 1] for tensor in source_inputs.values())
+                for row in range(count)
             }
     sequence_inputs = _sequence_inputs(inputs)
-    if free_length_inputs := [
-        each.name
-        for each in proto.graph.input
-        if each.name in sequence_inputs and each.type.tensor_type.shape.dim[1].dim_param
-    ]:
-        shorter = {key: each[:, :-1] if key in free_length_inputs else each for key, each in inputs.items()}
+    free_length_inputs = [
+        info.name
+        for info in proto.graph.input
+        if info.name in sequence_inputs and info.type.tensor_type.shape.dim[1].dim_param
+    ]
+    if free_length_inputs:
+        shorter = {key: tensor[:, :-1] if key in free_length_inputs else tensor for key, tensor in inputs.items()}
         # Avoid the traced batch size, which the graph may have kept as a constant.
         batches["shorter sequences"] = _repeat_rows(shorter, TRACED_ROWS + 1 if sizes else 1)
     test_cases = {}
     for title, batch in batches.items():
         try:
             with torch.no_grad():  # the module gets a copy, which it may change in place
-                tensors = dict(zip(inputs, batch, strict=True)) | flat_module.named_outputs(
-                    *(each.clone() for each in batch)
-                )
+                outputs = flat_module.named_outputs(*(tensor.clone() for tensor in batch))
+                tensors = dict(zip(inputs, batch, strict=True)) | outputs
         except Exception:
             # Another input may hold the lengths of the sequences, and squeeze() may take the axis of a single row.
             if title not in ("shorter sequences", "a batch of 1"):
                 raise
         else:
-            test_cases[title] = {key: each.detach().contiguous().numpy() for key, each in tensors.items()}
+            test_cases[title] = {key: tensor.detach().contiguous().numpy() for key, tensor in tensors.items()}
     return test_cases
 
 
 def _repeat_rows(inputs: Inputs, size: int) -> tuple[Tensor, ...]:
     """Return `size` rows of each input, repeating the example if it has fewer."""
-    return tuple(each[torch.arange(size) % len(each)] for each in inputs.values())
+    return tuple(tensor[torch.arange(size) % len(tensor)] for tensor in inputs.values())
 
 
 def _check_dtype(name: str, tensor: Tensor) -> None:

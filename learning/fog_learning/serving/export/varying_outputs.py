@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 import numpy as np
-from onnx import ModelProto, TensorProto, helper, inliner, numpy_helper
+from onnx import ModelProto, TensorProto, ValueInfoProto, helper, inliner, numpy_helper
 
 from fog_common.wire.serving.deployment import LENGTH_SUFFIX
 from fog_learning.serving.export.graph import required_inputs
@@ -26,32 +26,30 @@ def with_all_true_masks(content: bytes) -> bytes | None:
     if not any(operator.encode() in content for operator in MASK_INPUT_INDEX):
         return None
     model = ModelProto.FromString(content)
-    model = inliner.inline_local_functions(model) if model.functions else model
-    nodes, request_dependent = [], {info.name for info in required_inputs(model.graph)}
+    if model.functions:
+        model = inliner.inline_local_functions(model)
+    nodes = []
+    request_dependent = {info.name for info in required_inputs(model.graph)}
     for index, node in enumerate(model.graph.node):
-        if (
-            node.op_type in MASK_INPUT_INDEX
-            and (mask := node.input[MASK_INPUT_INDEX[node.op_type]]) in request_dependent
-        ):
-            shape, all_true = f"{mask}.shape.{index}", f"{mask}.full.{index}"
+        mask_position = MASK_INPUT_INDEX.get(node.op_type)
+        if mask_position is not None and node.input[mask_position] in request_dependent:
+            mask = node.input[mask_position]
+            shape = f"{mask}.shape.{index}"
+            all_true = f"{mask}.full.{index}"
+            true_value = numpy_helper.from_array(np.array([True]))
             nodes.append(helper.make_node("Shape", [mask], [shape]))
-            nodes.append(
-                helper.make_node(
-                    "ConstantOfShape", [shape], [all_true], value=numpy_helper.from_array(np.array([True]))
-                )
-            )
-            node.input[MASK_INPUT_INDEX[node.op_type]] = all_true
-        if node.op_type not in ("Shape", "Size") and (
-            not request_dependent.isdisjoint(node.input) or node.op_type == "If"
-        ):
+            nodes.append(helper.make_node("ConstantOfShape", [shape], [all_true], value=true_value))
+            node.input[mask_position] = all_true
+        # The branches of an If may read any tensor without listing it as an input.
+        may_read_request = not request_dependent.isdisjoint(node.input) or node.op_type == "If"
+        if may_read_request and node.op_type not in ("Shape", "Size"):
             request_dependent.update(node.output)
         nodes.append(node)
     if len(nodes) == len(model.graph.node):
         return None
     new_graph = helper.make_graph(nodes, "costliest", model.graph.input, model.graph.output, model.graph.initializer)
-    return bytes(
-        helper.make_model(new_graph, ir_version=model.ir_version, opset_imports=model.opset_import).SerializeToString()
-    )
+    worst_case = helper.make_model(new_graph, ir_version=model.ir_version, opset_imports=model.opset_import)
+    return bytes(worst_case.SerializeToString())
 
 
 def add_length_outputs(proto: ModelProto) -> None:
@@ -60,14 +58,18 @@ def add_length_outputs(proto: ModelProto) -> None:
     The server can then pad the outputs of several rows to one length.
     """
     graph = proto.graph
-    inputs, outputs = (
-        [[dim.dim_value for dim in info.type.tensor_type.shape.dim] for info in each]
-        for each in (required_inputs(graph), graph.output)
-    )
-    if not all(shape[:1] == [1] and all(shape) for shape in inputs) or not all(
-        shape[:1] == [1] and all(shape[2:]) for shape in outputs
-    ):
+    input_shapes = [_shape(info) for info in required_inputs(graph)]
+    output_shapes = [_shape(info) for info in graph.output]
+    takes_one_fixed_row = all(shape[:1] == [1] and all(shape) for shape in input_shapes)
+    only_second_axis_varies = all(shape[:1] == [1] and all(shape[2:]) for shape in output_shapes)
+    if not takes_one_fixed_row or not only_second_axis_varies:
         return
-    for name in [info.name for info, shape in zip(graph.output, outputs, strict=True) if not all(shape)]:
+    varying_outputs = [info.name for info, shape in zip(graph.output, output_shapes, strict=True) if not all(shape)]
+    for name in varying_outputs:
         graph.node.append(helper.make_node("Shape", [name], [name + LENGTH_SUFFIX], start=1, end=2))
         graph.output.append(helper.make_tensor_value_info(name + LENGTH_SUFFIX, TensorProto.INT64, [1]))
+
+
+def _shape(info: ValueInfoProto) -> list[int]:
+    """Return a tensor's declared shape, with 0 for an axis of variable length."""
+    return [dim.dim_value for dim in info.type.tensor_type.shape.dim]

@@ -110,12 +110,12 @@ def write(
 def _detect_library(learner: str, module: Any) -> str:
     if module is None:
         raise ConfigError(public(NO_MODULE_MESSAGE))
-    for library, package, base in (
+    for library, package, base_class in (
         ("torch", "torch.nn", "Module"),
         ("sklearn", "sklearn.base", "BaseEstimator"),
         ("onnx", "onnx", "ModelProto"),
     ):
-        if package in sys.modules and isinstance(module, getattr(sys.modules[package], base)):
+        if package in sys.modules and isinstance(module, getattr(sys.modules[package], base_class)):
             return library
     kinds = "a torch.nn.Module, a scikit-learn estimator, or an onnx.ModelProto that you convert it to"
     raise ConfigError(public(f"{learner}.module gave a {type(module).__name__}; return {kinds}"))
@@ -149,10 +149,14 @@ def _parse_classes(value: Any, notes: list[str]) -> dict[str, list[str]]:
         return {}
     if (names := _parse_names(value)) is not None:
         return {"": names} if names else {}
+    # A dict of several integers gives the indices by name. Any other dict is keyed by output.
     if isinstance(value, Mapping) and (
-        len(value) == 1 or not all(isinstance(each, Integral) for each in value.values())
+        len(value) == 1 or not all(isinstance(item, Integral) for item in value.values())
     ):
-        by_output = {str(output): names for output, each in value.items() if (names := _parse_names(each))}
+        by_output = {}
+        for output, declared_names in value.items():
+            if names := _parse_names(declared_names):
+                by_output[str(output)] = names
         if len(by_output) == len(value):
             return by_output
     notes.append(
@@ -181,9 +185,9 @@ def _parse_names(value: Any) -> list[str] | None:
 def _to_json_types(value: Any) -> Any:
     """Convert a value to the types that JSON has."""
     if isinstance(value, Mapping):
-        return {str(key): _to_json_types(each) for key, each in value.items()}
+        return {str(key): _to_json_types(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [_to_json_types(each) for each in value]
+        return [_to_json_types(item) for item in value]
     if hasattr(value, "tolist"):
         return value.tolist()
     return value if value is None or isinstance(value, str | int | float) else str(value)

@@ -31,7 +31,7 @@ def write_blocks(
     `prefix` is put before the names of blocks and weights.
     """
     shape = spec.input_shape
-    writer.block_flops |= {prefix + facts.name: facts.flops for facts in spec.facts()}
+    writer.block_flops |= {prefix + block_costs.name: block_costs.flops for block_costs in spec.facts()}
     for block in spec.blocks:
         for layer in block.layers:
             value = _write_layer(writer, value, layer, shape, f"{prefix}{block.name}.{layer.name}", weights)
@@ -44,22 +44,20 @@ def write_joint_model(writer: GraphWriter, values: list[str], spec: JointSpec, w
     """Add a model with several sources, and return its output's name. `values` names each source's scaled rows."""
     shared = spec.shared
     features = [
-        write_blocks(writer, values[slot], branch, weights, f"branches.{slot}.")
-        for slot, branch in enumerate(spec.branches)
+        write_blocks(writer, values[source_index], branch, weights, f"branches.{source_index}.")
+        for source_index, branch in enumerate(spec.branches)
     ]
     if spec.junction:
-        features = [writer.node("Flatten", [value], f"junction.flatten.{slot}") for slot, value in enumerate(features)]
+        features = [
+            writer.node("Flatten", [value], f"junction.flatten.{source_index}")
+            for source_index, value in enumerate(features)
+        ]
     value = writer.node("Concat", features, "junction.concat", axis=1)
     if spec.junction:
-        weight = writer.constant(
-            "junction.weight", np.hstack([weights[f"junction.columns.{slot}"] for slot in range(len(features))])
-        )
-        value = writer.node(
-            "Gemm",
-            [value, weight, writer.constant("junction.bias", weights["junction.bias"])],
-            "junction.linear",
-            transB=1,
-        )
+        weights_by_source = [weights[f"junction.columns.{source_index}"] for source_index in range(len(features))]
+        weight = writer.constant("junction.weight", np.hstack(weights_by_source))
+        bias = writer.constant("junction.bias", weights["junction.bias"])
+        value = writer.node("Gemm", [value, weight, bias], "junction.linear", transB=1)
         value = writer.reshape(value, shared.input_shape, "junction.rows")
     writer.block_flops["junction"] = joint_flops(spec) - sum(part.flops for part in (*spec.branches, shared))
     return write_blocks(writer, writer.add_cut_point("junction", value, shared.input_shape), shared, weights)
@@ -91,20 +89,13 @@ def _write_layer(
             return writer.node("Conv", [value, parameter("weight"), parameter("bias")], name, **window)
         case GroupNorm():
             # Built from InstanceNormalization, since GroupNormalization has per-channel weights only from opset 21.
-            groups, broadcast_axes = (
-                writer.reshape(value, (layer.groups, prod(shape) // layer.groups), f"{name}.groups"),
-                (1,) * (len(shape) - 1),
-            )
-            ones, zeros = (
-                writer.constant(f"{name}.ones", np.ones(layer.groups)),
-                writer.constant(f"{name}.zeros", np.zeros(layer.groups)),
-            )
+            groups = writer.reshape(value, (layer.groups, prod(shape) // layer.groups), f"{name}.groups")
+            broadcast_axes = (1,) * spatial_dims
+            ones = writer.constant(f"{name}.ones", np.ones(layer.groups))
+            zeros = writer.constant(f"{name}.zeros", np.zeros(layer.groups))
             value = writer.node("InstanceNormalization", [groups, ones, zeros], f"{name}.standard", epsilon=1e-5)
-            value = writer.node(
-                "Mul",
-                [writer.reshape(value, shape, f"{name}.channels"), parameter("weight", *broadcast_axes)],
-                f"{name}.weighted",
-            )
+            value = writer.reshape(value, shape, f"{name}.channels")
+            value = writer.node("Mul", [value, parameter("weight", *broadcast_axes)], f"{name}.weighted")
             return writer.node("Add", [value, parameter("bias", *broadcast_axes)], name)
         case MaxPool():
             return writer.node(

@@ -46,25 +46,24 @@ def values_problem(signature: Signature, name: str, array: NDArray[Any]) -> str 
 
     The message quotes no value. The array must already have the input's shape.
     """
-    if (declared := signature.declared_input) and _has_unscaled_row(array, *declared.value_range):
+    declared = signature.declared_input
+    if declared and _has_unscaled_row(array, *declared.value_range):
         low, high = declared.value_range
         return (
             f"input {name!r} holds unscaled whole numbers, but the model takes values from {low:.3g} to {high:.3g}; "
             f"scale them as training did, or send the {signature.media_noun}'s file (with an older fogctl, upgrade it)"
         )
-    if not signature.columns and not (
-        signature.finite and array.dtype.kind == "f" and np.count_nonzero(np.isfinite(array)) < array.size
-    ):
-        return None
+    if not signature.columns:
+        must_be_finite = signature.finite and array.dtype.kind == "f"
+        if not must_be_finite or np.count_nonzero(np.isfinite(array)) == array.size:
+            return None
     columns = next((columns for spec, columns in column_inputs(signature) if spec.name == name), ())
     if signature.columns:
         return _columns_problem(columns, array)
     column_hint = ""
     if array.shape[1:2] == (len(columns),):
-        column_hint = (
-            f"; column {printable(columns[np.argwhere(~np.isfinite(array))[0, 1]].name, 128)!r} needs "
-            "a number in every row"
-        )
+        first_bad_column = columns[np.argwhere(~np.isfinite(array))[0, 1]]
+        column_hint = f"; column {printable(first_bad_column.name, 128)!r} needs a number in every row"
     return f"input {name!r} holds NaN or infinity, the model takes finite values only{column_hint}"
 
 
@@ -74,28 +73,25 @@ def _has_unscaled_row(array: NDArray[Any], low: float, high: float) -> bool:
     Random test inputs are not integers, so they are accepted even outside the range.
     """
     rows = array.reshape(len(array), -1)
-    out_of_range_rows = rows[np.isfinite(peaks := rows.max(1)) & (peaks > high + (high - low))]
+    peaks = rows.max(1)
+    out_of_range_rows = rows[np.isfinite(peaks) & (peaks > high + (high - low))]
     return bool((out_of_range_rows == out_of_range_rows.round()).all(1).any())
 
 
 def _columns_problem(columns: tuple[ServedColumn, ...], array: NDArray[Any]) -> str | None:
     values = np.moveaxis(array, 1, -1)
-    kinds, required = (
-        np.array([column.kind for column in columns]),
-        np.array([not column.optional for column in columns]),
-    )
+    kinds = np.array([column.kind for column in columns])
+    required = np.array([not column.optional for column in columns])
     missing = values == "" if array.dtype == object else np.isnan(values)
     masks_by_problem = {
         "the value is missing, and the model was trained without missing values there": missing & required
     }
     if array.dtype != object:
         masks_by_problem["expected a finite number"] = np.isinf(values)
-        masks_by_problem["expected true or false, or 1 or 0"] = (
-            (kinds == "boolean") & ~missing & (values != 0) & (values != 1)
-        )
-        masks_by_problem["expected seconds since 1970, not a smaller unit such as milliseconds"] = (kinds == "time") & (
-            np.abs(values) > MAX_TIMESTAMP_S
-        )
+        invalid_booleans = (kinds == "boolean") & ~missing & (values != 0) & (values != 1)
+        invalid_times = (kinds == "time") & (np.abs(values) > MAX_TIMESTAMP_S)
+        masks_by_problem["expected true or false, or 1 or 0"] = invalid_booleans
+        masks_by_problem["expected seconds since 1970, not a smaller unit such as milliseconds"] = invalid_times
     for reason, mask in masks_by_problem.items():
         if mask.any():
             position = np.unravel_index(mask.argmax(), mask.shape)

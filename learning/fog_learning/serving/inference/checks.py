@@ -65,26 +65,28 @@ def request_problem(request: InferRequest, signature: Signature) -> str | None:
     """Return a message that tells the user why the model cannot take the request, or None if it can."""
     if is_media(request.inputs, signature):
         return _media_problem(request.inputs[0], signature) or _outputs_problem(request, signature)
-    tensors_by_name, padded = {tensor.name: tensor for tensor in request.inputs}, bool(signature.length_outputs)
+    tensors_by_name = {tensor.name: tensor for tensor in request.inputs}
+    pads_outputs = bool(signature.length_outputs)
     for spec in signature.inputs:
         if spec.name not in tensors_by_name or len(request.inputs) != len(signature.inputs):
             return f"the model takes the inputs {_format_names(signature.inputs)}, got {_format_names(request.inputs)}"
-        if problem := _tensor_problem(
-            tensors_by_name[spec.name], replace(spec, shape=(-1, *spec.shape[1:])) if padded else spec
-        ):
+        tensor = tensors_by_name[spec.name]
+        expected = replace(spec, shape=(-1, *spec.shape[1:])) if pads_outputs else spec
+        if problem := _tensor_problem(tensor, expected):
             may_be_files = (
-                tensors_by_name[spec.name].datatype == "BYTES" != spec.datatype
+                tensor.datatype == "BYTES"
+                and spec.datatype != "BYTES"
                 and len(tensors_by_name) == 1
                 and not signature.features
             )
             return f"input {spec.name!r} {problem}" + (f"; {HOW_TO_DECLARE}" if may_be_files else "")
-    if padded and request.inputs[0].shape[0] > MAX_MEDIA_ITEMS:
+    if pads_outputs and request.inputs[0].shape[0] > MAX_MEDIA_ITEMS:
         return (
             f"the request has {request.inputs[0].shape[0]} rows, and the limit for this model is {MAX_MEDIA_ITEMS}; "
             "send fewer at a time"
         )
     if (
-        (signature.batches or padded)
+        (signature.batches or pads_outputs)
         and len(tensors_by_name) > 1
         and len({tensor.shape[:1] for tensor in request.inputs}) > 1
     ):
@@ -98,18 +100,21 @@ def is_media(inputs: Sequence[InferTensor], signature: Signature) -> bool:
 
 
 def _media_problem(tensor: InferTensor, signature: Signature) -> str | None:
-    spec, plural_noun = signature.inputs[0], f"{signature.media_noun}s"
+    spec = signature.inputs[0]
+    plural_noun = f"{signature.media_noun}s"
     if not tensor.shape or not tensor.shape[0] or tensor.shape[1:] not in ((), (1,)):
         return f"input {tensor.name!r} has shape {list(tensor.shape)}; that of {plural_noun} is [their number]"
     row_bytes = prod(spec.shape[1:]) * ITEM_BYTES[spec.datatype]
-    limit = min(MAX_MEDIA_ITEMS, MAX_TENSOR_BYTES // row_bytes) if signature.batches or signature.length_outputs else 1
+    takes_several_rows = signature.batches or signature.length_outputs
+    limit = min(MAX_MEDIA_ITEMS, MAX_TENSOR_BYTES // row_bytes) if takes_several_rows else 1
     if tensor.shape[0] > limit:
         return (
             f"the request has {tensor.shape[0]} {plural_noun}, and the limit for this model is {limit}; "
             "send fewer at a time"
         )
+    unpack = unpack_bytes if signature.takes_files else unpack_texts
     try:
-        (unpack_bytes if signature.takes_files else unpack_texts)(tensor.data, tensor.shape[0])
+        unpack(tensor.data, tensor.shape[0])
     except ValueError as error:
         return f"input {tensor.name!r} {error}"
     return None
@@ -143,8 +148,10 @@ def data_problem(tensor: InferTensor) -> str | None:
             unpack_texts(tensor.data, prod(tensor.shape))
         except ValueError as error:
             return str(error)
-    elif len(tensor.data) != (size := prod(tensor.shape) * ITEM_BYTES[tensor.datatype]):
-        return f"has {len(tensor.data)} bytes, its shape {list(tensor.shape)} needs {size}"
+    else:
+        size = prod(tensor.shape) * ITEM_BYTES[tensor.datatype]
+        if len(tensor.data) != size:
+            return f"has {len(tensor.data)} bytes, its shape {list(tensor.shape)} needs {size}"
     return None
 
 
@@ -154,7 +161,8 @@ def _format_names(tensors: Sequence[InferTensor | TensorSpec]) -> str:
 
 def has_free_axes(signature: Signature) -> bool:
     """Whether a request decides the size of a run by more than its number of rows."""
-    return any(-1 in spec.shape[signature.batches :] for spec in signature.inputs)
+    first_checked_axis = 1 if signature.batches else 0
+    return any(-1 in spec.shape[first_checked_axis:] for spec in signature.inputs)
 
 
 def has_varying_cost(signature: Signature) -> bool:

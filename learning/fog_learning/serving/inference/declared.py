@@ -87,14 +87,16 @@ def declared_input(
 def to_json_value(value: Any) -> Any:
     """Return a declaration as JSON would give it: tuples, arrays and tensors become lists."""
     try:
-        return msgspec.json.decode(
-            msgspec.json.encode(value, enc_hook=lambda each: dict(each) if isinstance(each, Mapping) else each.tolist())
-        )
+        return msgspec.json.decode(msgspec.json.encode(value, enc_hook=_to_builtin))
     except (AttributeError, TypeError):
         raise ConfigError(
             "a declaration of an image or a sound is a dict of numbers, lists and words, "
             "without objects such as transforms"
         ) from None
+
+
+def _to_builtin(value: Any) -> Any:
+    return dict(value) if isinstance(value, Mapping) else value.tolist()
 
 
 def _parse_keys(kind: str, keys: Any, type: type[_Keys]) -> _Keys:
@@ -117,8 +119,8 @@ def _declare_image(raw_keys: Any, spec: TensorSpec) -> tuple[DeclaredImage, tupl
     missing = []
     if keys.scale is None and spec.datatype not in _INTEGER_PIXEL_TYPES:
         missing.append(
-            "image.scale is missing: give the range of the pixels before any mean and std, [0, "
-            "1] after ToTensor or / 255, or [0, 255]"
+            "image.scale is missing: give the range of the pixels before any mean and std, "
+            "[0, 1] after ToTensor or / 255, or [0, 255]"
         )
     if keys.fit is None and keys.resize is None:
         missing.append(
@@ -135,11 +137,11 @@ def _declare_image(raw_keys: Any, spec: TensorSpec) -> tuple[DeclaredImage, tupl
     if keys.bgr and channels == 1:
         raise ConfigError(f"image.bgr: {_describe_input(spec)}, which is grey; leave the key out")
     fit = keys.fit or ("crop" if isinstance(keys.resize, int) else "stretch")  # as torchvision's Resize
-    image = DeclaredImage(
-        size, channels, fit, keys.resample, resize, *_image_scale(keys, spec, channels), channels_last, keys.bgr
-    )
+    scale, mean, std = _image_scale(keys, spec, channels)
+    image = DeclaredImage(size, channels, fit, keys.resample, resize, scale, mean, std, channels_last, keys.bgr)
     full_shape = (*size, channels) if channels_last else (channels, *size)
-    return image, {1: (prod(full_shape),), 2: size, 3: full_shape}[len(spec.shape) - 1]
+    row_shape_by_axis_count = {1: (prod(full_shape),), 2: size, 3: full_shape}
+    return image, row_shape_by_axis_count[len(spec.shape) - 1]
 
 
 def _image_axes(keys: ImageKeys, spec: TensorSpec) -> tuple[Literal[1, 3], tuple[int, int], bool]:
@@ -147,24 +149,26 @@ def _image_axes(keys: ImageKeys, spec: TensorSpec) -> tuple[Literal[1, 3], tuple
 
     A row may be an image with a channel axis, a grey image without one, or either of these flattened.
     """
-    row_shape, size = spec.shape[1:], _as_pair(keys.size)
+    row_shape = spec.shape[1:]
+    size = _as_pair(keys.size)
     if len(row_shape) > 3:
         raise ConfigError(f"image: {_describe_input(spec)}, which has too many axes for images")
-    channels_last = (
-        len(row_shape) == 3 and row_shape[0] not in (1, 3) and row_shape[2] in (1, 3)
-        if keys.channels_last is None
-        else keys.channels_last
-    )
+    channels_last = keys.channels_last
+    if channels_last is None:
+        channels_last = len(row_shape) == 3 and row_shape[0] not in (1, 3) and row_shape[2] in (1, 3)
+    # Find what the input's shape says of the channels and of (height, width). -1 means that it does not say.
     if len(row_shape) == 1:
-        depth, sides = row_shape[0] / prod(size) if size and row_shape[0] > 0 else -1, (-1, -1)
+        input_channels = row_shape[0] / prod(size) if size and row_shape[0] > 0 else -1
+        sides = (-1, -1)
     elif len(row_shape) == 2:
-        depth, sides = 1, (row_shape[0], row_shape[1])
+        input_channels = 1
+        sides = (row_shape[0], row_shape[1])
+    elif channels_last:
+        input_channels = row_shape[2]
+        sides = (row_shape[0], row_shape[1])
     else:
-        depth, sides = (
-            (row_shape[2], (row_shape[0], row_shape[1]))
-            if channels_last
-            else (row_shape[0], (row_shape[1], row_shape[2]))
-        )
+        input_channels = row_shape[0]
+        sides = (row_shape[1], row_shape[2])
     if size is None and min(sides) < 1:
         raise ConfigError(
             f"image.size is missing: {_describe_input(spec)}, which does not tell it; give [HEIGHT, WIDTH]"
@@ -176,39 +180,44 @@ def _image_axes(keys: ImageKeys, spec: TensorSpec) -> tuple[Literal[1, 3], tuple
             f"image.size: {list(size)} is not the height and width of the model's input: "
             f"{_describe_input(spec)}; leave the key out"
         )
-    if depth not in (-1, 1, 3):
+    if input_channels not in (-1, 1, 3):
         raise ConfigError(
             f"{'image.size' if len(row_shape) == 1 else 'image'}: "
             f"{_describe_input(spec)}, which is no such image with 1 or 3 channels"
         )
-    if keys.channels is not None and depth not in (-1, keys.channels):
+    if keys.channels is not None and input_channels not in (-1, keys.channels):
         raise ConfigError(
             f"image.channels: {_describe_input(spec)}, which does not have {keys.channels}; leave the key out"
         )
-    return keys.channels or (1 if depth == 1 else 3), size or sides, channels_last
+    channels: Literal[1, 3] = keys.channels or (1 if input_channels == 1 else 3)
+    return channels, size or sides, channels_last
 
 
 def _image_scale(
     keys: ImageKeys, spec: TensorSpec, channels: int
 ) -> tuple[tuple[float, float], tuple[float, ...], tuple[float, ...]]:
     """Return the pixel range, and the mean and std of each channel."""
-    low, high = scale = keys.scale or PIXEL_RANGE
+    scale = keys.scale or PIXEL_RANGE
+    low, high = scale
     if low >= high:
         raise ConfigError(
             f"image.scale: expected the value of black and then a larger one of white, got [{low:g}, {high:g}]"
         )
-    mean, std = _per_channel("mean", keys.mean, channels), _per_channel("std", keys.std, channels)
+    mean = _per_channel("mean", keys.mean, channels)
+    std = _per_channel("std", keys.std, channels)
     if spec.datatype in _INTEGER_PIXEL_TYPES and (scale != PIXEL_RANGE or mean or std):
         raise ConfigError(
             f"image.scale: {_describe_input(spec)}, so it takes pixels from 0 to 255; leave out scale, mean and std"
         )
     span = high - low
-    if any(not low <= each <= high for each in mean) or (mean and std and span > 100 and max(*mean, *std) < 1):
+    # A common mistake is to give statistics for pixels from 0 to 1 together with a scale from 0 to 255.
+    meant_for_unit_range = mean and std and span > 100 and max(*mean, *std) < 1
+    if any(not low <= channel_mean <= high for channel_mean in mean) or meant_for_unit_range:
         raise ConfigError(
             f"image.mean: {list(mean)} is not that of pixels from {low:g} to {high:g}; "
             "`scale` is the range before mean and std"
         )
-    if any(each > 2 * span for each in std):
+    if any(channel_std > 2 * span for channel_std in std):
         raise ConfigError(
             f"image.std: {list(std)} is not that of pixels from {low:g} to {high:g}; "
             "`scale` is the range before mean and std"
@@ -219,10 +228,8 @@ def _image_scale(
 def _per_channel(key: str, value: float | tuple[float, ...], channels: int) -> tuple[float, ...]:
     values = value if isinstance(value, tuple) else (value,)
     if len(values) not in (0, 1, channels):
-        raise ConfigError(
-            f"image.{key}: "
-            f"expected one number{f', or {channels}' if channels > 1 else ' for a grey image'}, got {len(values)}"
-        )
+        qualifier = f", or {channels}" if channels > 1 else " for a grey image"
+        raise ConfigError(f"image.{key}: expected one number{qualifier}, got {len(values)}")
     return values * channels if len(values) == 1 else values
 
 
@@ -233,7 +240,8 @@ def _as_pair(value: int | tuple[int, ...] | None) -> tuple[int, int] | None:
 
 
 def _declare_sound(raw_keys: Any, spec: TensorSpec) -> tuple[SoundInput, tuple[int, ...]]:
-    keys, row_shape = _parse_keys("sound", raw_keys, SoundKeys), spec.shape[1:]
+    keys = _parse_keys("sound", raw_keys, SoundKeys)
+    row_shape = spec.shape[1:]
     if spec.datatype != "INT16" and not spec.datatype.startswith("FP"):
         raise ConfigError(f"sound: {_describe_input(spec)}, and samples need floats or INT16")
     long_axes = [length for length in row_shape if length != 1]
@@ -249,10 +257,11 @@ def _declare_sound(raw_keys: Any, spec: TensorSpec) -> tuple[SoundInput, tuple[i
     if keys.length is not None and long_axes[0] not in (-1, keys.length):
         raise ConfigError(f"sound.length: {_describe_input(spec)}, not {keys.length} samples; leave the key out")
     scale = keys.scale or (INT16_RANGE if spec.datatype == "INT16" else (-1, 1))
-    if scale != INT16_RANGE and (scale != (-1, 1) or spec.datatype == "INT16"):
+    is_unit_range_of_floats = scale == (-1, 1) and spec.datatype != "INT16"
+    if scale != INT16_RANGE and not is_unit_range_of_floats:
         raise ConfigError("sound.scale: expected [-32768, 32767], or for an input of floats also [-1, 1]")
     length = keys.length or long_axes[0]
-    return SoundInput(keys.rate, length, scale), tuple(1 if each == 1 else length for each in row_shape)
+    return SoundInput(keys.rate, length, scale), tuple(1 if size == 1 else length for size in row_shape)
 
 
 def _describe_input(spec: TensorSpec) -> str:

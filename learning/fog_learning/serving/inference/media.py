@@ -35,13 +35,17 @@ def media_rows(
 ) -> NDArray[Any]:
     """Decode the files or texts of a validated tensor into one row each.
 
-    `is_cancelled` is called before each file. Raises DataError, whose message quotes nothing of the input.
+    `is_cancelled` is called before each file, and by default returns False.
+    Raises DataError, whose message quotes nothing of the input.
     """
-    count, spec, noun = tensor.shape[0], signature.inputs[0], signature.media_noun
+    count = tensor.shape[0]
+    spec = signature.inputs[0]
+    noun = signature.media_noun
     if tokenizer is not None:
         texts = unpack_texts(tensor.data, count)
-        if first_empty := next((index for index, text in enumerate(texts, 1) if not text.strip()), 0):
-            raise DataError(f"text {first_empty} is empty")
+        for number, text in enumerate(texts, 1):
+            if not text.strip():
+                raise DataError(f"text {number} is empty")
         return tokenizer(texts).astype(DTYPES[spec.datatype])
     if not signature.takes_files:
         raise DataError("this node has no tokenizer for the model")
@@ -52,7 +56,8 @@ def media_rows(
         try:
             rows[index] = _decode_file(content, signature, IMAGE_FORMATS, MAX_PIXELS)
         except (BadImage, BadSound) as error:
-            raise DataError(f"{f'{noun} {index + 1}' if count > 1 else f'the {noun}'} {error}") from None
+            subject = f"{noun} {index + 1}" if count > 1 else f"the {noun}"
+            raise DataError(f"{subject} {error}") from None
     return rows
 
 
@@ -68,10 +73,8 @@ def file_rows(sources: list[Path | bytes], signature: Signature, index_offset: i
         try:
             rows[index] = _decode_file(source, signature)
         except (BadImage, BadSound) as error:
-            raise DataError(
-                f"{f'{signature.media_noun} {index_offset + index + 1}' if isinstance(source, bytes) else source} "
-                f"{error}"
-            ) from None
+            subject = f"{signature.media_noun} {index_offset + index + 1}" if isinstance(source, bytes) else source
+            raise DataError(f"{subject} {error}") from None
     return rows
 
 
@@ -90,22 +93,25 @@ def _decode_file(source: Path | bytes, signature: Signature, *image_limits: Any)
     spec = signature.inputs[0]
     if sound := signature.sound:
         # Samples are decoded to the range -1 to 1, and the model's `scale` starts at -1 or at -32768.
-        values = decode_sound(source if isinstance(source, bytes) else read_sound_file(source), sound) * -sound.scale[0]
-        values = values.round().clip(*sound.scale) if spec.datatype == "INT16" else values
+        amplitude = -sound.scale[0]
+        values = decode_sound(source if isinstance(source, bytes) else read_sound_file(source), sound) * amplitude
+        if spec.datatype == "INT16":
+            values = values.round().clip(*sound.scale)
     else:
         image = signature.any_image
         assert image is not None
         values = decode_image(source, image, *image_limits)
-        values = scaled_pixels(values, image) if isinstance(image, DeclaredImage) else values
+        if isinstance(image, DeclaredImage):
+            values = scaled_pixels(values, image)
     return values.reshape(spec.shape[1:])
 
 
 def scaled_pixels(pixels: NDArray[Any], image: DeclaredImage) -> NDArray[Any]:
     """Convert RGB or grey bytes of `image.shape` to the model's scale and axis order, in float32 like torchvision."""
     low, high = image.scale
-    values: NDArray[Any] = (pixels[::-1] if image.bgr else pixels).astype(np.float32) / np.float32(
-        255 / (high - low)
-    ) + np.float32(low)
+    if image.bgr:
+        pixels = pixels[::-1]
+    values: NDArray[Any] = pixels.astype(np.float32) / np.float32(255 / (high - low)) + np.float32(low)
     values = (values - _by_channel(image.mean, 0)) / _by_channel(image.std, 1)
     return values.transpose(1, 2, 0) if image.channels_last else values
 
@@ -113,12 +119,12 @@ def scaled_pixels(pixels: NDArray[Any], image: DeclaredImage) -> NDArray[Any]:
 def unscaled_pixels(row: NDArray[Any], image: DeclaredImage) -> NDArray[Any]:
     """The reverse of `scaled_pixels`, in floats that are neither rounded nor clipped."""
     low, high = image.scale
-    values = (
-        row.reshape(*image.size, image.channels).transpose(2, 0, 1) if image.channels_last else row.reshape(image.shape)
-    )
-    pixels: NDArray[Any] = (values * _by_channel(image.std, 1) + _by_channel(image.mean, 0) - low) * (
-        255 / (high - low)
-    )
+    if image.channels_last:
+        values = row.reshape(*image.size, image.channels).transpose(2, 0, 1)
+    else:
+        values = row.reshape(image.shape)
+    denormalised = values * _by_channel(image.std, 1) + _by_channel(image.mean, 0)
+    pixels: NDArray[Any] = (denormalised - low) * (255 / (high - low))
     return pixels[::-1] if image.bgr else pixels
 
 

@@ -49,14 +49,15 @@ def unpack_texts(data: bytes, count: int) -> list[str]:
 
 def unpack_bytes(data: bytes, count: int) -> list[bytes]:
     """Split the data into exactly `count` length-prefixed byte strings, or raise ValueError."""
-    texts: list[bytes] = []
+    values: list[bytes] = []
     end = 0
-    while len(texts) < count and (start := end + LENGTH_BYTES) <= len(data):
+    while len(values) < count and end + LENGTH_BYTES <= len(data):
+        start = end + LENGTH_BYTES
         end = start + int.from_bytes(data[end:start], "little")
-        texts.append(data[start:end])
-    if (len(texts), end) != (count, len(data)):
+        values.append(data[start:end])
+    if len(values) != count or end != len(data):
         raise ValueError(f"does not hold {count} strings, each behind its length in {LENGTH_BYTES} bytes")
-    return texts
+    return values
 
 
 MAX_TENSOR_BYTES: Final = 32 << 20

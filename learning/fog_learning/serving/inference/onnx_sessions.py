@@ -46,7 +46,9 @@ def session_options(threads: int, memory_bytes: int = 0) -> Any:
     """
     onnxruntime.set_default_logger_severity(LOG_LEVEL_FATAL)
     options = onnxruntime.SessionOptions()
-    options.intra_op_num_threads, options.inter_op_num_threads, options.log_severity_level = threads, 1, LOG_LEVEL_FATAL
+    options.intra_op_num_threads = threads
+    options.inter_op_num_threads = 1
+    options.log_severity_level = LOG_LEVEL_FATAL
     # Without spinning, a node that waits for requests uses no CPU.
     options.add_session_config_entry("session.intra_op.allow_spinning", "0")
     options.add_session_config_entry("session.load_model_format", "ONNX")
@@ -57,9 +59,9 @@ def session_options(threads: int, memory_bytes: int = 0) -> Any:
         )
         # The arena is one region, so that runs of changing sizes do not fragment it. Its pages count only once they
         # are used. Earlier sessions keep their arenas.
-        onnxruntime.create_and_register_allocator(
-            cpu, onnxruntime.OrtArenaCfg(memory_bytes, 0, min(memory_bytes, 1 << 30), 1 << 20)
-        )
+        first_region_bytes = min(memory_bytes, 1 << 30)
+        arena = onnxruntime.OrtArenaCfg(memory_bytes, 0, first_region_bytes, 1 << 20)
+        onnxruntime.create_and_register_allocator(cpu, arena)
         options.add_session_config_entry("session.use_env_allocators", "1")
         options.enable_mem_pattern = False  # it would cache an allocation plan for every input size
     return options
@@ -87,7 +89,8 @@ class CpuGraph:
     """
 
     def __init__(self, session: Any, modelled_s: float | None = None) -> None:
-        self._session, self._modelled_s = session, modelled_s
+        self._session = session
+        self._modelled_s = modelled_s
 
     def metadata(self, key: str) -> str:
         """Return an entry of the file's metadata, or an empty string if it is missing."""
@@ -104,7 +107,8 @@ class CpuGraph:
             if "Available memory of" in str(error):
                 raise BadRun("it needs more memory than method.run_mb allows; send smaller inputs") from None
             if operator := _FAILED_OPERATOR.search(str(error)):
-                where = f"{operator[1]} {printable(operator[2], 100)}".rstrip()
+                operator_type, operator_name = operator.groups()
+                where = f"{operator_type} {printable(operator_name, 100)}".rstrip()
                 raise BadRun(
                     f"its operator {where} cannot take these inputs; check their sizes and the range of indices"
                 ) from error

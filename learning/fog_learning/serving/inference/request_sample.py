@@ -53,20 +53,22 @@ class RequestSample(Struct):
         if id and len(self.ids) < MAX_IDS:
             self.ids[device, id] = self.serial
         if priority > self.evicted_priority:
-            self.size_bytes += (size := tensor_bytes(inputs) + tensor_bytes(outputs))
+            size = tensor_bytes(inputs) + tensor_bytes(outputs)
+            self.size_bytes += size
             heapq.heappush(
                 self.heap, (priority, self.serial, size, AnsweredRequest(version, device, id, inputs, outputs))
             )
+            # While the sample has too many bytes, evict down to a single request.
             while len(self.heap) > (1 if self.size_bytes > MAX_SAMPLE_BYTES else self.max_requests):
                 self.evicted_priority, _, size, _ = heapq.heappop(self.heap)
                 self.size_bytes -= size
 
     def requests(self, version: int) -> list[AnsweredRequest]:
         """Return a version's sampled requests, oldest first. An id that a newer request has reused is cleared."""
-        of_version = sorted((serial, each) for _, serial, _, each in self.heap if each.version == version)
+        of_version = sorted((serial, request) for _, serial, _, request in self.heap if request.version == version)
         return [
-            each if self.ids.get((each.device, each.id)) == serial else replace(each, id="")
-            for serial, each in of_version
+            request if self.ids.get((request.device, request.id)) == serial else replace(request, id="")
+            for serial, request in of_version
         ]
 
 
@@ -76,7 +78,7 @@ def _hash_priority(serial: int) -> int:
     The priorities have no pattern, so sensors that always send in the same order are all sampled.
     """
     value = serial * 0x9E3779B97F4A7C15 % (1 << 64)
-    return (value ^ value >> 30) * 0xBF58476D1CE4E5B9 % (1 << 64)
+    return (value ^ (value >> 30)) * 0xBF58476D1CE4E5B9 % (1 << 64)
 
 
 # Renamed classes can still be imported under their old names.

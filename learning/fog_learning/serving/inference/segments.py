@@ -85,44 +85,37 @@ class BlockGraphs:
         `open_graph` opens an Export that describes one block or side head. `open_fused` opens several block files as
         one graph, or returns None if it cannot.
         """
-        export, thresholds = release.export, {each.block: each.threshold for each in release.exits}
-        self.scores_spec, self.output_spec = export.signature.outputs[0], tensor_before(export, blocks.stop)
-        self._reaches_output, self._is_classifier = blocks.stop == len(export.borders), bool(export.signature.classes)
+        export = release.export
+        thresholds = {early_exit.block: early_exit.threshold for early_exit in release.exits}
+        self.scores_spec = export.signature.outputs[0]
+        self.output_spec = tensor_before(export, blocks.stop)
+        self._reaches_output = blocks.stop == len(export.borders)
+        self._is_classifier = bool(export.signature.classes)
 
         def open_file(file: StoredFile, flops: float, input_spec: TensorSpec, output_spec: TensorSpec) -> Runnable:
             return open_graph(Export(export.precision, file, Signature((input_spec,), (output_spec,)), flops=flops))
 
         self._blocks: list[_Block] = []
-        names, input_spec = list(export.borders)[blocks.start : blocks.stop], tensor_before(export, blocks.start)
+        names = list(export.borders)[blocks.start : blocks.stop]
+        input_spec = tensor_before(export, blocks.start)
         files = [export.blocks[name] for name in names]
         self._has_no_exits = thresholds.keys().isdisjoint(names)
         max_fused_bytes = MAX_FUSED_MODEL_BYTES if len(blocks) == len(export.borders) else MAX_FUSED_BYTES
         if len(files) > 1 and self._has_no_exits and sum(file.size_bytes for file in files) <= max_fused_bytes:
             flops = sum(export.borders[name].flops for name in names)
-            if (
-                fused := open_fused(
-                    Export(export.precision, files[0], Signature((input_spec,), (self.output_spec,)), flops=flops),
-                    files,
-                )
-            ) is not None:
-                self._blocks.append(_Block(fused, input_spec, self.output_spec, None, 1))
+            signature = Signature((input_spec,), (self.output_spec,))
+            fused = open_fused(Export(export.precision, files[0], signature, flops=flops), files)
+            if fused is not None:
+                self._blocks.append(_Block(fused, input_spec, self.output_spec, exit_head=None, threshold=1))
                 return
         for index, (name, cut_point) in list(enumerate(export.borders.items()))[blocks.start : blocks.stop]:
-            input_spec, side_head = tensor_before(export, index), export.exits[name] if name in thresholds else None
-            exit_head = (
-                None
-                if side_head is None
-                else open_file(side_head.file, side_head.flops, cut_point.tensor, self.scores_spec)
-            )
-            self._blocks.append(
-                _Block(
-                    open_file(export.blocks[name], cut_point.flops, input_spec, cut_point.tensor),
-                    input_spec,
-                    cut_point.tensor,
-                    exit_head,
-                    thresholds.get(name, 1),
-                )
-            )
+            input_spec = tensor_before(export, index)
+            exit_head = None
+            if name in thresholds:
+                side_head = export.exits[name]
+                exit_head = open_file(side_head.file, side_head.flops, cut_point.tensor, self.scores_spec)
+            graph = open_file(export.blocks[name], cut_point.flops, input_spec, cut_point.tensor)
+            self._blocks.append(_Block(graph, input_spec, cut_point.tensor, exit_head, thresholds.get(name, 1)))
 
     def options(self) -> Terminable:
         return self._blocks[0].graph.options() if self._blocks else _NoOptions()
@@ -139,9 +132,11 @@ class BlockGraphs:
 
     def seconds(self, outputs: list[str], feed: Feed) -> float:
         """Return the CPU seconds of all blocks, as if no row exited early."""
-        (rows, extra_inputs), total_s = self._split_feed(feed), 0.0
+        rows, extra_inputs = self._split_feed(feed)
+        total_s = 0.0
         for block in self._blocks:
-            feed, extra_inputs = {block.input_spec.name: rows, **extra_inputs}, {}
+            feed = {block.input_spec.name: rows, **extra_inputs}
+            extra_inputs = {}
             total_s += block.graph.seconds([], feed)
             rows = block.graph.run([], feed)[0]
         return total_s
@@ -155,31 +150,29 @@ class BlockGraphs:
         if self._has_no_exits:
             return self._advance_without_exits(rows, extra_inputs, options)
         statuses = np.zeros(len(rows), np.uint8)
-        scores, row_indices = self.zero_scores(len(rows)), np.arange(len(rows))
+        scores = self.zero_scores(len(rows))
+        row_indices = np.arange(len(rows))
         for block in self._blocks:
-            rows, extra_inputs = (
-                _check_output(
-                    block.graph.run([], {block.input_spec.name: rows, **extra_inputs}, options)[0],
-                    block.output_spec,
-                    len(rows),
-                ),
-                {},
-            )
+            count = len(rows)
+            rows = block.graph.run([], {block.input_spec.name: rows, **extra_inputs}, options)[0]
+            _check_output(rows, block.output_spec, count)
+            extra_inputs = {}
             if block.exit_head is not None:
-                head_scores = _check_output(
-                    block.exit_head.run([], {block.output_spec.name: rows}, options)[0], self.scores_spec, len(rows)
-                )
-                if (is_confident := confidence(head_scores) >= block.threshold).any():
-                    statuses[row_indices[is_confident]], scores[row_indices[is_confident]] = (
-                        ROW_EXITED_EARLY,
-                        head_scores[is_confident],
-                    )
-                    rows, row_indices = rows[~is_confident], row_indices[~is_confident]
+                head_scores = block.exit_head.run([], {block.output_spec.name: rows}, options)[0]
+                _check_output(head_scores, self.scores_spec, count)
+                is_confident = confidence(head_scores) >= block.threshold
+                if is_confident.any():
+                    exiting_indices = row_indices[is_confident]
+                    statuses[exiting_indices] = ROW_EXITED_EARLY
+                    scores[exiting_indices] = head_scores[is_confident]
+                    rows = rows[~is_confident]
+                    row_indices = row_indices[~is_confident]
                     if not len(rows):
                         return SegmentOutput(statuses, scores, self.empty_rows())
         if not self._reaches_output:
             return SegmentOutput(statuses, scores[statuses != ROW_PENDING], rows)
-        statuses[row_indices], scores[row_indices] = ROW_COMPLETED, rows
+        statuses[row_indices] = ROW_COMPLETED
+        scores[row_indices] = rows
         if self._is_classifier and np.count_nonzero(np.isnan(rows)):
             statuses[np.isnan(scores).reshape(len(statuses), -1).any(axis=1)] = ROW_FAILED
         return SegmentOutput(statuses, scores, self.empty_rows())
@@ -188,14 +181,9 @@ class BlockGraphs:
         """Do the work of `advance` for a segment without side heads."""
         count = len(rows)
         for block in self._blocks:
-            rows, extra_inputs = (
-                _check_output(
-                    block.graph.run([], {block.input_spec.name: rows, **extra_inputs}, options)[0],
-                    block.output_spec,
-                    count,
-                ),
-                {},
-            )
+            rows = block.graph.run([], {block.input_spec.name: rows, **extra_inputs}, options)[0]
+            _check_output(rows, block.output_spec, count)
+            extra_inputs = {}
         if not self._reaches_output:
             return SegmentOutput(np.zeros(count, np.uint8), self.zero_scores(0), rows)
         statuses = np.frombuffer(bytes([ROW_COMPLETED]) * count, np.uint8)
@@ -228,7 +216,9 @@ class SegmentSession(ModelSession):
     """
 
     def __init__(self, graphs: BlockGraphs, release: Release, blocks: range, max_batch: int) -> None:
-        export, self.graphs, self.blocks = release.export, graphs, blocks
+        export = release.export
+        self.graphs = graphs
+        self.blocks = blocks
         self.input_spec = tensor_before(export, blocks.start)
         # Only the first block takes the node's normalisation parameters (`own_scale`).
         signature = replace(
@@ -239,18 +229,16 @@ class SegmentSession(ModelSession):
     def advance(self, rows: Rows, options: Terminable | None = None) -> SegmentOutput:
         """Run rows through the segment, at most `max_batch` at a time. Raises the same errors as `run`."""
         max_rows = self._max_batch
-        return concatenate_outputs(
-            [
-                self.graphs.advance(rows[first : first + max_rows], self._scale_inputs, options)
-                for first in range(0, len(rows), max_rows)
-            ]
-        )
+        outputs = [
+            self.graphs.advance(rows[first : first + max_rows], self._scale_inputs, options)
+            for first in range(0, len(rows), max_rows)
+        ]
+        return concatenate_outputs(outputs)
 
     def example_rows(self, count: int) -> Rows:
         shape = (count, *self.input_spec.shape[1:])
-        return (
-            np.linspace(1.0, 0.1, prod(shape), dtype=np.float32).astype(DTYPES[self.input_spec.datatype]).reshape(shape)
-        )
+        values = np.linspace(1.0, 0.1, prod(shape), dtype=np.float32)
+        return values.astype(DTYPES[self.input_spec.datatype]).reshape(shape)
 
     def _self_test(self) -> None:
         output = self.advance(self.example_rows(2))
@@ -259,17 +247,16 @@ class SegmentSession(ModelSession):
 
 
 def concatenate_outputs(parts: Sequence[SegmentOutput]) -> SegmentOutput:
-    return (
-        parts[0] if len(parts) == 1 else SegmentOutput(*(np.concatenate(arrays) for arrays in zip(*parts, strict=True)))
-    )
+    if len(parts) == 1:
+        return parts[0]
+    return SegmentOutput(*(np.concatenate(arrays) for arrays in zip(*parts, strict=True)))
 
 
-def _check_output(array: Rows, spec: TensorSpec, count: int) -> Rows:
+def _check_output(array: Rows, spec: TensorSpec, count: int) -> None:
     if array.dtype != DTYPES[spec.datatype] or array.shape != (count, *spec.shape[1:]):
         raise BadRun(
             f"{spec.name!r} is {array.dtype} {list(array.shape)}, the export says {spec.datatype} {list(spec.shape)}"
         )
-    return array
 
 
 # -- on the wire ---------------------------------------------------------------------------
@@ -312,7 +299,7 @@ def unpack_rows(rows: PackedRows, tensor: TensorSpec, activations: str = "float3
     if rows.coding == "int8":
         return decode_min_max_rows(rows.data, rows.count).reshape(shape)
     if rows.coding == "coded":
-        return decode_rows(
-            np.frombuffer(rows.data, np.uint8).reshape(rows.count, -1), prod(shape[1:]), Scheme.parse(activations)
-        ).reshape(shape)
-    return np.ndarray(shape, "<f2" if rows.coding == "float16" else np.uint8, rows.data).astype(np.float32)
+        encoded = np.frombuffer(rows.data, np.uint8).reshape(rows.count, -1)
+        return decode_rows(encoded, prod(shape[1:]), Scheme.parse(activations)).reshape(shape)
+    wire_dtype = "<f2" if rows.coding == "float16" else np.uint8
+    return np.ndarray(shape, wire_dtype, rows.data).astype(np.float32)

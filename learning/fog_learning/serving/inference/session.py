@@ -80,7 +80,8 @@ class ModelSession:
     def __init__(self, graph: Runnable, release: Release, max_batch: int) -> None:
         """Run the self-test. Raises OpError or an error of the runtime if the version cannot run."""
         self.signature = signature = release.export.signature
-        self._graph, self._max_batch = graph, max_batch
+        self._graph = graph
+        self._max_batch = max_batch
         self._output_names = [spec.name for spec in signature.outputs]
         self._pads_outputs = bool(signature.length_outputs)
         self._current_batch = 0, graph.options()
@@ -95,11 +96,10 @@ class ModelSession:
         """Return the model's inputs for a validated request. Raises DataError for an unreadable file or text."""
         if not is_media(inputs, self.signature):
             return feed_of(inputs)
-        return {
-            self.signature.inputs[0].name: media_rows(
-                inputs[0], self.signature, self.tokenizer, lambda: bool(options and options.terminate)
-            )
-        }
+        rows = media_rows(
+            inputs[0], self.signature, self.tokenizer, is_cancelled=lambda: bool(options and options.terminate)
+        )
+        return {self.signature.inputs[0].name: rows}
 
     def set_max_batch(self, rows: int) -> None:
         """Set the maximum number of rows in one run."""
@@ -107,7 +107,8 @@ class ModelSession:
 
     def begin_batch(self, batch: int) -> Terminable:
         """Return the run options for the batch with this number, through which it can be interrupted."""
-        self._current_batch = _, options = batch, self._graph.options()
+        options = self._graph.options()
+        self._current_batch = batch, options
         if self._interrupted_batch == batch:
             options.terminate = True
         return options
@@ -121,9 +122,11 @@ class ModelSession:
 
     def run(self, feed: Feed, options: Terminable | None = None) -> list[NDArray[Any]]:
         """Return the signature's outputs. Raises BadRun, or an error of the runtime that may quote an input."""
-        parts, size = [], 0
+        outputs_by_chunk = []
+        output_bytes = 0
         for chunk in self._split_rows(feed):
-            parts.append(outputs := self._graph.run(self._output_names, chunk | self._scale_inputs, options))
+            outputs = self._graph.run(self._output_names, chunk | self._scale_inputs, options)
+            outputs_by_chunk.append(outputs)
             self.peak_rows = max(self.peak_rows, _row_count(chunk) if self.signature.batches else 1)
             for spec, output in zip(self.signature.outputs, outputs, strict=True):
                 shape = (_row_count(chunk), *spec.shape[1:]) if self.signature.batches else spec.shape
@@ -134,20 +137,18 @@ class ModelSession:
                         f"output {spec.name!r} is {output.dtype} {list(output.shape)}, "
                         f"the signature says {spec.datatype} {list(shape)}"
                     )
-                size += output.nbytes + (
-                    sum(len(text.encode()) for text in output.flat) if spec.datatype == "BYTES" else 0
-                )
+                output_bytes += output.nbytes
+                if spec.datatype == "BYTES":
+                    output_bytes += sum(len(text.encode()) for text in output.flat)
             if self.signature.classes and has_nan(outputs[0]):
                 raise BadRun("its outputs hold NaN, so that they name no class")
-            if size > MAX_TENSOR_BYTES:
+            if output_bytes > MAX_TENSOR_BYTES:
                 raise BadRun(f"the outputs have more than {MAX_TENSOR_BYTES >> 20} MB")
-        if len(parts) == 1:
-            return parts[0]
-        return (
-            _pad_and_stack(parts)
-            if self._pads_outputs
-            else [np.concatenate(chunks) for chunks in zip(*parts, strict=True)]
-        )
+        if len(outputs_by_chunk) == 1:
+            return outputs_by_chunk[0]
+        if self._pads_outputs:
+            return _pad_and_stack(outputs_by_chunk)
+        return [np.concatenate(chunks) for chunks in zip(*outputs_by_chunk, strict=True)]
 
     def seconds(self, feed: Feed) -> float:
         """Return the CPU seconds that the graph alone takes for this feed."""
@@ -170,20 +171,21 @@ class ModelSession:
 
         Other axes of variable length get `trial_length`, a length that the model is known to accept.
         """
-        feed, size = {}, 0
+        feed = {}
+        input_bytes = 0
         for spec in self.signature.inputs:
             shape = spec.concrete_shape(1, self.signature.trial_length)
-            if (size := size + prod(shape) * ITEM_BYTES[spec.datatype]) > MAX_TENSOR_BYTES:
+            input_bytes += prod(shape) * ITEM_BYTES[spec.datatype]
+            if input_bytes > MAX_TENSOR_BYTES:
                 raise OpError(f"its smallest request has more than {MAX_TENSOR_BYTES >> 20} MB")
             if self.signature.batches:
                 shape[:1] = [2]
             # Values from 1 to 0.1 are valid indices once cast to integers, and are safe in a logarithm or a division.
             values = np.linspace(1.0, 0.1, prod(shape), dtype=np.float32).reshape(shape)
-            feed[spec.name] = (
-                np.full(shape, SELF_TEST_STRING, object)
-                if spec.datatype == "BYTES"
-                else values.astype(DTYPES[spec.datatype])
-            )
+            if spec.datatype == "BYTES":
+                feed[spec.name] = np.full(shape, SELF_TEST_STRING, object)
+            else:
+                feed[spec.name] = values.astype(DTYPES[spec.datatype])
         if any(map(has_nan, self.run(feed))):
             raise OpError("its outputs hold NaN")
 
@@ -197,7 +199,8 @@ def _pad_and_stack(rows: list[list[NDArray[Any]]]) -> list[NDArray[Any]]:
     outputs = [np.full((len(rows), *part.shape[1:]), "" if part.dtype == object else 0, part.dtype) for part in longest]
     for output, parts in zip(outputs, by_output, strict=True):
         for index, part in enumerate(parts):
-            output[(slice(index, index + 1), *(slice(length) for length in part.shape[1:]))] = part
+            unpadded_region = (slice(index, index + 1), *(slice(length) for length in part.shape[1:]))
+            output[unpadded_region] = part
     return outputs
 
 

@@ -47,7 +47,12 @@ class PackedRows(Struct, frozen=True, array_like=True, gc=False):
         """Whether the data is the right size for `count` rows of this tensor, given the job's codec for activations."""
         decodable = self.coding == "plain" or tensor.datatype == "FP32"
         size_bytes = self.count * row_bytes(tensor, self.coding, activations)
-        return decodable and 0 < self.count * row_bytes(tensor) <= MAX_TENSOR_BYTES and 0 < len(self.data) == size_bytes
+        return (
+            decodable
+            and 0 < self.count * row_bytes(tensor) <= MAX_TENSOR_BYTES  # the size after decoding
+            and len(self.data) > 0
+            and len(self.data) == size_bytes
+        )
 
     def __repr__(self) -> str:
         """Describe the rows without their values, which no log may contain."""
@@ -79,28 +84,34 @@ class RowOutcomes(Struct, frozen=True, array_like=True, gc=False):
         """Return these outcomes with the pending rows filled in from `later`, which covers only those rows."""
         if self.pending_count == len(self.statuses):
             return later
-        statuses, scores, later_statuses, offsets = bytearray(), [], iter(later.statuses), [0, 0]
-        for previous_status in self.statuses:
-            statuses.append(status := previous_status or next(later_statuses))
+        statuses = bytearray()
+        scores = []
+        later_statuses = iter(later.statuses)
+        earlier_offset = later_offset = 0
+        for status in self.statuses:
             if status != ROW_PENDING:
-                is_from_later = previous_status == ROW_PENDING
-                scores.append(
-                    (self, later)[is_from_later].scores[offsets[is_from_later] : offsets[is_from_later] + score_bytes]
-                )
-                offsets[is_from_later] += score_bytes
+                statuses.append(status)
+                scores.append(self.scores[earlier_offset : earlier_offset + score_bytes])
+                earlier_offset += score_bytes
+                continue
+            later_status = next(later_statuses)
+            statuses.append(later_status)
+            if later_status != ROW_PENDING:
+                scores.append(later.scores[later_offset : later_offset + score_bytes])
+                later_offset += score_bytes
         return RowOutcomes(bytes(statuses), b"".join(scores))
 
     def split(self, row_counts: Iterable[int], score_bytes: int) -> list[RowOutcomes]:
         """Split the outcomes into consecutive parts with these numbers of rows."""
-        parts, row, offset = [], 0, 0
+        parts = []
+        row = offset = 0
         for count in row_counts:
-            statuses = self.statuses[row : (row := row + count)]
-            parts.append(
-                RowOutcomes(
-                    statuses,
-                    self.scores[offset : (offset := offset + (count - statuses.count(ROW_PENDING)) * score_bytes)],
-                )
-            )
+            statuses = self.statuses[row : row + count]
+            finished_count = count - statuses.count(ROW_PENDING)
+            end = offset + finished_count * score_bytes
+            parts.append(RowOutcomes(statuses, self.scores[offset:end]))
+            row += count
+            offset = end
         return parts
 
     def __repr__(self) -> str:

@@ -145,7 +145,9 @@ def _parse_names(value: str | tuple[str, ...], keyword: str) -> tuple[str, ...]:
 
 def tensor_before(export: Export, block: int) -> TensorSpec:
     """Return the input of the block with this index. One past the last block, that is the model's output."""
-    return list(export.borders.values())[block - 1].tensor if block else export.signature.inputs[0]
+    if block == 0:
+        return export.signature.inputs[0]
+    return list(export.borders.values())[block - 1].tensor
 
 
 def coding_before(export: Export, block: int, activations: CutCodec, byte_inputs: bool) -> Coding:
@@ -154,7 +156,9 @@ def coding_before(export: Export, block: int, activations: CutCodec, byte_inputs
         return "plain"
     if block == 0:
         return "bytes" if byte_inputs else "plain"
-    return "plain" if activations == "float32" else activations if isinstance(activations, str) else "coded"
+    if activations == "float32":
+        return "plain"
+    return activations if isinstance(activations, str) else "coded"
 
 
 def row_bytes(tensor: TensorSpec, coding: Coding = "plain", activations: CutCodec = "float32") -> int:
@@ -164,11 +168,12 @@ def row_bytes(tensor: TensorSpec, coding: Coding = "plain", activations: CutCode
         return values * ITEM_BYTES[tensor.datatype]
     if coding == "coded":
         return 0 if isinstance(activations, str) or not values else coded_row_bytes(activations.scheme, values)
-    return values * BYTES_PER_VALUE.get(coding, 1) + 2 * SCALE_BYTES * (coding == "int8")
+    header_bytes = 2 * SCALE_BYTES if coding == "int8" else 0  # the row's minimum and step
+    return values * BYTES_PER_VALUE.get(coding, 1) + header_bytes
 
 
 def block_flops(export: Export) -> list[float]:
-    """Return each block's FLOPs per row. Where they are unknown, guess two per weight."""
+    """Return each block's FLOPs per row. Where they are unknown, guess two for each weight of four bytes."""
     return [cut_point.flops or export.blocks[name].size_bytes / 2 for name, cut_point in export.borders.items()]
 
 
@@ -176,9 +181,8 @@ def blocks_memory_bytes(export: Export, blocks: Iterable[int]) -> int:
     """Estimate the memory that these blocks need in a worker."""
     files = list(export.blocks.values())
     sizes = [files[index].size_bytes for index in blocks]
-    return (
-        SESSION_MEMORY_FACTOR * sum(sizes)
-        + max(0, export.memory_bytes - SESSION_MEMORY_FACTOR * export.whole.size_bytes)
-        if sizes
-        else 0
-    )
+    if not sizes:
+        return 0
+    # What the full model needs beyond its weights is counted in full, however few of its blocks are loaded.
+    working_bytes = max(0, export.memory_bytes - SESSION_MEMORY_FACTOR * export.whole.size_bytes)
+    return SESSION_MEMORY_FACTOR * sum(sizes) + working_bytes
