@@ -27,18 +27,20 @@ def collect_all_problems(document: Document, first_error: ConfigError, check: Ch
     """
     problems: list[_Problem] = []
     seen_messages: set[str] = set()
-    reduced_document, error = document, first_error
-    while len(seen_messages) < MAX_PROBLEMS and (
-        new_errors := [candidate for candidate in (error, *error.others) if str(candidate) not in seen_messages]
-    ):
+    reduced_document = document
+    error = first_error
+    while len(seen_messages) < MAX_PROBLEMS:
+        new_errors = [candidate for candidate in (error, *error.others) if str(candidate) not in seen_messages]
+        if not new_errors:
+            break
         earlier_problems = list(problems)
         for problem in (_Problem(candidate, document) for candidate in new_errors):
             seen_messages.add(problem.text)
-            if not any(map(problem.duplicates, problems)) and not any(map(problem.may_follow_from, earlier_problems)):
-                problems.append(problem)
-                reduced_document = (
-                    reduced_document.without_key(problem.key) if problem.is_removable else reduced_document
-                )
+            if any(map(problem.duplicates, problems)) or any(map(problem.may_follow_from, earlier_problems)):
+                continue
+            problems.append(problem)
+            if problem.is_removable:
+                reduced_document = reduced_document.without_key(problem.key)
         try:
             check(reduced_document, seen_messages)
             break
@@ -48,9 +50,8 @@ def collect_all_problems(document: Document, first_error: ConfigError, check: Ch
             break
     if len(problems) == 1:
         return first_error
-    lines = [
-        problem.text for problem in sorted(problems[:MAX_PROBLEMS], key=lambda problem: document.line(problem.key) or 0)
-    ]
+    in_file_order = sorted(problems[:MAX_PROBLEMS], key=lambda problem: document.line(problem.key) or 0)
+    lines = [problem.text for problem in in_file_order]
     combined = ConfigError("\n".join(lines))
     combined.details = {"problems": lines}
     return combined
@@ -60,7 +61,8 @@ class _Problem:
     """An error, and what its text tells of the key at fault."""
 
     def __init__(self, error: ConfigError, document: Document) -> None:
-        self.text, self.key = str(error), error.key
+        self.text = str(error)
+        self.key = error.key
         self.reason = self.text.partition(f"{format_key_path(error.key)}: ")[2] or self.text
         if missing_key_match := re.search(r"key '([\w-]+)' is missing", self.text):
             section = () if error.key == ("key",) else error.key  # a top-level "key 'x' is missing" has this path

@@ -71,20 +71,21 @@ def with_flower_strategy(job: JobFile, strategy: FlowerStrategy) -> JobFile | No
     if strategy.name == "FedAvg" or explicit_aggregation_keys(job):
         return None
     # Only a robust strategy, which compares individual updates, has a closest built-in aggregation rule.
-    spec, rule = job_spec(job), CLOSEST_RULE.get(strategy.name)
+    spec = job_spec(job)
+    robust_rule = CLOSEST_RULE.get(strategy.name)
     if job.method["name"] == "gossip":
         raise ConfigError("gossip has no server; set `method: {name: fedavg}`")
-    if rule and job.privacy.per_node_dp:
+    if robust_rule and job.privacy.per_node_dp:
         raise ConfigError("the noise of privacy.dp is sized for the mean of the updates")
-    if rule and job.privacy.secure and job.method["name"] == "fedavg":
+    if robust_rule and job.privacy.secure and job.method["name"] == "fedavg":
         raise ConfigError("it compares single updates, which privacy.secure_aggregation hides")
-    if rule and (job.method["name"] != "fedavg" or job.rounds is not None):
+    if robust_rule and (job.method["name"] != "fedavg" or job.rounds is not None):
         remedy = "set `method: {name: fedavg}`" if job.rounds is None else "remove the section `rounds`"
         raise ConfigError(
             f"it compares the updates of all nodes in one round; {remedy}, or set `aggregation: "
-            f"{rule}`, which comes closest"
+            f"{robust_rule}`, which comes closest"
         )
-    if rule and isinstance(spec["aggregation"], dict):
+    if robust_rule and isinstance(spec["aggregation"], dict):
         # The rule `each` keeps every update for the strategy, instead of only their mean.
         keys["aggregation"] = spec["aggregation"] | {"rule": "each"}
     return job_from(spec | keys)
@@ -97,24 +98,16 @@ def read_server_app_info(job: JobFile, raw_info: object, nodes: int) -> ServerAp
         ConfigError: The job would lose the app's privacy, or could never change the model.
     """
     server = msgspec.convert(raw_info, ServerAppInfo)
-    if lost_components := [
-        component
-        for component in server.privacy_components
-        if component.used and not _job_replaces_component(job, component)
-    ]:
-        raise ConfigError(
-            _lost_privacy_message(
-                lost_components, {component.key for component in server.privacy_components if component.used}
-            )
-        )
-    if (
-        (strategy := server.built_in_strategy) is not None
-        and strategy.name.endswith("Bulyan")
-        and not explicit_aggregation_keys(job)
-    ):
+    used_components = [component for component in server.privacy_components if component.used]
+    lost_components = [component for component in used_components if not _job_replaces_component(job, component)]
+    if lost_components:
+        raise ConfigError(_lost_privacy_message(lost_components, {component.key for component in used_components}))
+    strategy = server.built_in_strategy
+    if strategy is not None and strategy.name.endswith("Bulyan") and not explicit_aggregation_keys(job):
         # Bulyan needs 4f + 3 updates to tolerate f malicious ones.
         min_nodes = 4 * int(strategy.arguments["num_malicious_nodes"]) + 3
-        if (count := nodes if job.participation is None else job.participation.sample_size(nodes)) < min_nodes:
+        count = nodes if job.participation is None else job.participation.sample_size(nodes)
+        if count < min_nodes:
             raise ConfigError(
                 f"the ServerApp's Bulyan needs {min_nodes} nodes in a round, and the job has {count}; "
                 "use more, or `aggregation: median`"
@@ -148,29 +141,27 @@ def server_warnings(job: JobFile, server: ServerAppInfo, has_started: bool) -> I
     """Yield warnings about the parts of the app that do not run. If the job `has_started`, its keys are fixed."""
     if text := _strategy_warning(job, server, has_started):
         yield text
-    if dp_component := next(
-        (component for component in server.privacy_components if component.used and component.key == "dp"), None
-    ):
+    dp_components = (component for component in server.privacy_components if component.used and component.key == "dp")
+    if dp_component := next(dp_components, None):
         yield (
             f"privacy.dp takes the place of the Flower app's {dp_component.name}, "
             "whose clipping norm and noise multiplier are ignored"
         )
-    if unused_names := [
+    unused_names = [
         component.name
         for component in server.privacy_components
         if not component.used and not _job_replaces_component(job, component)
-    ]:
+    ]
+    if unused_names:
         yield (
             f"the ServerApp's code names {' and '.join(unused_names[:3])}, which does not run here; "
             "for that protection, give the job the section `privacy`"
         )
     ignored = list(server.ignored_settings)
     if server.sample_fraction < 1 and job.participation is None and job.rounds is None:
-        remedy = (
-            ""
-            if job.method["name"] == "gossip"
-            else f" (set `participation: {{fraction: {server.sample_fraction:.3g}}}`)"
-        )
+        remedy = ""
+        if job.method["name"] != "gossip":
+            remedy = f" (set `participation: {{fraction: {server.sample_fraction:.3g}}}`)"
         ignored.insert(0, f"the sampling by fraction_train or fraction_fit{remedy}")
     # Flower's quickstart has an evaluate_fn, which the job's evaluation replaces, so that alone is worth no warning.
     if server.evaluates and (ignored or job.evaluation.where == "none"):
@@ -180,7 +171,8 @@ def server_warnings(job: JobFile, server: ServerAppInfo, has_started: bool) -> I
 
 
 def _strategy_warning(job: JobFile, server: ServerAppInfo, has_started: bool) -> str | None:
-    explicit_keys, strategy = explicit_aggregation_keys(job), server.strategy
+    explicit_keys = explicit_aggregation_keys(job)
+    strategy = server.strategy
     if server.custom_strategy:
         prefix = f"the Flower app's {server.custom_strategy} is ignored"
         if explicit_keys:
@@ -197,11 +189,9 @@ def _strategy_warning(job: JobFile, server: ServerAppInfo, has_started: bool) ->
         return None
     title = format_call(strategy.name, strategy.arguments)
     if explicit_keys:
-        return (
-            None
-            if _job_matches_strategy(job, strategy)
-            else f"the job's `{explicit_keys}` runs in place of the ServerApp's {title}; remove it to get that"
-        )
+        if _job_matches_strategy(job, strategy):
+            return None
+        return f"the job's `{explicit_keys}` runs in place of the ServerApp's {title}; remove it to get that"
     if strategy.name in ("FedAvg", "FedProx"):  # every method averages
         return None
     if problem := _strategy_error(job, strategy):
@@ -230,14 +220,12 @@ def _job_matches_strategy(job: JobFile, strategy: FlowerStrategy) -> bool:
         return False
     if job.strategy is not UNSET:
         return job.strategy.factory == job_keys(strategy)["strategy"]["import"] and job.strategy.arguments == arguments
-    optimizer, explicit_keys = job.method.get("server_optimizer", "none"), explicit_aggregation_keys(job)
+    optimizer = job.method.get("server_optimizer", "none")
+    explicit_keys = explicit_aggregation_keys(job)
     if strategy.name == "FedAvgM" and explicit_keys == "method.server_optimizer: momentum":
-        return (job.method.get("server_lr", 1.0), job.method.get("beta1", 0.9)) == (
-            arguments["server_learning_rate"],
-            arguments["server_momentum"],
+        return bool(
+            job.method.get("server_lr", 1.0) == arguments["server_learning_rate"]
+            and job.method.get("beta1", 0.9) == arguments["server_momentum"]
         )
-    return optimizer == "none" and job.averaging.rule == {
-        "FedAvg": "mean",
-        "FedProx": "mean",
-        "FedMedian": "median",
-    }.get(strategy.name)
+    rule_by_strategy = {"FedAvg": "mean", "FedProx": "mean", "FedMedian": "median"}
+    return optimizer == "none" and job.averaging.rule == rule_by_strategy.get(strategy.name)

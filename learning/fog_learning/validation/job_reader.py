@@ -57,10 +57,8 @@ def job_from_document(document: config.Document, require_startable: bool = False
 def _validate_file(
     document: config.Document, reported_errors: Collection[str] = (), *, require_startable: bool
 ) -> JobFile:
-    job, locate_errors = (
-        _validate_document(document, reported_errors),
-        partial(_locate_errors, document, reported_errors),
-    )
+    job = _validate_document(document, reported_errors)
+    locate_errors = partial(_locate_errors, document, reported_errors)
     folder = Path(document.source).parent if Path(document.source).is_file() else Path()
     with locate_errors():
         for feature in FEATURES:
@@ -80,8 +78,12 @@ def missing_shape_reason(job: JobFile) -> str | None:
     state the shape (`shape_said`), and the model is not a stored one from the registry.
     """
     if job.data.local and known_shape(job.data.name) is None and not job.shape_said and "registry" not in job.model:
-        keys = "model.input_shape" if job.regression or job.finds_anomalies else "model.input_shape and model.classes"
-        keys = "model.classes" if is_pretrained(job.model) or (job.data.image and job.data.image.size) else keys
+        if is_pretrained(job.model) or (job.data.image and job.data.image.size):
+            keys = "model.classes"
+        elif job.regression or job.finds_anomalies:
+            keys = "model.input_shape"
+        else:
+            keys = "model.input_shape and model.classes"
         return f"each node has its own {job.data.name}, so the model's shape cannot be read from the data; set {keys}"
     return None
 
@@ -98,8 +100,8 @@ def resolve_method(job: JobFile) -> tuple[Method, Struct]:
 
 def rounds_of(job: JobFile) -> int:
     """Return the job's number of rounds, which is 0 if it serves a model. It raises the errors of `resolve_method`."""
-    method, plan = resolve_method(job)
-    return 0 if method.serves else method.rounds(job, plan)
+    method, method_settings = resolve_method(job)
+    return 0 if method.serves else method.rounds(job, method_settings)
 
 
 def _validate_document(document: config.Document, reported_errors: Collection[str] = ()) -> JobFile:
@@ -108,11 +110,11 @@ def _validate_document(document: config.Document, reported_errors: Collection[st
     If any error is skipped in this way, the returned job is not valid.
     """
     try:
-        job, locate_errors = document.to(JobFile), partial(_locate_errors, document, reported_errors)
+        job = document.to(JobFile)
     except ConfigError as error:
         raise document.add_location(error) from None
     for validation_step in VALIDATION_STEPS:
-        with locate_errors():
+        with _locate_errors(document, reported_errors):
             job = run_validation_step(job, validation_step)
     return job
 
@@ -124,5 +126,5 @@ def _locate_errors(document: config.Document, reported_errors: Collection[str]) 
         yield
     except ConfigError as error:
         located_error = document.add_location(error)
-        if any(str(each) not in reported_errors for each in (located_error, *located_error.others)):
+        if any(str(candidate) not in reported_errors for candidate in (located_error, *located_error.others)):
             raise located_error from None

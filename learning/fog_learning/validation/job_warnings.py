@@ -13,7 +13,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.config import Document
-from fog_learning.core.method import Method
+from fog_learning.core.method import Method, Role
 from fog_learning.core.registry import method_of, plan_of
 from fog_learning.features.basics import unread_keys
 from fog_learning.features.table import FEATURES
@@ -34,11 +34,9 @@ def collect_warnings(document: Document, job: JobFile, is_flat_fleet: bool = Fal
     warnings = ineffective_key_warnings(_ineffective_keys(_as_star(job) if is_flat_fleet else job), raw_job)
     for feature in FEATURES:
         warnings.update(feature.warnings(job))
-    warnings_by_path = [(tuple(key.split(".")), text) for key, text in warnings.items()]
-    return [
-        str(document.error(path, text))
-        for path, text in sorted(warnings_by_path, key=lambda warning: document.line(warning[0]) or 0)
-    ]
+    text_by_path = {tuple(key.split(".")): text for key, text in warnings.items()}
+    paths_in_file_order = sorted(text_by_path, key=lambda path: document.line(path) or 0)
+    return [str(document.error(path, text_by_path[path])) for path in paths_in_file_order]
 
 
 def flat_tree_warnings(job: JobFile, roles: Collection[str]) -> list[str]:
@@ -46,10 +44,13 @@ def flat_tree_warnings(job: JobFile, roles: Collection[str]) -> list[str]:
 
     `roles` are the roles of the tasks that were placed.
     """
+    # The roles that are bound to the inner nodes of the aggregation tree are those of the cluster heads.
     tree_roles = {role.name for role in method_of(job).roles if role.bound == "tree"}
-    if not (tree_roles and roles) or tree_roles & set(roles):
+    has_cluster_heads = bool(tree_roles & set(roles))
+    if not tree_roles or not roles or has_cluster_heads:
         return []
-    (method, plan), raw_job = plan_of(job), {"method": job.method}
+    method, plan = plan_of(job)
+    raw_job = {"method": job.method}
     existing_warnings = ineffective_key_warnings(method.idle(job, plan), raw_job)
     return [
         f"{key}: {text}"
@@ -95,19 +96,18 @@ def _ineffective_placement_keys(job: JobFile, method: Method, plan: Struct) -> I
         return
     # A role is `bound` to the nodes with data ("slot"), to the inner nodes of a tree ("tree"), or to none ("free").
     movable_roles = [role for role in method.roles if role.bound != "slot"]
-    unused_roles = tuple(
-        role.name
-        for role in movable_roles
-        if role.bound == "free" and not (role.count(job, plan) if callable(role.count) else role.count)
-    )
+
+    def task_count(role: Role) -> int:
+        return role.count(job, plan) if callable(role.count) else role.count
+
+    unused_roles = tuple(role.name for role in movable_roles if role.bound == "free" and not task_count(role))
     yield IneffectiveKeys("placement.roles", unused_roles, "this job has no task of that role")
     # A role that `rates` is an evaluator, which always runs on a node with data.
     if all(role.rates or role.name in unused_roles or role.name in job.placement.roles for role in movable_roles):
-        reason = (
-            "placement.roles replaces it for every role of this job"
-            if movable_roles
-            else f"method {method.name} has no task without data"
-        )
+        if movable_roles:
+            reason = "placement.roles replaces it for every role of this job"
+        else:
+            reason = f"method {method.name} has no task without data"
         yield IneffectiveKeys("placement", NodeConstraints.__struct_fields__, reason)
     # `margin` and `hold_s` govern when a task moves to a cheaper node, which needs the method's costs (`demands`).
     if job.topology == "auto" and (key := key_that_pins_tree(job)):

@@ -60,10 +60,10 @@ def check_startable(job: JobFile) -> None:
         )
     effective_spec = spec or placeholder_spec(job.model)
     weighted_blocks = tuple(dict.fromkeys(name.partition(".")[0] for name in effective_spec.parameter_shapes()))
-    if method.segments is None and (
-        problems := method.preflight(ModelFacts(effective_spec.name, weighted_blocks), plan)
-    ):
-        raise ConfigError(problems[0])
+    if method.segments is None:
+        problems = method.preflight(ModelFacts(effective_spec.name, weighted_blocks), plan)
+        if problems:
+            raise ConfigError(problems[0])
     if spec is not None and method.gives_model:
         _check_size(job, method, plan, spec)
 
@@ -100,29 +100,35 @@ def _check_sources(job: JobFile, method: Method) -> None:
 
 
 def _check_data(job: JobFile) -> None:
-    data, partition = job.data, job.data.partition
-    rows = 0 if data.local or data.name not in DATASETS else DATASETS[data.name].train_examples
-    if data.public is not UNSET and data.public.name is None and 0 < rows <= data.public.rows:
+    data = job.data
+    partition = job.data.partition
+    # 0 means that the number is unknown.
+    train_rows = 0 if data.local or data.name not in DATASETS else DATASETS[data.name].train_examples
+    if data.public is not UNSET and data.public.name is None and 0 < train_rows <= data.public.rows:
         raise ConfigError(
-            f"data.public.rows: {data.name} has {rows} training examples, "
+            f"data.public.rows: {data.name} has {train_rows} training examples, "
             f"so {data.public.rows} leave none for the nodes; lower it"
         )
-    available_examples = min(filter(None, (rows, data.train_limit)), default=0)
-    if partition.kind == "shards" and 0 < available_examples < (shards := job.stated_slots * partition.shards_per_node):
-        raise ConfigError(
-            "data.partition.shards_per_node: "
-            f"{available_examples} training examples cannot be cut into {shards} shards; lower it"
-        )
+    available_examples = min(filter(None, (train_rows, data.train_limit)), default=0)
+    if partition.kind == "shards" and available_examples > 0:
+        shards = job.stated_slots * partition.shards_per_node
+        if available_examples < shards:
+            raise ConfigError(
+                "data.partition.shards_per_node: "
+                f"{available_examples} training examples cannot be cut into {shards} shards; lower it"
+            )
     if job.regression and partition.kind in ("dirichlet", "labels"):
         raise ConfigError(
             f"data.partition.kind: {partition.kind} needs classes, but this job is a regression; use iid or shards"
         )
-    if (dataset_shape := known_shape(data.name, job.regression, data.view(data.default_view_slot))) is None:
+    dataset_shape = known_shape(data.name, job.regression, data.view(data.default_view_slot))
+    if dataset_shape is None:
         return
     shape, classes = dataset_shape
     if not (classes or job.finds_anomalies):
         raise ConfigError(f"loss: {data.name} has numeric targets, not classes; set `loss: mse`")
-    configured_shape, configured_classes = job.model.get("input_shape"), job.model.get("classes")
+    configured_shape = job.model.get("input_shape")
+    configured_classes = job.model.get("classes")
     if configured_shape is not None and tuple(configured_shape) != shape:
         raise ConfigError(
             f"model.input_shape: {list(configured_shape)}, but examples of {data.name} have shape {list(shape)}; "
@@ -140,7 +146,7 @@ def _check_data(job: JobFile) -> None:
         )
     if (
         partition.labels_per_node is not UNSET
-        and rows
+        and train_rows
         and data.train_limit is None
         and 0 < job.stated_slots * partition.labels_per_node < classes
     ):
@@ -151,7 +157,7 @@ def _check_data(job: JobFile) -> None:
     if (
         isinstance(data.scale, FixedScale)
         and not data.views
-        and {len(data.scale.shift), len(data.scale.divide)} - {1, shape[0]}
+        and not {len(data.scale.shift), len(data.scale.divide)} <= {1, shape[0]}
     ):
         raise ConfigError(
             "data.scale: shift and divide need one number, "
@@ -164,19 +170,18 @@ def _resolve_model_spec(job: JobFile, method: Method) -> ModelSpec | None:
 
     Raise ConfigError if that model, or the model of a group of nodes, does not fit the shape.
     """
-    dataset_shape = (
-        known_shape(job.data.name, job.regression, job.data.view(job.data.default_view_slot))
-        if method.reads_data
-        else None
-    )
+    dataset_shape = None
+    if method.reads_data:
+        dataset_shape = known_shape(job.data.name, job.regression, job.data.view(job.data.default_view_slot))
     if dataset_shape is None and not job.shape_said:  # nor does the job file state the shape
         return None
     specs = []
-    for group in ("", *(job.models or ())):
+    for group in ("", *(job.models or ())):  # "" stands for the job's main model
         try:
             specs.append(resolve_model(job_for_group(job, group).model, *(dataset_shape or (None, 1))))
         except ConfigError as error:
-            raise ConfigError(f"{group and f'models.{group}.'}model: {error}") from None
+            key = f"models.{group}.model" if group else "model"
+            raise ConfigError(f"{key}: {error}") from None
     return specs[0]
 
 
@@ -185,7 +190,8 @@ def _check_size(job: JobFile, method: Method, plan: Struct, spec: ModelSpec) -> 
     shapes = spec.parameter_shapes() if method.segments is None else method.segments.shapes(job, plan, spec)
     shared_block_names = shared_blocks(method.shared(plan), shapes)
     parameter_count = sum(prod(shape) for name, shape in shapes.items() if name.partition(".")[0] in shared_block_names)
-    if (size := parameter_count * value_bytes(job)) > MAX_MODEL_BYTES:
+    size = parameter_count * value_bytes(job)
+    if size > MAX_MODEL_BYTES:
         raise ConfigError(
             f"model: its {parameter_count} parameters take {size / 2**30:.2f} GiB in {job.train.dtype}, "
             f"but nodes can send a model of at most {MAX_MODEL_BYTES >> 30} GiB; choose a smaller one"

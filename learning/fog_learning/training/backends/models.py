@@ -73,9 +73,12 @@ class Models:
         weight_files: Mapping[str, str] | None = None,
         env: Mapping[str, str] | None = None,
     ) -> None:
-        self._job, self._device, self._shape_of_slot = job, device, shape_of_slot
+        self._job = job
+        self._device = device
+        self._shape_of_slot = shape_of_slot
         self._allow_models = tuple(allow_models)
-        self._weight_files, self._env = dict(weight_files or {}), env or {}
+        self._weight_files = dict(weight_files or {})
+        self._env = env or {}
         self._spec: ModelSpec | None = None
         self._widened_inputs: Inputs | None = None
         """The input description for which `widen_for_inputs` has resized the model, if any."""
@@ -101,12 +104,9 @@ class Models:
         ConfigError if the model is invalid, or Refused if this node does not allow it.
         """
         if self._spec is None:
-            self._spec = with_weight_files(
-                encoded_spec(
-                    self._job, model_spec(self._job, self._shape_of_slot, self._allow_models), self._widened_inputs
-                ),
-                self._weight_files,
-            )
+            raw_spec = model_spec(self._job, self._shape_of_slot, self._allow_models)
+            widened_spec = encoded_spec(self._job, raw_spec, self._widened_inputs)
+            self._spec = with_weight_files(widened_spec, self._weight_files)
         return self._spec
 
     def branch_spec(self, slot: int, first: int) -> ModelSpec:
@@ -150,14 +150,13 @@ class Models:
             self._dtypes = {name: tensor.dtype for name, tensor in state.items()}
             self._untrained = frozenset(state) - trainable_names(module)
             self._frozen_sizes = {
-                name: each.numel() for name, each in module.named_parameters() if not each.requires_grad
+                name: parameter.numel() for name, parameter in module.named_parameters() if not parameter.requires_grad
             }
             if name := self._job.model.get("weights"):
                 stored = load_weights(name, self._weight_files, self._env)
-                self._initial_weights, self.weights_file_digest = (
-                    as_weights(merge_stored_weights(name, stored, as_arrays(state), self.spec.name, self._untrained)),
-                    stored.digest,
-                )
+                merged = merge_stored_weights(name, stored, as_arrays(state), self.spec.name, self._untrained)
+                self._initial_weights = as_weights(merged)
+                self.weights_file_digest = stored.digest
                 self._names_in_file = frozenset(stored.arrays)
             else:
                 self._initial_weights = Weights({name: tensor.detach() for name, tensor in state.items()}, frozen=True)
@@ -241,20 +240,18 @@ class Models:
         Until the job begins, the model is sized for the raw columns.
         """
         if encoding_changes_shape(inputs) and self._widened_inputs is None:
-            self._widened_inputs, self._spec, self._initial_weights, self._modules, self._tensors = (
-                inputs,
-                None,
-                None,
-                {},
-                {},
-            )
+            self._widened_inputs = inputs
+            self._spec = None
+            self._initial_weights = None
+            self._modules = {}
+            self._tensors = {}
 
     def tensors(self, module: nn.Module) -> ModuleTensors:
         """Return a module's tensors. Only built-in modules are cached, as a custom one may replace its tensors."""
         if (tensors := self._tensors.get(module)) is None:
-            tensors = ModuleTensors(
-                module.state_dict(), {name: each for name, each in module.named_parameters() if each.requires_grad}
-            )
+            state = module.state_dict()
+            trainable = {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad}
+            tensors = ModuleTensors(state, trainable)
             if not self.spec.factory and module in self._modules.values():
                 tensors = self._tensors[module] = tensors._replace(dense=DenseNetwork.from_module(module))
         return tensors
@@ -262,7 +259,9 @@ class Models:
     def training_module(self) -> nn.Module:
         """Return the module of the full model, in training mode."""
         module = self.module()
-        return module if module.training and not self.spec.factory else module.train()
+        if module.training and not self.spec.factory:
+            return module
+        return module.train()
 
     def load(self, module: nn.Module, *weight_overlays: Mapping[str, Tensor] | None) -> None:
         """Copy weights into a module. Later mappings override earlier ones, and initial weights fill any gaps.
@@ -270,7 +269,8 @@ class Models:
         Raises:
             OpError: A name is unknown or a shape differs. The module is then unchanged.
         """
-        state, merged = self.tensors(module).state, {}
+        state = self.tensors(module).state
+        merged: dict[str, Tensor] = {}
         for weights in weight_overlays:
             for name, tensor in (weights or {}).items():
                 if name not in state:
@@ -299,7 +299,8 @@ class Models:
         Raises:
             OpError: A frozen tensor has changed, and the job does not allow that.
         """
-        weights, tensors = Weights(), self.tensors(module)
+        weights = Weights()
+        tensors = self.tensors(module)
         left_out = self.omitted_names - self._unfrozen_names(tensors)
         state = {name: tensor for name, tensor in tensors.state.items() if name not in left_out}
         if packed and is_large(sum(tensor.nbytes for tensor in state.values())):
@@ -332,10 +333,8 @@ class Models:
 
     def with_unfrozen(self, weights: Mapping[str, Tensor], names: Collection[str]) -> dict[str, Tensor]:
         """Return the weights, plus the initial values of any tensors in `names` that were omitted as frozen."""
-        return {
-            **weights,
-            **as_weights(self.frozen_base.missing_tensors(weights, self.omitted_names.intersection(names))),
-        }
+        missing = self.frozen_base.missing_tensors(weights, self.omitted_names.intersection(names))
+        return {**weights, **as_weights(missing)}
 
     def seed_module_rng(self, *stream_key: int | str) -> None:
         """Seed a custom module's random numbers, such as dropout, from the job's seed and `stream_key`.
@@ -344,4 +343,6 @@ class Models:
         Built-in models draw no random numbers.
         """
         if self.spec.factory:
-            torch.manual_seed(int(stream(stream_key[0], self._job.seed, *stream_key[1:]).randint(2**31)))
+            purpose, *position = stream_key
+            rng = stream(purpose, self._job.seed, *position)
+            torch.manual_seed(int(rng.randint(2**31)))

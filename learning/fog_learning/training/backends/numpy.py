@@ -62,7 +62,10 @@ class PlainBackend(BackendDefaults):
         on_unfit: Callable[[str], None] = lambda reason: None,
         **options: Any,
     ) -> None:
-        self.job, self._method, self._options, self._on_unfit = job, method_of(job), options, on_unfit
+        self.job = job
+        self._method = method_of(job)
+        self._options = options
+        self._on_unfit = on_unfit
         self._env: Mapping[str, str] = options.get("env", os.environ)
         self.allow_models: Sequence[str] = options.get("allow_models", ())
         self._assignment: tuple[dict[str, int], int, Inputs | None] = (
@@ -92,11 +95,9 @@ class PlainBackend(BackendDefaults):
     def preflight(self) -> list[str]:
         """Return the reasons why the job cannot start here. `public` marks a text that reveals no private data."""
         try:
-            return (
-                [public(problem)]
-                if (problem := missing_shape_reason(self.job))
-                else [public(text) for text in self._check_model()]
-            )
+            if problem := missing_shape_reason(self.job):
+                return [public(problem)]
+            return [public(text) for text in self._check_model()]
         except NoData as error:
             return [wrap_problem("", problem_of(error), f"; {SET_SHAPE_HINT}")]
         except FogError as error:
@@ -107,7 +108,7 @@ class PlainBackend(BackendDefaults):
         return NodeSpeed()
 
     def assign(self, slots: Mapping[str, int], roster_size: int, inputs: Inputs | None = None) -> None:
-        self._assignment = (dict(slots), roster_size, inputs or self._assignment[2])
+        self._assignment = (dict(slots), roster_size, inputs or self._job_inputs)
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         """Run an op with numpy if possible, and otherwise on its engine.
@@ -117,18 +118,17 @@ class PlainBackend(BackendDefaults):
         """
         op_spec = self._method.op(op)
         if op_spec.engine == "plain" and "torch" not in self._engines and MODEL_GROUP_PARAM not in params:
-            return run_aligned(
-                self,
-                self._frozen_base if self._frozen_base.omitted_names(self._assignment[2]) else NO_FROZEN_BASE,
-                op_spec,
-                task,
-                inputs,
-                params,
-            )
-        return self._engine("torch" if op_spec.engine == "plain" else op_spec.engine).run(op, task, inputs, params)
+            omits_frozen_base = self._frozen_base.omitted_names(self._job_inputs)
+            base = self._frozen_base if omits_frozen_base else NO_FROZEN_BASE
+            return run_aligned(self, base, op_spec, task, inputs, params)
+        engine_name: Engine = "torch" if op_spec.engine == "plain" else op_spec.engine
+        return self._engine(engine_name).run(op, task, inputs, params)
 
     def encode(self, value: Any) -> bytes | bytearray | memoryview:
-        return value.encode() if isinstance(value, Arrays) else self._engines["torch"][0].encode(value)
+        if isinstance(value, Arrays):
+            return value.encode()
+        torch_backend, _ = self._engines["torch"]
+        return torch_backend.encode(value)
 
     def decode(self, content: Any) -> Arrays:
         return Arrays.decode(content)
@@ -148,49 +148,50 @@ class PlainBackend(BackendDefaults):
 
     @property
     def untrained_tensors(self) -> frozenset[str]:
-        return (self._stored_weights and self._stored_weights.untrained) or frozenset()
+        if self._stored_weights is None:
+            return frozenset()
+        return self._stored_weights.untrained or frozenset()
 
     @property
     def outputs(self) -> int:
         return self._spec.classes
 
     def initial_arrays(self) -> Arrays:
-        return drop_tensors(self._build_initial_weights(), self._frozen_base.omitted_names(self._assignment[2]))
+        return drop_tensors(self._build_initial_weights(), self._frozen_base.omitted_names(self._job_inputs))
 
     def _build_initial_weights(self) -> Arrays:
         """Build the full model's initial weights. They are not cached, since a job asks for them once."""
         stored = self._stored_weights
         custom_arrays = stored.arrays if stored is not None and is_custom_model(self.job.model) else None
-        shapes = (
-            self._encoded_spec.parameter_shapes()
-            if custom_arrays is None
-            else {name: array.shape for name, array in custom_arrays.items()}
-        )
+        if custom_arrays is None:
+            shapes = self._encoded_spec.parameter_shapes()
+        else:
+            shapes = {name: array.shape for name, array in custom_arrays.items()}
         state = Arrays.packed({name: (self.dtype_of(name), shape) for name, shape in shapes.items()})
         if custom_arrays is None:  # otherwise the file has every tensor
             fill_initial_weights(self._encoded_spec, lambda name, _: state[name], seed=self.job.seed)
-        return (
-            state
-            if stored is None
-            else merge_stored_weights(
-                self.job.model["weights"], stored, state, self._model_name, self.untrained_tensors
-            )
-        )
+        if stored is None:
+            return state
+        return merge_stored_weights(self.job.model["weights"], stored, state, self._model_name, self.untrained_tensors)
 
     def dtype_of(self, name: str) -> np.dtype[Any]:
-        custom_array = (
-            self._stored_weights.arrays.get(name)
-            if self._stored_weights is not None and is_custom_model(self.job.model)
-            else None
-        )
-        return np.dtype(
-            self.job.train.dtype if custom_array is None or custom_array.dtype.kind == "f" else custom_array.dtype
-        )
+        if self._stored_weights is not None and is_custom_model(self.job.model):
+            custom_array = self._stored_weights.arrays.get(name)
+            if custom_array is not None and custom_array.dtype.kind != "f":
+                return np.dtype(custom_array.dtype)
+        return np.dtype(self.job.train.dtype)
 
     def count_rows(self, slot: int) -> int:
-        return int(self._engine("torch").run("init", "", {}, {"slot": slot})[1]["examples"])
+        _, metrics = self._engine("torch").run("init", "", {}, {"slot": slot})
+        return int(metrics["examples"])
 
     # -- private ---------------------------------------------------------------------------
+
+    @property
+    def _job_inputs(self) -> Inputs | None:
+        """The shape, scaling and classes of the examples, on which all nodes agree when the job begins."""
+        _, _, inputs = self._assignment
+        return inputs
 
     @property
     def _model_name(self) -> str:
@@ -202,7 +203,7 @@ class PlainBackend(BackendDefaults):
 
     @property
     def _encoded_spec(self) -> ModelSpec:
-        return encoded_spec(self.job, self._spec, self._assignment[2])
+        return encoded_spec(self.job, self._spec, self._job_inputs)
 
     @cached_property
     def _stored_weights(self) -> StoredWeights | None:
@@ -236,11 +237,10 @@ class PlainBackend(BackendDefaults):
         # If no task of the method is `light` (able to run without torch), this node only hands checkpoints over.
         if not any(role.light for role in self._method.roles):
             return []
-        shapes = (
-            self._spec.parameter_shapes()
-            if self._stored_weights is None
-            else {name: array.shape for name, array in self._build_initial_weights().items()}
-        )
+        if self._stored_weights is None:
+            shapes = self._spec.parameter_shapes()
+        else:
+            shapes = {name: array.shape for name, array in self._build_initial_weights().items()}
         # A model that is split into segments, or a result with other tensors, is checked by the workers with torch.
         if self._method.segments is not None or any(op.result for op in self._method.ops):
             return []
@@ -259,8 +259,9 @@ class PlainBackend(BackendDefaults):
         return engine
 
     def _open_engine(self, name: Engine) -> Backend:
+        slots, roster_size, _ = self._assignment
         try:
-            engine = open_backend(name, self.job, *self._assignment[:2], **self._options)
+            engine = open_backend(name, self.job, slots, roster_size, **self._options)
             reason = join_problems(engine.preflight())
         except ConfigError as error:
             reason = problem_of(error, reads_rows=False)

@@ -12,7 +12,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from dataclasses import replace as replaced
+from dataclasses import replace as replace_in_dataclass
 from itertools import pairwise
 from typing import Final
 
@@ -72,7 +72,8 @@ def check_module_on_zeros(module: nn.Module, spec: ModelSpec, dtype: torch.dtype
                 raise ConfigError(
                     f"gives a {type(output).__name__}; forward must return one tensor of shape (rows, {spec.classes})"
                 )
-            if output.shape != (2, spec.classes) and (spec.classes > 1 or output.shape != (2,)):
+            is_flat_regression_output = spec.classes <= 1 and output.shape == (2,)
+            if output.shape != (2, spec.classes) and not is_flat_regression_output:
                 expectation = (
                     f"the data has {spec.classes} classes" if spec.classes > 1 else "a regression needs one number"
                 )
@@ -82,9 +83,8 @@ def check_module_on_zeros(module: nn.Module, spec: ModelSpec, dtype: torch.dtype
                 "gives outputs without gradients; forward must not detach them, nor compute them under no_grad"
             )
         try:
-            torch.autograd.grad(
-                output.sum(), [each for each in module.parameters() if each.requires_grad], allow_unused=True
-            )
+            trainable = [parameter for parameter in module.parameters() if parameter.requires_grad]
+            torch.autograd.grad(output.sum(), trainable, allow_unused=True)
         except RuntimeError as error:
             raise ConfigError(f"has no gradients: {error}") from None
     module.eval()
@@ -95,7 +95,8 @@ def dry_run_training_step(backend: TensorBackend, slot: int) -> str | None:
 
     Return the problem if that fails, and otherwise None.
     """
-    small_batch_backend, spec = backend.with_batch_size(2), backend.models.spec
+    small_batch_backend = backend.with_batch_size(2)
+    spec = backend.models.spec
     x, _ = small_batch_backend.batches.batch_at(slot, 0)
     custom_module = backend.models.build_module().to(backend.device).eval() if spec.factory else None
     rows = backend.rows.train(slot).x
@@ -110,7 +111,7 @@ def dry_run_training_step(backend: TensorBackend, slot: int) -> str | None:
     has_batch_norm = custom_module is not None and any(
         isinstance(layer, _BatchNorm) for layer in custom_module.modules()
     )
-    if custom_module is not None and is_large(sum(each.nbytes for each in custom_module.parameters())):
+    if custom_module is not None and is_large(sum(parameter.nbytes for parameter in custom_module.parameters())):
         custom_module = None  # it is built again after the step, which needs the memory
     try:
         for op in method_of(backend.job).ops:
@@ -120,27 +121,22 @@ def dry_run_training_step(backend: TensorBackend, slot: int) -> str | None:
         release_spare_buffer()
         # Skip the evaluation under DP-SGD, where a module could memorise rows that it sees outside a private step.
         if spec.factory and not backend.job.privacy.per_row_dp:
-            custom_module = (
-                backend.models.build_module().to(backend.device).eval() if custom_module is None else custom_module
-            )
+            if custom_module is None:
+                custom_module = backend.models.build_module().to(backend.device).eval()
             with torch.no_grad():
                 if not bool(torch.isfinite(custom_module(x)).all()):
                     return public(f"model {spec.name} gives NaN or infinity when it is evaluated on rows of this node")
     except FogError as error:
         return wrap_problem(f"a training step on {len(x)} rows of this node fails: ", problem_of(error))
     except Exception as error:  # a user's module may raise any exception
-        advice = (
-            (
-                "BatchNorm cannot train on batches of one row: "
+        advice = ""
+        if len(x) == 1 and has_batch_norm:
+            advice = (
+                "; BatchNorm cannot train on batches of one row: "
                 "choose nodes with more rows and train.batch_size above 1, or use GroupNorm"
             )
-            if len(x) == 1 and has_batch_norm
-            else ""
-        )
         return wrap_problem(
-            f"model {spec.name} fails in a training step on {len(x)} rows of this node: ",
-            problem_of(error),
-            advice and f"; {advice}",
+            f"model {spec.name} fails in a training step on {len(x)} rows of this node: ", problem_of(error), advice
         )
     return None
 
@@ -152,19 +148,19 @@ def column_problems(job: JobFile, dataset: Dataset, examples: ExampleSummary) ->
     """
     if not dataset.columns:
         return []
-    method, models = method_of(job), model_sections(job).values()
+    method = method_of(job)
+    models = model_sections(job).values()
     unscaled_column = next((column for column in dataset.columns if column.kind in UNSCALED_KINDS), None)
+    has_unscaled = unscaled_column is not None
     # The job's settings that need plain numeric columns, each with whether the job uses it.
     conflicts = {
         f"method {method.name}": method.branches,
         "data.views": bool(job.data.views),
         "data.public": job.data.public is not UNSET,
         "model.exits": bool(parse_exit_keys(job.model).exits),
-        "data.scale: per_node": unscaled_column is not None and job.data.scale == "per_node",
-        "model.weights": unscaled_column is not None
-        and not job.retrain
-        and any(model.get("weights") for model in models),
-        "a module of your own": unscaled_column is not None and any(map(is_custom_model, models)),
+        "data.scale: per_node": has_unscaled and job.data.scale == "per_node",
+        "model.weights": has_unscaled and not job.retrain and any(model.get("weights") for model in models),
+        "a module of your own": has_unscaled and any(map(is_custom_model, models)),
     }
     if key := next((key for key, is_conflict in conflicts.items() if is_conflict), ""):
         offending_column = unscaled_column or next(
@@ -184,11 +180,9 @@ def column_problems(job: JobFile, dataset: Dataset, examples: ExampleSummary) ->
                 f"which holds {offending_column.kind}s; {remedy}"
             )
         ]
-    return (
-        [f"data set {dataset.name}: {reason}"]
-        if (reason := vocabulary_size_problem(dataset.features, vocabulary_of(examples)))
-        else []
-    )
+    if reason := vocabulary_size_problem(dataset.features, vocabulary_of(examples)):
+        return [f"data set {dataset.name}: {reason}"]
+    return []
 
 
 MAX_REPORTED_NAMES: Final = 20
@@ -231,7 +225,8 @@ def run_preflight(
         evaluates: Whether central evaluation runs here. With None, it does if there are no slots.
         group_backends: Copies of the backend for each other model in use here, if groups of nodes have their own.
     """
-    findings, slots = PreflightFindings(), set(slots)
+    findings = PreflightFindings()
+    slots = set(slots)
     model_checks: tuple[Callable[[], list[str]], ...] = (
         lambda: [] if device.problem is None else [device.problem],
         lambda: [problem] if (problem := missing_shape_reason(backend.job)) else [],
@@ -247,19 +242,13 @@ def run_preflight(
     data_checks: tuple[Callable[[], list[str]], ...] = (
         lambda: _check_data(backend, findings, slots, evaluates) if method_of(backend.job).reads_data else [],
         lambda: _check_training_step(backend, slots),
-        lambda: [
-            problem
-            for group_backend in group_backends
-            for problem in _check_model(
-                group_backend, PreflightFindings(), has_no_data_slots=False, needs_no_data=False
-            )
-            or _check_training_step(group_backend, slots)
-        ],
+        lambda: _check_group_models(group_backends, slots),
     )
     for check in (*model_checks, *data_checks):
         reads_rows = check in data_checks
         try:
-            findings.problems += check() if reads_rows else map(public, check())
+            problems = check()
+            findings.problems += problems if reads_rows else map(public, problems)
         except FogError as error:
             findings.problems.append(problem_of(error, reads_rows=reads_rows))
         if findings.problems:
@@ -306,6 +295,14 @@ def _check_model(
     return problems
 
 
+def _check_group_models(group_backends: Sequence[TensorBackend], slots: set[int]) -> list[str]:
+    problems: list[str] = []
+    for backend in group_backends:
+        model_problems = _check_model(backend, PreflightFindings(), has_no_data_slots=False, needs_no_data=False)
+        problems += model_problems or _check_training_step(backend, slots)
+    return problems
+
+
 def _check_model_for_dp(backend: TensorBackend) -> list[str]:
     from fog_learning.training.dp.sgd import refuse_batch_norm, require_opacus
 
@@ -327,18 +324,13 @@ def _result_layout(backend: TensorBackend, tensors: Mapping[str, tuple[str, Iter
         other_dtypes = {
             f".{name}": dtype_name for name, (dtype_name, _) in tensors.items() if dtype_name != default_dtype
         }
+
+        def dtype_of(name: str) -> str:
+            matches = (dtype_name for suffix, dtype_name in other_dtypes.items() if f".{name}".endswith(suffix))
+            return next(matches, default_dtype)
+
         shapes = resolve_function(result_function)(backend)
-        return layout(
-            (
-                name,
-                next(
-                    (dtype_name for suffix, dtype_name in other_dtypes.items() if f".{name}".endswith(suffix)),
-                    default_dtype,
-                ),
-                shapes[name],
-            )
-            for name in shapes
-        )
+        return layout((name, dtype_of(name), shapes[name]) for name in shapes)
     return shared_layout(backend.job, tensors)
 
 
@@ -394,16 +386,21 @@ def _evaluates_centrally_here(backend: TensorBackend, slots: set[int], evaluates
     """
     if method_of(backend.job).rates_at_slots:  # there is no common model, so each slot evaluates its own
         return backend.job.evaluation.where == "central" and bool(slots)
-    return backend.job.evaluation.where == "central" and (
-        not slots and backend.job.evaluation.by == "root" if evaluates is None else evaluates
-    )
+    if backend.job.evaluation.where != "central":
+        return False
+    if evaluates is not None:
+        return evaluates
+    return not slots and backend.job.evaluation.by == "root"
 
 
 def _check_data(
     backend: TensorBackend, findings: PreflightFindings, slots: set[int], evaluates: bool | None
 ) -> list[str]:
-    evaluates_here, problems = _evaluates_centrally_here(backend, slots, evaluates), list[str]()
-    for name, (rows, dataset_slots) in backend.rows.slots_by_dataset(slots).items() if slots or evaluates_here else ():
+    evaluates_here = _evaluates_centrally_here(backend, slots, evaluates)
+    if not slots and not evaluates_here:
+        return []
+    problems: list[str] = []
+    for name, (rows, dataset_slots) in backend.rows.slots_by_dataset(slots).items():
         problems += _check_dataset(backend, findings, name, rows, dataset_slots, evaluates_here)
     return problems
 
@@ -441,21 +438,21 @@ def _check_dataset(
         return [public(leak_problem)]
     if dataset.columns and (column_errors := column_problems(job, dataset, rows.examples())):
         return column_errors
-    spec, problems = backend.models.spec, []
+    spec = backend.models.spec
+    problems: list[str] = []
     # With `data.views`, each slot sees other features of the same examples. Their shapes may differ only in a method
     # with `branches`, which gives each slot its own first layers.
-    if not method_of(job).branches and (
-        shapes := describe_shape_mismatch(job.data.resolved_views, dataset.input_shape)
-    ):
+    has_branches = method_of(job).branches
+    if not has_branches and (shapes := describe_shape_mismatch(job.data.resolved_views, dataset.input_shape)):
         problems.append(f"data.views: the nodes train one model, so their examples need one shape ({shapes})")
     slot = min(slots, default=job.data.default_view_slot)
-    expected_shape = backend.models.branch_spec(slot, 1).input_shape if method_of(job).branches else spec.input_shape
-    if (shape := rows.shape(slot)[0]) != expected_shape and not (job.retrain and dataset.columns):
-        columns = (
-            f" (columns {', '.join(dataset.features[:MAX_REPORTED_NAMES])}; data.features and data.ignore choose)"
-            if dataset.features
-            else ""
-        )
+    expected_shape = backend.models.branch_spec(slot, 1).input_shape if has_branches else spec.input_shape
+    shape, _ = rows.shape(slot)
+    if shape != expected_shape and not (job.retrain and dataset.columns):
+        columns = ""
+        if dataset.features:
+            column_names = ", ".join(dataset.features[:MAX_REPORTED_NAMES])
+            columns = f" (columns {column_names}; data.features and data.ignore choose)"
         problems.append(
             public(
                 f"data set {dataset.name} has examples of shape {shape}{columns}, the model expects {expected_shape}"
@@ -479,17 +476,16 @@ def _check_dataset(
                 "set evaluation.where: federated"
             )
         )
-    if isinstance(job.data.scale, FixedScale) and {len(job.data.scale.shift), len(job.data.scale.divide)} - {
-        1,
-        dataset.input_shape[0],
-    }:
+    if isinstance(job.data.scale, FixedScale):
         width = dataset.input_shape[0]
-        problems.append(
-            public(
-                "data.scale: shift and divide need one number, "
-                f"or one for each of the {width} channels or columns of data set {dataset.name}"
+        scale_lengths = {len(job.data.scale.shift), len(job.data.scale.divide)}
+        if not scale_lengths <= {1, width}:
+            problems.append(
+                public(
+                    "data.scale: shift and divide need one number, "
+                    f"or one for each of the {width} channels or columns of data set {dataset.name}"
+                )
             )
-        )
     if not problems:
         examples = _redact_examples(rows.examples(), job.data, owns_data=bool(slots))
         rows.retain_rows(slots, test=evaluates_here)
@@ -499,18 +495,19 @@ def _check_dataset(
             data=name,
             class_counts=_class_counts(job, rows, slots),
         )
-        findings.examples = (
-            examples
-            if findings.examples is None
-            else replace(findings.examples, other_datasets=(*findings.examples.other_datasets, examples))
-        )
+        if findings.examples is None:
+            findings.examples = examples
+        else:
+            findings.examples = replace(findings.examples, other_datasets=(*findings.examples.other_datasets, examples))
         if slots and not job.retrain and (job.data.scale == "none" or isinstance(job.data.scale, FixedScale)):
             precision_notes, overflow_problems = _precision_problems(backend, dataset, slot)
-            dataset, problems = replaced(dataset, notes=(*dataset.notes, *precision_notes)), overflow_problems
+            dataset = replace_in_dataclass(dataset, notes=(*dataset.notes, *precision_notes))
+            problems = overflow_problems
     findings.classes = class_set(dataset, spec.classes)
     if job.privacy.dp:
         findings.classes = replace(findings.classes, label_count=len(dataset.class_names) or spec.classes, notes=())
-        findings.examples = findings.examples and replace(findings.examples, moments=None, class_counts={})
+        if findings.examples is not None:
+            findings.examples = replace(findings.examples, moments=None, class_counts={})
     return problems
 
 
@@ -535,16 +532,14 @@ def _too_few_outputs_problem(job: JobFile, dataset: Dataset, max_label: int, out
 
 def _dp_leak_problem(job: JobFile, dataset: Dataset) -> str | None:
     """Return the problem if the job needs statistics of private rows that would get no noise, and otherwise None."""
-    if column := next((each.name for each in dataset.columns if each.kind == "word"), ""):
+    if word_column := next((column.name for column in dataset.columns if column.kind == "word"), ""):
         return (
-            f"privacy.dp: the vocabulary of column {column} would get no noise; "
+            f"privacy.dp: the vocabulary of column {word_column} would get no noise; "
             "leave it out with data.ignore, or write it as numbers"
         )
-    return (
-        f"data.scale: under privacy.dp {MEASURED_SCALE_REASON}"
-        if job.data.scale == "shared" and dataset.scale is None
-        else None
-    )
+    if job.data.scale == "shared" and dataset.scale is None:
+        return f"data.scale: under privacy.dp {MEASURED_SCALE_REASON}"
+    return None
 
 
 def _precision_problems(backend: TensorBackend, dataset: Dataset, slot: int) -> tuple[list[str], list[str]]:
@@ -561,21 +556,18 @@ def _precision_problems(backend: TensorBackend, dataset: Dataset, slot: int) -> 
         for columns in backend.rows.train(slot).precision_loss_columns()
     )
     hint = "set data.scale: shared, or numbers that fit"
-    overflow_text = f"column {overflowing_columns} is beyond {dtype} after data.scale; {hint}"
-    return (
-        [f"{dataset.origin}: {dtype} has one value for all rows of column {collapsed_columns} after data.scale; {hint}"]
-        if collapsed_columns
-        else [],
-        [
-            Problem(
-                f"{dataset.origin}: {overflow_text}",
-                f"data set {dataset.name}: {overflow_text}",
-                f"{dataset.origin}: {overflow_text}",
-            )
-        ]
-        if overflowing_columns
-        else [],
-    )
+    notes: list[str] = []
+    problems: list[str] = []
+    if collapsed_columns:
+        notes.append(
+            f"{dataset.origin}: {dtype} has one value for all rows of column {collapsed_columns} "
+            f"after data.scale; {hint}"
+        )
+    if overflowing_columns:
+        overflow_text = f"column {overflowing_columns} is beyond {dtype} after data.scale; {hint}"
+        full_text = f"{dataset.origin}: {overflow_text}"
+        problems.append(Problem(full_text, public=f"data set {dataset.name}: {overflow_text}", unsealed=full_text))
+    return notes, problems
 
 
 def _check_training_step(backend: TensorBackend, slots: set[int]) -> list[str]:
@@ -602,7 +594,10 @@ def _redact_examples(examples: ExampleSummary, data: Data, owns_data: bool) -> E
 
 def _class_counts(job: JobFile, rows: FileRows, slots: set[int]) -> dict[int, tuple[int, ...]]:
     """Count each slot's rows by class. Local data with fewer than `data.min_rows` rows is left out for privacy."""
-    if job.regression or job.finds_anomalies or rows.shape(job.data.default_view_slot)[1] > MAX_COUNTED_CLASSES:
+    if job.regression or job.finds_anomalies:
+        return {}
+    _, class_count = rows.shape(job.data.default_view_slot)
+    if class_count > MAX_COUNTED_CLASSES:
         return {}
     min_rows = job.data.min_rows if job.data.local else 1
     return {

@@ -46,9 +46,11 @@ class FeatureCache:
 
     def put(self, values: Mapping[bytes, bytes]) -> None:
         trim = ("DELETE FROM features WHERE rowid <= (SELECT max(rowid) FROM features) - ?", MAX_CACHED_ROWS)
-        self._execute([*(("INSERT OR REPLACE INTO features VALUES (?, ?)", *item) for item in values.items()), trim])
+        inserts = [("INSERT OR REPLACE INTO features VALUES (?, ?)", key, value) for key, value in values.items()]
+        self._execute([*inserts, trim])
 
     def _execute(self, statements: list[tuple[Any, ...]]) -> list[Any]:
+        """Run statements of the form (SQL, *parameters) in one transaction, and return all their result rows."""
         if self._file is None:
             return []
         try:
@@ -72,16 +74,15 @@ class FeatureExtractor:
     def __init__(
         self, section: Pretrained, weight_files: Mapping[str, str], device: Device, cache: Path | None
     ) -> None:
-        self._section, self._weight_files, self._device, self._cache = (
-            section,
-            weight_files,
-            device,
-            FeatureCache(cache),
-        )
+        self._section = section
+        self._weight_files = weight_files
+        self._device = device
+        self._cache = FeatureCache(cache)
 
     def read_as_features(self, read: ReadDataset, *arguments: Any) -> Dataset:
         """Read a data set, and replace its inputs by features. Raises ConfigError if the base cannot run here."""
-        _, raw = self._backbone, read(*arguments)
+        _ = self._backbone  # load the base now, to fail early if it cannot run here
+        raw = read(*arguments)
         train, test = (
             lazy_rows(_FeatureReader(x, self._section.pinned.width, self), len(x)) for x in (raw.train_x, raw.test_x)
         )
@@ -100,11 +101,12 @@ class FeatureExtractor:
         """Return the features of these examples, and compute only those that are not cached."""
         keys = [blake3(self._cache_key_prefix + example.tobytes()).digest(16) for example in examples]
         cached = self._cache.get(keys)
-        if computed := {
+        computed = {
             key: self.compute(example).tobytes()
             for key, example in zip(keys, examples, strict=True)
             if key not in cached
-        }:
+        }
+        if computed:
             self._cache.put(computed)
         return [np.frombuffer(computed.get(key) or cached[key], np.float32) for key in keys]
 
@@ -136,7 +138,8 @@ class _FeatureReader:
     dtype: np.dtype[Any] = np.dtype(np.float32)
 
     def __init__(self, x: Array | LazyRows, width: int, extractor: FeatureExtractor) -> None:
-        self._x, self._extractor = x, extractor
+        self._x = x
+        self._extractor = extractor
         self.row_shape: tuple[int, ...] = (width,)
         self.augments = isinstance(x, LazyRows) and x.reader.augments
         self._features_by_row: dict[int, Array] = {}
@@ -151,11 +154,9 @@ class _FeatureReader:
             ]
         else:
             uncached_rows = sorted({row for row in rows.tolist() if row not in self._features_by_row})
-            for chunk in (
-                uncached_rows[start : start + CHUNK_ROWS] for start in range(0, len(uncached_rows), CHUNK_ROWS)
-            ):
-                self._features_by_row.update(
-                    zip(chunk, self._extractor.get_or_compute(np.asarray(self._x[np.array(chunk)])), strict=True)
-                )
+            for start in range(0, len(uncached_rows), CHUNK_ROWS):
+                chunk = uncached_rows[start : start + CHUNK_ROWS]
+                chunk_features = self._extractor.get_or_compute(np.asarray(self._x[np.array(chunk)]))
+                self._features_by_row.update(zip(chunk, chunk_features, strict=True))
             features = [self._features_by_row[row] for row in rows.tolist()]
         return np.array(features, self.dtype).reshape(len(rows), *self.row_shape)

@@ -43,16 +43,9 @@ def wrap_reader_for_pretrained(
 
     def wrapped(name: str, paths: Mapping[str, str], env: Mapping[str, str], columns: LoadOptions) -> Dataset:
         if (image := section.pinned.image) is not None:
-            dataset = _as_pixels(
-                read(
-                    name,
-                    paths,
-                    env,
-                    replace(columns, image=replace_keys(columns.image, size=None, fit=None), image_input=image),
-                ),
-                image,
-                section.source,
-            )
+            image_settings = replace_keys(columns.image, size=None, fit=None)  # the model decides these
+            image_options = replace(columns, image=image_settings, image_input=image)
+            dataset = _as_pixels(read(name, paths, env, image_options), image, section.source)
         else:
             tokenizer = TextTokenizer(
                 read_description(find_base(section, weight_files), section.source).tokenizer, section.max_tokens
@@ -75,10 +68,8 @@ def _as_pixels(dataset: Dataset, image: ImageInput, source: str) -> Dataset:
                 "give a folder of images for each class, or an array of images in uint8"
             )
         )
-    parts = {
-        key: lazy_rows(_ResizedImageReader(x := getattr(dataset, key), image), len(x)) for key in ("train_x", "test_x")
-    }
-    return replace(dataset, image=image, **parts)
+    train, test = (lazy_rows(_ResizedImageReader(x, image), len(x)) for x in (dataset.train_x, dataset.test_x))
+    return replace(dataset, image=image, train_x=train, test_x=test)
 
 
 class _ResizedImageReader:
@@ -88,7 +79,8 @@ class _ResizedImageReader:
     augments = False
 
     def __init__(self, x: Array, image: ImageInput) -> None:
-        self._x, self._image = x, image
+        self._x = x
+        self._image = image
         self.row_shape: tuple[int, ...] = image.shape
 
     def read(self, rows: Array, seeds: Array | None = None) -> Array:
@@ -96,9 +88,9 @@ class _ResizedImageReader:
 
         result = np.empty((len(rows), *self.row_shape), self.dtype)
         for row, pixels in zip(result, np.asarray(self._x[rows]), strict=True):
-            row[...] = fit_image(
-                Image.fromarray(pixels[0] if len(pixels) == 1 else pixels.transpose(1, 2, 0)), self._image
-            )
+            is_greyscale = len(pixels) == 1
+            channels_last = pixels[0] if is_greyscale else pixels.transpose(1, 2, 0)
+            row[...] = fit_image(Image.fromarray(channels_last), self._image)
         return result
 
 
@@ -120,20 +112,22 @@ def _as_tokens(dataset: Dataset, tokenizer: TextTokenizer, source: str) -> Datas
     if len(texts) > 1:
         raise DataError(
             public(
-                f"data set {dataset.name}: the text may be in {format_column_names(each.name for each in texts)}; "
+                f"data set {dataset.name}: the text may be in {format_column_names(text.name for text in texts)}; "
                 "name its column in data.features"
             )
         )
-    name, tokens = texts[0].name, tokenizer(texts[0].words)
+    name = texts[0].name
+    tokens = tokenizer(texts[0].words)
     train, test = (
         tokens[x[:, dataset.features.index(name)].astype(np.int64)] for x in (dataset.train_x, dataset.test_x)
     )
     # Notes are remarks for the user. The one that lists the non-numeric columns no longer applies.
     notes = [note for note in dataset.notes if note not in kinds_note(dataset.columns)]
-    if unused_columns := [each for each in dataset.features if each != name]:
+    if unused_columns := [feature for feature in dataset.features if feature != name]:
         notes.append(
             f"{dataset.origin}: the model reads the column {name}, and not {format_column_names(unused_columns)}"
         )
+    # Padding is negative, so a text that has a token in the last position has reached the limit.
     if truncated_count := int((train[:, -1] >= 0).sum()):
         notes.append(
             f"{dataset.origin}: {truncated_count} of {len(train)} texts reach the {tokenizer.max_tokens} tokens at "

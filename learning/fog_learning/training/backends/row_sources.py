@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 import numpy as np
 import torch
@@ -84,25 +84,29 @@ class Examples:
         """
         stored, y = self.unscaled_inputs(index, seeds), self.y[index]
         x = stored.to(self.shift.dtype)
-        shift, divide = (each[index] if each.dim() == self.x.ndim else each for each in (self.shift, self.divide))
+        shift, divide = (scale[index] if scale.dim() == self.x.ndim else scale for scale in (self.shift, self.divide))
         # Without a dtype conversion, x may share memory with the stored rows, which must not change.
-        x = (x.sub if x is stored else x.sub_)(shift)
+        x = x.sub(shift) if x is stored else x.sub_(shift)
         x = x.div_(divide).to(self.dtype)
-        return x, y if self.target_scale is None else y.to(torch.float64).sub(self.target_scale[0]).div_(
-            self.target_scale[1]
-        ).to(self.dtype)
+        if self.target_scale is None:
+            return x, y
+        target_shift, target_divide = self.target_scale
+        return x, y.to(torch.float64).sub(target_shift).div_(target_divide).to(self.dtype)
 
     def precision_loss_columns(self) -> tuple[list[int], list[int]]:
         """Return two lists of the columns or channels that scaling to the job's dtype destroys.
 
         In the first, distinct values all become equal. In the second, values overflow.
         """
+        # The minimum and the maximum of each column, starting from the first row's values.
         extremes = self.unscaled_inputs(slice(1)).reshape(self.x.shape[1], -1)[:, 0].expand(2, -1)
-        for block in map(torch.from_numpy, iter_row_blocks(self.x)) if isinstance(self.x, LazyRows) else [self.x]:
+        blocks = map(torch.from_numpy, iter_row_blocks(self.x)) if isinstance(self.x, LazyRows) else [self.x]
+        for block in blocks:
             values = block.reshape(len(block), block.shape[1], -1)
             extremes = torch.stack([extremes[0].minimum(values.amin((0, 2))), extremes[1].maximum(values.amax((0, 2)))])
         low, high = extremes.to(self.shift.dtype).sub(self.shift.flatten()).div(self.divide.flatten()).to(self.dtype)
-        collapsed, overflowing = (low == high) & (extremes[0] != extremes[1]), ~(low.isfinite() & high.isfinite())
+        collapsed = (low == high) & (extremes[0] != extremes[1])
+        overflowing = ~(low.isfinite() & high.isfinite())
         return (collapsed & ~overflowing).nonzero().flatten().tolist(), overflowing.nonzero().flatten().tolist()
 
     def in_original_unit(self, outputs: Tensor) -> tuple[Tensor, Tensor]:
@@ -168,14 +172,23 @@ class ReceivedRows:
                 target_scale = value["target_shift"], value["target_divide"]
                 self._rows[slot] = Examples(x, y, shift, divide, dtype, target_scale, device)
                 continue
-            if len(y) and (
-                invalid_labels := [label for label in (int(y.max()), int(y.min())) if not 0 <= label < classes]
-            ):
-                raise OpError(f"slot {slot} sent label {invalid_labels[0]}, the model has {classes} outputs")
+            extreme_labels = (int(y.max()), int(y.min())) if len(y) else ()
+            for label in extreme_labels:
+                if not 0 <= label < classes:
+                    raise OpError(f"slot {slot} sent label {label}, the model has {classes} outputs")
             self._rows[slot] = Examples(x, y.to(torch.int64), shift, divide, dtype, device=device)
 
     def train(self, slot: int) -> Examples:
         return self._rows[slot]
+
+
+class _DatasetFacts(NamedTuple):
+    """What is remembered of a data set after its rows have been released."""
+
+    input_shape: Shape
+    classes: int
+    test_rows: int
+    no_ids_reason: str | None
 
 
 class FileRows:
@@ -200,12 +213,14 @@ class FileRows:
         read_dataset: Callable[[], Dataset],
         holds_out_rows: bool = True,
     ) -> None:
-        self._job, self._roster_size, self._device, self._read_dataset = job, roster_size, device, read_dataset
+        self._job = job
+        self._roster_size = roster_size
+        self._device = device
+        self._read_dataset = read_dataset
         self._holds_out_rows = holds_out_rows and job.evaluation.where == "federated" and not job.data.views
         self._dataset: Dataset | None = None
-        self._dataset_facts: tuple[Shape, int, int, str | None] | None = None
-        """The data set's input shape, class count and test row count, and the reason why its rows have no ids."""
-        self._example_set: ExampleSummary | None = None
+        self._dataset_facts: _DatasetFacts | None = None
+        self._example_summary: ExampleSummary | None = None
         self._job_inputs: Inputs | None = None
         self._columns: tuple[InputColumn, ...] = ()
         """The columns of the data set when it was last read."""
@@ -253,14 +268,15 @@ class FileRows:
 
     def test_count(self) -> int:
         """Return the number of test rows, summed over all views."""
-        return self._get_dataset_facts()[2] * max(1, len(self._job.data.views))
+        return self._get_dataset_facts().test_rows * max(1, len(self._job.data.views))
 
     def ids(self, slot: int) -> Tensor:
         """Return the sorted int64 ids of the slot's training rows. Raises DataError if they have none.
 
         An id identifies the same example on all nodes.
         """
-        return torch.from_numpy(self._id_index(slot)[0])
+        sorted_ids, _ = self._id_index(slot)
+        return torch.from_numpy(sorted_ids)
 
     def find_by_ids(self, slot: int, ids: Index) -> tuple[Index, Index]:
         """Return the indices of the slot's training rows with these ids, and a mask of the ids that it has."""
@@ -273,35 +289,36 @@ class FileRows:
         """Return the full data set, which stays cached until `retain_rows`. Raises DataError if the node lacks it."""
         if self._dataset is None:
             self._dataset = dataset = self._read_dataset()
-            self._dataset_facts = (dataset.input_shape, dataset.classes, len(dataset.test_y), dataset.no_ids_reason)
+            self._dataset_facts = _DatasetFacts(
+                dataset.input_shape, dataset.classes, len(dataset.test_y), dataset.no_ids_reason
+            )
             self._columns = dataset.columns
         return self._dataset
 
     def shape(self, slot: int = 0) -> tuple[Shape, int]:
         """Return the input shape in the slot's view, and the class count. Raises DataError without the data set."""
-        full_shape, classes, *_ = self._get_dataset_facts()
-        return self._job.data.view(slot).shape(full_shape), classes
+        facts = self._get_dataset_facts()
+        return self._job.data.view(slot).shape(facts.input_shape), facts.classes
 
     def examples(self) -> ExampleSummary:
         """Return a summary of the data set's shape and statistics, before any view is applied."""
-        if self._example_set is None:
-            self._example_set = describe_examples(self.dataset(), self._job.data)
-        return self._example_set
+        if self._example_summary is None:
+            self._example_summary = describe_examples(self.dataset(), self._job.data)
+        return self._example_summary
 
     def refresh(self) -> None:
         """Drop the cached training rows, so that the next access picks up rows that were added to the files."""
         self._dataset = None
-        self._rows = {key: rows for key, rows in self._rows.items() if key[0] != "train"}
+        self._rows = {(part, slot): rows for (part, slot), rows in self._rows.items() if part != "train"}
 
     def apply_inputs(self, inputs: Inputs) -> None:
         """Apply the job's agreed scale and column encoding to all rows."""
         if inputs != self._job_inputs:
-            self._job_inputs, self._scales = inputs, {}
+            self._job_inputs = inputs
+            self._scales = {}
             self._rows = {
-                key: self._attach_scale(rows.x, rows.y, key[1])
-                if rows.raw_rows is None
-                else self._build_examples(rows.raw_rows, rows.y.numpy(), key[1])
-                for key, rows in self._rows.items()
+                (part, slot): self._with_job_inputs(rows, slot)
+                for (part, slot), rows in self._rows.items()
                 if self._has_expected_columns()
             }
 
@@ -311,50 +328,52 @@ class FileRows:
         The views of the test part are kept, because central evaluation uses all of them.
         """
         if roster_size != self._roster_size:
-            self._roster_size, self._partition = roster_size, None
+            self._roster_size = roster_size
+            self._partition = None
             slots = ()
-        retained_slots, has_shared_views = {-1, *slots}, bool(self._job.data.views) and not self._job.data.local
+        retained_slots = {-1, *slots}
+        has_shared_views = bool(self._job.data.views) and not self._job.data.local
         self._rows = {
-            key: rows
-            for key, rows in self._rows.items()
-            if key[1] in retained_slots or (has_shared_views and key[0] == "held")
+            (part, slot): rows
+            for (part, slot), rows in self._rows.items()
+            if slot in retained_slots or (has_shared_views and part == "held")
         }
         self._ids = {slot: ids for slot, ids in self._ids.items() if slot in retained_slots}
 
     def retain_rows(self, slots: Collection[int], test: bool) -> None:
         """Keep the rows of these slots, and the test part if `test` is set. Then release the data set."""
-        dataset, data = self.dataset(), self._job.data
+        dataset = self.dataset()
+        data = self._job.data
         if slots and self._partition is None and not (data.local or data.views):
             self._partition = partition(dataset.train_y, max(1, self._roster_size), data.partition, self._job.seed)
         has_shared_views = bool(data.views) and not data.local
-        view_slots = (
-            range(len(data.views))
-            if test and not self._view_shape_mismatch()
-            else [slot for slot in slots if slot < len(data.views)]
-        )
+        view_slots: Sequence[int]
+        if test and not self._view_shape_mismatch():
+            view_slots = range(len(data.views))
+        else:
+            view_slots = [slot for slot in slots if slot < len(data.views)]
         test_x_by_slot = {
             slot: self._rows_in_view(slot, dataset.test_x, dataset.test_ids) for slot in view_slots if has_shared_views
         }
         empty: Examples | None = None  # shared by all slots that have no held-out rows
         for slot in sorted(slots):
             train, held_out = self._split_train_holdout(slot, dataset)
-            x, y = (
-                self._rows_in_view(slot, dataset.train_x, dataset.ids) if data.views else dataset.train_x,
-                dataset.train_y,
-            )
+            x = self._rows_in_view(slot, dataset.train_x, dataset.ids) if data.views else dataset.train_x
+            y = dataset.train_y
             # If this node keeps all rows anyway, refer to them lazily. Otherwise copy them, so the rest can be freed.
             if not (dataset.columns or data.views) and (data.local or len(slots) == self._roster_size):
                 x = lazy_if_large(x)
-            parts = (
-                ((x, y), (test_x_by_slot[slot], dataset.test_y))
-                if has_shared_views
-                else ((x[train], y[train]), (x[held_out], y[held_out]))
-            )
-            for part, rows in zip(("train", "held"), parts, strict=True):
-                if len(rows[1]) or data.views:
-                    self._rows[part, slot] = self._build_examples(*rows, slot)
+            if has_shared_views:
+                parts = {"train": (x, y), "held": (test_x_by_slot[slot], dataset.test_y)}
+            else:
+                parts = {"train": (x[train], y[train]), "held": (x[held_out], y[held_out])}
+            for part, (part_x, part_y) in parts.items():
+                if len(part_y) or data.views:
+                    self._rows[part, slot] = self._build_examples(part_x, part_y, slot)
                 else:
-                    self._rows[part, slot] = empty = self._build_examples(*rows, slot) if empty is None else empty
+                    if empty is None:
+                        empty = self._build_examples(part_x, part_y, slot)
+                    self._rows[part, slot] = empty
             if self.captured is not None:
                 self._rows["train", slot] = self._with_captured(self._rows["train", slot], self.captured, slot)
             if dataset.ids is not None:
@@ -372,12 +391,15 @@ class FileRows:
             )
         self._dataset = None
 
+    def _with_job_inputs(self, rows: Examples, slot: int) -> Examples:
+        if rows.raw_rows is None:
+            return self._attach_scale(rows.x, rows.y, slot)
+        return self._build_examples(rows.raw_rows, rows.y.numpy(), slot)
+
     def _with_captured(self, old: Examples, captured: Dataset, slot: int) -> Examples:
-        x = (
-            encode_raw_rows(captured.columns, captured.columns, captured.train_x)
-            if captured.columns
-            else captured.train_x
-        )
+        x = captured.train_x
+        if captured.columns:
+            x = encode_raw_rows(captured.columns, captured.columns, x)
         combined_x = concatenate_lazily(old.x if isinstance(old.x, LazyRows) else old.x.numpy(), x)
         return self._attach_scale(combined_x, torch.cat([old.y, _to_tensor(captured.train_y)]), slot)
 
@@ -386,7 +408,7 @@ class FileRows:
             self.retain_rows({slot} if slot >= 0 else set(), test=part == "test")
         return self._rows[part, slot]
 
-    def _get_dataset_facts(self) -> tuple[Shape, int, int, str | None]:
+    def _get_dataset_facts(self) -> _DatasetFacts:
         if self._dataset_facts is None:
             self.dataset()
         assert self._dataset_facts is not None
@@ -394,7 +416,7 @@ class FileRows:
 
     def _view_shape_mismatch(self) -> str | None:
         """Describe the views for an error message if their shapes differ. Otherwise return None."""
-        return describe_shape_mismatch(self._job.data.resolved_views, self._get_dataset_facts()[0])
+        return describe_shape_mismatch(self._job.data.resolved_views, self._get_dataset_facts().input_shape)
 
     def _id_index(self, slot: int) -> tuple[Index, Index]:
         self.train(slot)
@@ -403,7 +425,7 @@ class FileRows:
         return self._ids[slot]
 
     def _missing_ids_error(self) -> DataError:
-        reason = self._get_dataset_facts()[3] or "name their column or array with data.id"
+        reason = self._get_dataset_facts().no_ids_reason or "name their column or array with data.id"
         return DataError(
             f"data set {self._job.data.name}: its rows have no ids, by which nodes recognise the same example: {reason}"
         )
@@ -445,35 +467,33 @@ class FileRows:
             )
         raw = x if self._columns and self._job_inputs is None else None
         if self._columns:
-            x = (
-                dry_run_rows(self._columns, x)
-                if self._job_inputs is None
-                else encode_raw_rows(self._job_inputs.columns or (), self._columns, x, x.dtype)
-            )
-        inputs, targets = x if isinstance(x, LazyRows) else _to_tensor(x), _to_tensor(y)
+            if self._job_inputs is None:
+                x = dry_run_rows(self._columns, x)
+            else:
+                x = encode_raw_rows(self._job_inputs.columns or (), self._columns, x, x.dtype)
+        inputs = x if isinstance(x, LazyRows) else _to_tensor(x)
+        targets = _to_tensor(y)
         examples = self._attach_scale(inputs, targets, slot)
         examples.raw_rows = raw
         return examples
 
     def _has_expected_columns(self) -> bool:
         """Whether the local columns are of the kinds that the job expects. True until the job's inputs arrive."""
-        return self._job_inputs is None or [each.kind for each in self._job_inputs.columns or ()] == [
-            each.kind for each in self._columns
-        ]
+        if self._job_inputs is None:
+            return True
+        expected_kinds = [column.kind for column in self._job_inputs.columns or ()]
+        return expected_kinds == [column.kind for column in self._columns]
 
     def _attach_scale(self, x: Tensor | LazyRows, y: Tensor, slot: int) -> Examples:
         """Wrap rows as Examples with the scale of the slot's view. Slot -1 means all views, concatenated."""
         dtype = _to_tensor(np.empty(0, x.dtype)).dtype if isinstance(x, LazyRows) else x.dtype
         cache_key = (dtype, x.ndim, y.dtype, y.dim())
+        device = self._device
         if (cached_scale := self._scales.get(cache_key)) is not None:
-            return Examples(
-                x, y, cached_scale[0], cached_scale[1], self._device.dtype, cached_scale[2], self._device.torch_device
-            )
-        job_inputs, device, data = (
-            self._job_inputs or derive_model_inputs(self._job.data, [replace(self.examples(), columns=UNSET)]),
-            self._device,
-            self._job.data,
-        )
+            shift, divide, target_scale = cached_scale
+            return Examples(x, y, shift, divide, device.dtype, target_scale, device.torch_device)
+        data = self._job.data
+        job_inputs = self._job_inputs or derive_model_inputs(data, [replace(self.examples(), columns=UNSET)])
         scale = Scale(job_inputs.shift, job_inputs.divide) if job_inputs.shift else local_scale(self.examples())
         views = list(data.resolved_views.values()) if slot < 0 and data.views else [data.view(slot)]
         shift, divide = (
@@ -482,17 +502,11 @@ class FileRows:
             )
             for values in (scale.shift, scale.divide)
         )
-        target_scale_values = (
-            (job_inputs.target_shift, job_inputs.target_divide) if job_inputs.target_shift else ((0.0,), (1.0,))
-        )
-        target_scale = (
-            (
-                _scale_tensor(target_scale_values[0], y, torch.float64),
-                _scale_tensor(target_scale_values[1], y, torch.float64),
-            )
-            if y.is_floating_point()
-            else None
-        )
+        target_scale = None
+        if y.is_floating_point():
+            target_shift = job_inputs.target_shift or (0.0,)
+            target_divide = job_inputs.target_divide if job_inputs.target_shift else (1.0,)
+            target_scale = _scale_tensor(target_shift, y, torch.float64), _scale_tensor(target_divide, y, torch.float64)
         if not data.views:
             self._scales[cache_key] = shift, divide, target_scale
         return Examples(x, y, shift, divide, device.dtype, target_scale, device.torch_device)
@@ -506,9 +520,8 @@ def _scale_tensor_for_views(views: Sequence[Sequence[float]], rows: Tensor | Laz
     """Like `_scale_tensor`, for concatenated views. If the views' values differ, each row gets its own."""
     if all(values == views[0] for values in views):
         return _scale_tensor(views[0], rows, dtype)
-    return torch.stack([_scale_tensor(values, rows, dtype) for values in views]).repeat_interleave(
-        len(rows) // len(views), 0
-    )
+    scale_by_view = torch.stack([_scale_tensor(values, rows, dtype) for values in views])
+    return scale_by_view.repeat_interleave(len(rows) // len(views), 0)
 
 
 def _scale_tensor(values: Sequence[float], rows: Tensor | LazyRows, dtype: torch.dtype) -> Tensor:

@@ -36,12 +36,14 @@ def measure_speed() -> NodeSpeed:
     A single thread is timed by its CPU time, because the load that other processes cause now says little about their
     load during the job.
     """
-    large, small = _BenchmarkModel(28, BATCH_SIZE), _BenchmarkModel(8, 1)
-    step_s, forward_s = min(_time_runs(large.step, 0.6 * BUDGET_S)), min(_time_runs(large.forward, 0.2 * BUDGET_S))
+    large = _BenchmarkModel(image_side=28, batch_size=BATCH_SIZE)
+    small = _BenchmarkModel(image_side=8, batch_size=1)
+    step_s = min(_time_runs(large.step, 0.6 * BUDGET_S))
+    forward_s = min(_time_runs(large.forward, 0.2 * BUDGET_S))
     op_overhead_s = min(median(_time_runs(small.step, 0.2 * BUDGET_S)), step_s / 2)
-    return NodeSpeed(
-        FORWARD_PASSES_PER_STEP * large.flops / (step_s - op_overhead_s), op_overhead_s, large.flops / forward_s
-    )
+    training_flops_per_s = FORWARD_PASSES_PER_STEP * large.flops / (step_s - op_overhead_s)
+    evaluation_flops_per_s = large.flops / forward_s
+    return NodeSpeed(training_flops_per_s, op_overhead_s, evaluation_flops_per_s)
 
 
 class _BenchmarkModel:
@@ -51,7 +53,8 @@ class _BenchmarkModel:
         spec = resolve_model({"name": "cnn"}, (1, image_side, image_side), 10)
         self.flops = spec.flops * batch_size
         """The FLOPs of one forward pass over the batch."""
-        self._module, self._state = build_module(spec), prepare_optimizer_state(None)
+        self._module = build_module(spec)
+        self._optimizer_state = prepare_optimizer_state(None)
         self._x = torch.randn(batch_size, *spec.input_shape, generator=torch.Generator().manual_seed(0))
         self._x[..., : image_side // 2, :] = 0.0  # pooling is slow on noise and fast on flat areas; pictures have both
         self._y = torch.zeros(batch_size, dtype=torch.int64)
@@ -59,7 +62,7 @@ class _BenchmarkModel:
     def step(self) -> None:
         named_parameters = dict(self._module.named_parameters())
         gradients = torch.autograd.grad(cross_entropy(self._module(self._x), self._y), list(named_parameters.values()))
-        optimizer_step(named_parameters.items(), gradients, self._state, Train(momentum=0.9), 0.0, 1)
+        optimizer_step(named_parameters.items(), gradients, self._optimizer_state, Train(momentum=0.9), 0.0, 1)
 
     def forward(self) -> None:
         with torch.no_grad():

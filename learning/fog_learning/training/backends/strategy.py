@@ -22,7 +22,7 @@ from fog_common.errors import FogError, OpError, Refused
 from fog_common.wire.data.inputs import Inputs
 from fog_common.wire.files.projects import STRATEGY_NOT_ALLOWED
 from fog_common.wire.tensors import Buffer
-from fog_learning.core.arrays import Arrays as Stored
+from fog_learning.core.arrays import Arrays as BackendArrays
 from fog_learning.core.backend import Backend, OpResult
 from fog_learning.core.registry import plan_of
 from fog_learning.job.flower import is_built_in
@@ -48,7 +48,9 @@ class StrategyProcess(Strategy):
 
     def __init__(self, job: JobFile, project: Path | None = None, allow_models: Sequence[str] = ()) -> None:
         assert job.strategy is not UNSET
-        self._section, self._is_in_project, self._allow_models = job.strategy, project is not None, allow_models
+        self._section = job.strategy
+        self._is_in_project = project is not None
+        self._allow_models = allow_models
         setup = {
             "reference": job.strategy.title,
             "arguments": job.strategy.arguments,
@@ -61,7 +63,8 @@ class StrategyProcess(Strategy):
 
     def start(self) -> None:
         """Build the Strategy. Raises Refused if it is not installed, or not allowed on this node."""
-        self.needs_each_update = self._call("describe")[0]["needs_each_update"]
+        description, _ = self._call("describe")
+        self.needs_each_update = description["needs_each_update"]
 
     def aggregate(self, weights: Arrays, updates: Updates, state: Arrays) -> Arrays:
         try:
@@ -86,10 +89,12 @@ class StrategyProcess(Strategy):
         return reply["weights"]
 
     def configure(self, round: int, state: Arrays) -> Mapping[str, Any]:
-        return dict(self._call("configure", {"state": state}, round=round)[0]["config"])
+        reply, _ = self._call("configure", {"state": state}, round=round)
+        return dict(reply["config"])
 
     def extras(self, weights: Arrays, state: Arrays) -> Arrays:
-        return self._call("extras", {"weights": weights, "state": state})[1]["extras"]
+        _, groups = self._call("extras", {"weights": weights, "state": state})
+        return groups["extras"]
 
     def reset_instance(self) -> None:
         """Discard the Strategy's instance, so that the next call builds a new one."""
@@ -125,25 +130,23 @@ class StrategyProcess(Strategy):
 
     def _entry_point(self) -> str:
         """Return the "module:name" that an installed package registers under the job's `strategy.name`."""
-        name, entry_points = self._section.name, self._process.request("offered")[0]["offered"]
+        name = self._section.name
+        reply, _ = self._process.request("offered")
+        entry_points = reply["offered"]
         targets = [str(target) for entry_name, target in entry_points if entry_name == name]
         if len(targets) == 1:
             return targets[0]
         names = sorted({entry_name for entry_name, _ in entry_points})
         hint = f" ({unknown_name_message(name, names, 'strategy')})" if names else ""
-        offered_by = (
-            f"several packages ({', '.join(targets)}); uninstall all but one"
-            if targets
-            else f"no installed package{hint}; install one"
-        )
-        alternatives = (
-            ""
-            if targets
-            else (
+        if targets:
+            offered_by = f"several packages ({', '.join(targets)}); uninstall all but one"
+            alternatives = ""
+        else:
+            offered_by = f"no installed package{hint}; install one"
+            alternatives = (
                 ", or name your own class with strategy.import, "
                 "or a built-in one with method.server_optimizer or aggregation"
             )
-        )
         raise Refused(
             f"{STRATEGY_NOT_ALLOWED}: "
             f"{name!r} is offered by {offered_by} (entry points of the group {ENTRY_POINT_GROUP}){alternatives}"
@@ -162,11 +165,15 @@ class _BackendWithStrategy:
         dry_run: bool,
         on_unfit: Callable[[], None],
     ) -> None:
-        self._inner, self._job, self._roster_size = inner, job, roster_size
+        self._inner = inner
+        self._job = job
+        self._roster_size = roster_size
         self._method, plan = plan_of(job)
         # In the hierarchical method `fog`, clusters may run rounds of their own between two global ones.
         self._has_cluster_rounds: bool = getattr(plan, "has_blocks", False)
-        self._strategy, self._dry_run, self._on_unfit = strategy, dry_run, on_unfit
+        self._strategy = strategy
+        self._dry_run = dry_run
+        self._on_unfit = on_unfit
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._inner, name)
@@ -198,10 +205,8 @@ class _BackendWithStrategy:
             if self._strategy is None:
                 self._on_unfit()
                 raise OpError("this worker began without the job's strategy")
-            inputs, params = (
-                {**inputs, "strategy": self._strategy},
-                {**params, "slots": self._roster_size, "repeated": int(self._has_cluster_rounds)},
-            )
+            inputs = {**inputs, "strategy": self._strategy}
+            params = {**params, "slots": self._roster_size, "repeated": int(self._has_cluster_rounds)}
         result: OpResult = self._inner.run(op, task, inputs, params)
         return result
 
@@ -215,7 +220,8 @@ class _BackendWithStrategy:
     def close(self) -> None:
         if self._strategy is not None:
             self._strategy.close()
-        getattr(self._inner, "close", lambda: None)()
+        if hasattr(self._inner, "close"):
+            self._inner.close()
 
     def _dry_run_aggregation(self, strategy: StrategyProcess) -> None:
         """Aggregate synthetic updates that lie close to the initial weights.
@@ -226,9 +232,10 @@ class _BackendWithStrategy:
         if not self._inner.layout:
             strategy.configure(1, {})
         else:
-            untrained, rng = self._inner.untrained_tensors, np.random.default_rng(0)
+            untrained = self._inner.untrained_tensors
+            rng = np.random.default_rng(0)
             frozen_names = untrained if self._job.learner is UNSET and self._inner.frozen else ()
-            sent_weights = Stored(
+            sent_weights = BackendArrays(
                 {name: array for name, array in self._inner.initial_arrays().items() if name not in frozen_names}
             )
             trainable_names = [
@@ -238,16 +245,12 @@ class _BackendWithStrategy:
                 # The sidecar consists of additional tensors that carry the Strategy's config and extras to the nodes.
                 sent_weights = custom.initial_with_sidecar(strategy, sent_weights, self._has_cluster_rounds)
 
-            def make_update() -> Stored:
-                return Stored(
-                    sent_weights
-                    | {
-                        name: np.asarray(
-                            sent_weights[name] + rng.normal(0, 0.01, sent_weights[name].shape), sent_weights[name].dtype
-                        )
-                        for name in trainable_names
-                    }
-                )
+            def make_update() -> BackendArrays:
+                perturbed = {}
+                for name in trainable_names:
+                    array = sent_weights[name]
+                    perturbed[name] = np.asarray(array + rng.normal(0, 0.01, array.shape), array.dtype)
+                return BackendArrays(sent_weights | perturbed)
 
             count = min(max(1, self._roster_size), MAX_DRY_RUN_UPDATES)
             individual_indices = range(count if self._job.averaging.rule == "each" else 0)
@@ -265,12 +268,9 @@ class _BackendWithStrategy:
                 "slots": self._roster_size,
                 "updates": len(individual_indices),
             }
-            custom.aggregate(
-                self._inner,
-                "",
-                inputs,
-                params | {f"n{i}": 100 for i in individual_indices} | {f"slot{i}": i for i in individual_indices},
-            )
+            params |= {f"n{i}": 100 for i in individual_indices}
+            params |= {f"slot{i}": i for i in individual_indices}
+            custom.aggregate(self._inner, "", inputs, params)
         strategy.reset_instance()
 
 

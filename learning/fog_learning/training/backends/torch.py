@@ -98,30 +98,32 @@ class TorchBackend:
     ) -> None:
         torch.set_num_threads(threads or job.resources.threads)
         environment = os.environ if env is None else env
-        self.job, self.slots, self.roster_size = job, dict(slots), roster_size
+        self.job = job
+        self.slots = dict(slots)
+        self.roster_size = roster_size
         self.loss = LOSSES[job.loss]
-        self.allow_models, self._evaluates = allow_models, evaluates
+        self.allow_models = allow_models
+        self._evaluates = evaluates
         self._device = Device(job, device or "")
-        read = wrap_reader_for_pretrained(section := pretrained_of(job.model), weights or {}, read)
+        pretrained = pretrained_of(job.model)
+        read = wrap_reader_for_pretrained(pretrained, weights or {}, read)
         # Retraining uses the examples that were captured while serving, and the original data if `old_rows` is set.
-        captured = (
-            captured_dataset(job, paths[CAPTURED_DATASET_NAME], inherited, weights or {})
-            if inherited and paths and CAPTURED_DATASET_NAME in paths
-            else None
-        )
+        captured = None
+        if inherited and paths and CAPTURED_DATASET_NAME in paths:
+            captured = captured_dataset(job, paths[CAPTURED_DATASET_NAME], inherited, weights or {})
         if job.retrain and not job.retrain.old_rows:
-            read, captured = partial(read_captured_only, captured), None
+            read = partial(read_captured_only, captured)
+            captured = None
         if job.evaluates_privately and job.data.local:
             read = partial(load_in_hash_order, job.seed, read)
-        self._needs_feature_prefetch = section is not None and section.train == "head"
-        if section is not None and self._needs_feature_prefetch:
+        self._needs_feature_prefetch = pretrained is not None and pretrained.train == "head"
+        if pretrained is not None and self._needs_feature_prefetch:
             from fog_learning.training.backends.pretrained_features import FeatureExtractor
 
-            extractor = FeatureExtractor(section, weights or {}, self._device, feature_cache)
-            read, captured = (
-                partial(extractor.read_as_features, read),
-                captured and extractor.read_as_features(partial(read_captured_only, captured)),
-            )
+            extractor = FeatureExtractor(pretrained, weights or {}, self._device, feature_cache)
+            read = partial(extractor.read_as_features, read)
+            if captured:
+                captured = extractor.read_as_features(partial(read_captured_only, captured))
         if job.privacy.dp and job.data.local and slots and not evaluates:
             read = partial(load_without_holdout, read)
         read_job_dataset = partial(job_dataset, job, read, paths or {}, environment)
@@ -202,7 +204,8 @@ class TorchBackend:
             self.models.apply_inputs(inputs)
         if roster_size != self.roster_size:
             self.batches.clear_permutations()
-        self.slots, self.roster_size = dict(slots), roster_size
+        self.slots = dict(slots)
+        self.roster_size = roster_size
         self.rows.assign(self.slots.values(), roster_size)
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
@@ -215,7 +218,8 @@ class TorchBackend:
         if self._needs_feature_prefetch and op != "init":
             self._needs_feature_prefetch = False
             self.rows.main.prefetch_evaluation_rows()
-        op_spec, backend = self._method.op(op), self.for_group(params.get(MODEL_GROUP_PARAM, ""))
+        op_spec = self._method.op(op)
+        backend = self.for_group(params.get(MODEL_GROUP_PARAM, ""))
         inputs = {name: as_weights(value) if isinstance(value, Arrays) else value for name, value in inputs.items()}
         if op_spec.engine != "plain":
             operation: Operation = resolve_function(op_spec.function)
@@ -243,8 +247,10 @@ class TorchBackend:
 
     def poisson_schedule(self, slot: int) -> tuple[float, int]:
         """Return the probability with which DP-SGD takes a row into a batch, and its number of steps in a round."""
-        rows, train = self.count_rows(slot), self.job.train
-        return min(1.0, train.batch_size / rows), train.steps_for(rows, getattr(plan_of(self.job)[1], "local_steps", 1))
+        row_count = self.count_rows(slot)
+        sampling_rate = min(1.0, self.job.train.batch_size / row_count)
+        _, method_settings = plan_of(self.job)
+        return sampling_rate, self.job.train.steps_for(row_count, getattr(method_settings, "local_steps", 1))
 
     def data_sets(self, slot: int) -> list[str]:
         return [self.job.data.name]
@@ -296,7 +302,8 @@ class TorchBackend:
         if group not in self._models_by_group:
             raise OpError(f"the job has no group {group!r} in its section `models`")
         backend_copy = copy(self)
-        backend_copy.job, backend_copy.models = job_for_group(self.job, group), self._models_by_group[group]
+        backend_copy.job = job_for_group(self.job, group)
+        backend_copy.models = self._models_by_group[group]
         return backend_copy
 
     def with_batch_size(self, size: int) -> TorchBackend:

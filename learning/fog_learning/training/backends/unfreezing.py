@@ -47,11 +47,13 @@ def run_aligned(
     if op_spec.name == "code_change":
         # Receivers learn of an unfrozen tensor only when a change of it is sent. Drop those that have not changed yet,
         # so that the sender and the receivers arrive at the same reference model.
-        weights, reference = inputs["weights"], inputs.get("reference", {})
+        weights = inputs["weights"]
+        reference = inputs.get("reference", {})
         unchanged = {
             name for name in unfrozen - reference.keys() if not has_changed(weights[name], base.initial_weights[name])
         }
-        inputs, unfrozen = {**inputs, "weights": drop_tensors(weights, unchanged)}, unfrozen - unchanged
+        inputs = {**inputs, "weights": drop_tensors(weights, unchanged)}
+        unfrozen = unfrozen - unchanged
     if op_spec.name == "follow_changes" and "reference" not in inputs:
         inputs = {**inputs, "reference": backend.initial_arrays()}
     aligned_inputs = {
@@ -67,8 +69,12 @@ def _unfrozen_in(base: FrozenBase, inputs: Mapping[str, Any]) -> set[str]:
     """
     names: set[str] = set()
     for key, value in inputs.items():
-        if isinstance(value, Arrays):
-            names.update((name.partition("/")[2] for name in value) if key.startswith("page") else value)
+        if not isinstance(value, Arrays):
+            continue
+        if key.startswith("page"):
+            names.update(name.partition("/")[2] for name in value)
+        else:
+            names.update(value)
     return names & base.omittable_names
 
 
@@ -79,11 +85,10 @@ def _fill_missing_tensors(
 
     A compressed change (one with PAYLOAD_TENSOR) needs none, because it holds only what differs from its reference.
     """
-    if (
-        not isinstance(value, Arrays)
-        or PAYLOAD_TENSOR in value
-        or not (missing := base.missing_tensors(value, unfrozen))
-    ):
+    if not isinstance(value, Arrays) or PAYLOAD_TENSOR in value:
+        return value
+    missing = base.missing_tensors(value, unfrozen)
+    if not missing:
         return value
     # Round a copy of them to the fixed-point grid of all updates, so that sums do not depend on the order of arrival.
     initial = round_to_grid(missing.own())
@@ -95,11 +100,12 @@ def _fill_missing_tensors(
     elif kind == "value":  # a consensus value: a model multiplied by its weight in the average, `m`
         added = _scale_arrays(initial, float(params.get("m", 1)))
     elif kind in ("sent", "from"):  # consensus values as sent by this node and by its neighbours
-        shares = _scale_arrays(initial, float(params["m" + key.removeprefix(kind)]))
+        weight_param = "m" + key.removeprefix(kind)  # `m` for `sent`, and `m3` for `from3`
+        weighted = _scale_arrays(initial, float(params[weight_param]))
         added = Arrays(
             {
-                name: share.astype(initial[name].dtype) if initial[name].dtype.kind == "f" else share
-                for name, share in shares.items()
+                name: tensor.astype(initial[name].dtype) if initial[name].dtype.kind == "f" else tensor
+                for name, tensor in weighted.items()
             }
         )
     else:
@@ -139,9 +145,9 @@ def _join_slices(
 
     Raises OpError for a slice that does not fit its tensor.
     """
-    weights = run_numpy_op(backend, op_spec, task, {**inputs, "like": drop_tensors(inputs["like"], unfrozen)}, params)[
-        0
-    ]["weights"]
+    template = drop_tensors(inputs["like"], unfrozen)
+    outputs, _ = run_numpy_op(backend, op_spec, task, {**inputs, "like": template}, params)
+    weights = outputs["weights"]
     slices = [inputs[f"slice{index}"] for index in range(len(inputs) - 1)]
     for name, initial in base.missing_tensors(weights, unfrozen).items():
         parts = []

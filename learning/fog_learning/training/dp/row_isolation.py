@@ -50,10 +50,7 @@ def isolate_rows(module: nn.Module, loss: object = None) -> Iterator[Callable[[]
     if module in _refused_modules:
         raise ConfigError(_refused_modules[module])
     # The checksums would notice max_norm only once a row has a token whose embedding exceeds it.
-    for (
-        name,
-        layer,
-    ) in module.named_modules():
+    for name, layer in module.named_modules():
         if isinstance(layer, nn.Embedding | nn.EmbeddingBag) and layer.max_norm is not None:
             raise ConfigError(
                 f"privacy.dp: layer {name} has max_norm, which changes the weights of the rows' tokens without noise; "
@@ -96,10 +93,14 @@ class _Snapshot:
             if (container or saved_content) and _has_changed(container, saved_content):
                 changed_name = name or "the model"
                 container.clear()
-                (container.extend if isinstance(container, list | deque) else container.update)(saved_content)
+                if isinstance(container, list | deque):
+                    container.extend(saved_content)
+                else:
+                    container.update(saved_content)
         for name, cell, value in self._cells:
             if cell.cell_contents is not value:
-                changed_name, cell.cell_contents = name, value
+                changed_name = name
+                cell.cell_contents = value
         if replaced:
             self._refuse(replaced[0])
         return changed_name
@@ -131,13 +132,14 @@ class _Snapshot:
         elif type(value) in (*_DICTS, *_COLLECTIONS, tuple):
             if not isinstance(value, tuple):
                 self._containers.append((name, value, value.copy()))
-            for each in value.values() if isinstance(value, dict) else value:
-                self._visit(each, name)  # the name goes into errors, so omit the key, which may come from a row
+            items = value.values() if isinstance(value, dict) else value
+            for item in items:
+                self._visit(item, name)  # the name goes into errors, so omit the key, which may come from a row
         elif isinstance(value, MethodType):
             self._visit(value.__self__, name)
         elif isinstance(value, partial):
-            for each in (value.func, value.args, value.keywords):
-                self._visit(each, name)
+            for component in (value.func, value.args, value.keywords):
+                self._visit(component, name)
         elif isinstance(value, FunctionType) and _is_user_package(value.__module__):
             for variable, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=True):
                 with suppress(ValueError):  # the variable has no value yet
@@ -153,8 +155,8 @@ class _Snapshot:
         self._containers.append((name, attributes, attributes.copy()))
         registered = (value._parameters, value._buffers, value._modules) if isinstance(value, nn.Module) else ()
         for holder in (*registered, attributes):
-            for key, each in holder.items():
-                self._visit(each, _join_name(name, key))
+            for key, attribute in holder.items():
+                self._visit(attribute, _join_name(name, key))
 
 
 def _is_user_package(module: str | None) -> bool:
@@ -187,9 +189,8 @@ def _checksum(array: Tensor | np.ndarray[Any, Any]) -> int:
     """
     if isinstance(array, Tensor):
         values = array.detach().to_dense().cpu().contiguous()
-        return (
-            zlib.crc32(values.as_strided((values.numel(),), (1,)).view(torch.uint8).numpy().data)
-            if values.numel()
-            else 0
-        )
+        if not values.numel():
+            return 0
+        flat_bytes = values.as_strided((values.numel(),), (1,)).view(torch.uint8)
+        return zlib.crc32(flat_bytes.numpy().data)
     return zlib.crc32(array.tobytes())

@@ -76,10 +76,13 @@ def supports_ghost_clipping(module: nn.Module) -> bool:
             or any(getattr(layer, f"_{kind}") for kind in hooks)
         ):
             return False
-    parameters = [each for _, each in module.named_parameters(remove_duplicate=False)]
-    if len({each.untyped_storage().data_ptr() for each in parameters}) < len(parameters):
+    parameters = [parameter for _, parameter in module.named_parameters(remove_duplicate=False)]
+    storage_addresses = {parameter.untyped_storage().data_ptr() for parameter in parameters}
+    if len(storage_addresses) < len(parameters):  # some weights are tied
         return False
-    return all(each.dtype in (torch.float32, torch.float64) and not each._backward_hooks for each in parameters)
+    return all(
+        parameter.dtype in (torch.float32, torch.float64) and not parameter._backward_hooks for parameter in parameters
+    )
 
 
 @contextmanager

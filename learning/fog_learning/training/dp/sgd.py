@@ -71,11 +71,12 @@ def noisy_gradients(
         ConfigError: The forward pass changes the module.
     """
     refuse_batch_norm(module)
-    parameters, stream = (
-        [each for each in module.parameters() if each.requires_grad],
-        SecretStream(bytes.fromhex(mechanism.key)),
-    )
-    in_one_pass, needs_state_check = separable and supports_ghost_clipping(module), True
+    parameters = [tensor for tensor in module.parameters() if tensor.requires_grad]
+    stream = SecretStream(bytes.fromhex(mechanism.key))
+    in_one_pass = separable and supports_ghost_clipping(module)
+    needs_state_check = True
+    noise_std = mechanism.sigma * mechanism.clip
+    expected_batch_size = mechanism.rate * row_count
     for _ in range(mechanism.steps):
         # With a public seed, one more row would shift the dropout and augmentation of the others.
         seed_from_secret(stream.uniform(1).tobytes())
@@ -93,12 +94,7 @@ def noisy_gradients(
                     needs_state_check = False
         for index, (total, parameter) in enumerate(zip(totals, parameters, strict=True)):
             noise = torch.from_numpy(stream.normal(total.numel())).reshape(total.shape).to(total.device)
-            totals[index] = (
-                noise.mul_(mechanism.sigma * mechanism.clip)
-                .add_(total)
-                .div_(mechanism.rate * row_count or 1.0)
-                .to(parameter.dtype)
-            )
+            totals[index] = noise.mul_(noise_std).add_(total).div_(expected_batch_size or 1.0).to(parameter.dtype)
         yield totals
 
 
@@ -116,11 +112,12 @@ def _sum_in_one_pass(
 def _sum_row_by_row(
     parameters: list[Tensor], compute_losses: RowLosses, batch: Array, clip: float, restore_state: Callable[[], object]
 ) -> list[Tensor]:
-    totals = [_to_full_precision(torch.zeros_like(each)) for each in parameters]
+    totals = [_to_full_precision(torch.zeros_like(parameter)) for parameter in parameters]
     for row in batch[:, None]:
         gradients = _gradients(compute_losses(row).sum(), parameters)
         restore_state()
-        if (norm := _norm(gradients)).isfinite():  # a NaN in the result would reveal that this row was used
+        norm = _norm(gradients)
+        if norm.isfinite():  # a NaN in the result would reveal that this row was used
             torch._foreach_add_(totals, gradients, alpha=clip / max(clip, float(norm)))
     return totals
 
@@ -152,7 +149,8 @@ def _refuse_stateful_forward(
 
 def _gradients(loss: Tensor, parameters: list[Tensor]) -> list[Tensor]:
     return [
-        _to_full_precision(each.to_dense()) for each in torch.autograd.grad(loss, parameters, materialize_grads=True)
+        _to_full_precision(gradient.to_dense())
+        for gradient in torch.autograd.grad(loss, parameters, materialize_grads=True)
     ]
 
 
@@ -162,4 +160,4 @@ def _to_full_precision(tensor: Tensor) -> Tensor:
 
 
 def _norm(gradients: list[Tensor]) -> Tensor:
-    return torch.stack([each.norm() for each in gradients]).norm()
+    return torch.stack([gradient.norm() for gradient in gradients]).norm()

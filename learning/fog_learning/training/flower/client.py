@@ -37,6 +37,9 @@ from fog_learning.training.learner import Arrays, Context, Learner, Round
 ALLOWED_ARGUMENTS: Final = ("run_config", "node_config", "initial", "module", "example_input", *EXPORT_DECLARATIONS)
 RUNNING_STAT_SUFFIXES: Final = ("running_mean", "running_var")
 MESSAGE_TTL_S: Final = 7 * 86_400.0
+MAX_METRIC_NAME_CHARS: Final = 40
+_RUN_ID: Final = 1
+_SERVER_NODE_ID: Final = 1
 
 
 class FlowerLearner(Learner):
@@ -61,7 +64,8 @@ class FlowerLearner(Learner):
                     "its own settings go under run_config"
                 )
             )
-        self._app, self._config = _as_client_app(client), config
+        self._app = _as_client_app(client)
+        self._config = config
         self._uses_legacy_api = getattr(self._app, "_call", None) is not None
         """Whether the app was built from a `client_fn`, and so takes the messages of Flower's older API."""
         self._project = FlowerProject(folder, arguments.get("run_config", {}), arguments.get("initial", ""))
@@ -80,7 +84,8 @@ class FlowerLearner(Learner):
         elif ineffective_keys := [key for key in ("example_input", *EXPORT_DECLARATIONS) if key in arguments]:
             raise ConfigError(
                 public(
-                    f'learner.arguments.{ineffective_keys[0]}: it describes the served model; name that too, as in `module: "pkg.task:Net"`'
+                    f"learner.arguments.{ineffective_keys[0]}: it describes the served model; "
+                    'name that too, as in `module: "pkg.task:Net"`'
                 )
             )
         self._state: Arrays = {}
@@ -106,9 +111,8 @@ class FlowerLearner(Learner):
             return {name: array.copy() for name, array in arrays.items()}
         if self._uses_legacy_api:
             reply = self._send("get_parameters", legacy.getparametersins_to_recorddict(GetParametersIns({})), {})
-            if client_arrays := parameters_to_ndarrays(
-                legacy.recorddict_to_getparametersres(reply, keep_input=True).parameters
-            ):
+            parameters = legacy.recorddict_to_getparametersres(reply, keep_input=True).parameters
+            if client_arrays := parameters_to_ndarrays(parameters):
                 return named_arrays(client_arrays)
         if self._module is not None:
             state = self._module.build().state_dict()
@@ -127,13 +131,15 @@ class FlowerLearner(Learner):
     def train(self, weights: Arrays, round: Round) -> tuple[Arrays, dict[str, float]]:
         config = {**self._project.config("train", round.number), **self._config, **round.config}
         if self._uses_legacy_api:
-            ins = legacy.fitins_to_recorddict(
+            instructions = legacy.fitins_to_recorddict(
                 FitIns(ndarrays_to_parameters(list(weights.values())), config), keep_input=False
             )
             result = _require_success(
-                legacy.recorddict_to_fitres(self._send("train", ins, round.state), keep_input=False)
+                legacy.recorddict_to_fitres(self._send("train", instructions, round.state), keep_input=False)
             )
-            arrays, examples, metrics = parameters_to_ndarrays(result.parameters), result.num_examples, result.metrics
+            arrays = parameters_to_ndarrays(result.parameters)
+            examples = result.num_examples
+            metrics = result.metrics
             trained = dict(zip(weights, arrays, strict=True)) if len(arrays) == len(weights) else named_arrays(arrays)
         else:
             reply = self._send(
@@ -143,12 +149,11 @@ class FlowerLearner(Learner):
                 raise OpError(
                     public(f"the client's reply has {len(reply.array_records)} ArrayRecords; FedAvg takes exactly one")
                 )
-            trained, (examples, metrics) = (
-                named_arrays(next(iter(reply.array_records.values()))),
-                self._parse_metrics(reply),
-            )
+            trained = named_arrays(next(iter(reply.array_records.values())))
+            examples, metrics = self._parse_metrics(reply)
         round.state["round"] = np.array(round.number)
-        self._state, self._examples = round.state, examples
+        self._state = round.state
+        self._examples = examples
         cast_weights = {
             name: array.astype(weights[name].dtype, copy=False) if name in weights else array
             for name, array in trained.items()
@@ -156,13 +161,14 @@ class FlowerLearner(Learner):
         return cast_weights, _normalise_metric_names(metrics, "train_")
 
     def evaluate(self, weights: Arrays) -> tuple[int, dict[str, float]]:
-        round_number, state = int(self._state.get("round", 0)), dict(self._state)
+        round_number = int(self._state.get("round", 0))
+        state = dict(self._state)
         config = {**self._project.config("evaluate", round_number), **self._config}
         if self._uses_legacy_api:
-            ins = legacy.evaluateins_to_recorddict(
+            instructions = legacy.evaluateins_to_recorddict(
                 EvaluateIns(ndarrays_to_parameters(list(weights.values())), config), keep_input=False
             )
-            result = _require_success(legacy.recorddict_to_evaluateres(self._send("evaluate", ins, state)))
+            result = _require_success(legacy.recorddict_to_evaluateres(self._send("evaluate", instructions, state)))
             return result.num_examples, _normalise_metric_names({**result.metrics, "loss": result.loss}, "eval_")
         examples, metrics = self._parse_metrics(
             self._send("evaluate", self._build_content(weights, {**config, "server-round": round_number}), state)
@@ -174,20 +180,14 @@ class FlowerLearner(Learner):
 
         Flower's `Context.state` is kept, serialised, in `state["flower"]`, which becomes part of the node's checkpoint.
         """
-        node_id = self.context.slot + 2  # 1 is Flower's server
-        records = (
-            serde.recorddict_from_proto(StoredRecords.FromString(state["flower"].tobytes()))
-            if "flower" in state
-            else RecordDict()
-        )
-        context = FlowerContext(1, node_id, dict(self._node_config), records, dict(self._project.run_config))
-        reply = self._app(
-            Message(
-                metadata=Metadata(1, "call", 1, node_id, "", "", time.time(), MESSAGE_TTL_S, message_type),
-                content=content,
-            ),
-            context,
-        )
+        node_id = _SERVER_NODE_ID + 1 + self.context.slot
+        if "flower" in state:
+            records = serde.recorddict_from_proto(StoredRecords.FromString(state["flower"].tobytes()))
+        else:
+            records = RecordDict()
+        context = FlowerContext(_RUN_ID, node_id, dict(self._node_config), records, dict(self._project.run_config))
+        metadata = Metadata(_RUN_ID, "call", _SERVER_NODE_ID, node_id, "", "", time.time(), MESSAGE_TTL_S, message_type)
+        reply = self._app(Message(metadata=metadata, content=content), context)
         if not isinstance(reply, Message):
             raise OpError(public(f"the client returned a {type(reply).__name__}, not a Message"))
         if reply.has_error():
@@ -206,11 +206,10 @@ class FlowerLearner(Learner):
 
     def _parse_metrics(self, reply: Any) -> tuple[int, dict[str, Any]]:
         """Return the reply's weight in the average, and its other metrics."""
-        key, metrics = (
-            self._project.weight_key,
-            {name: value for record in reply.metric_records.values() for name, value in record.items()},
-        )
-        if not isinstance(weight := metrics.pop(key, None), int | float):
+        key = self._project.weight_key
+        metrics = {name: value for record in reply.metric_records.values() for name, value in record.items()}
+        weight = metrics.pop(key, None)
+        if not isinstance(weight, int | float):
             raise OpError(public(f"the client's reply has no metric {key!r}, by which FedAvg weighs it"))
         if weight != round(weight):
             warn(f"the client's metric {key!r}, by which FedAvg weighs it, is rounded to a whole number; scale it up")
@@ -253,5 +252,5 @@ def _normalise_metric_names(metrics: Mapping[str, Any], prefix: str) -> dict[str
         if name in RESERVED or name.startswith(TRAIN_PREFIX) or not name[:1].isalpha():
             name = f"client_{name}"
         if isinstance(value, int | float):
-            renamed[name[:40]] = value
+            renamed[name[:MAX_METRIC_NAME_CHARS]] = value
     return renamed

@@ -26,7 +26,8 @@ class FlowerModule:
     """Builds the module that `learner.arguments.module` names in the project `folder`, and loads weights into it."""
 
     def __init__(self, arguments: Mapping[str, Any], folder: str) -> None:
-        self._reference, example = arguments["module"], arguments.get("example_input")
+        self._reference = arguments["module"]
+        example = arguments.get("example_input")
         self._factory = import_project_callable("module", self._reference, folder)
         is_shape = (
             isinstance(example, list | tuple)
@@ -75,18 +76,22 @@ class FlowerModule:
 
         Unnamed arrays are matched by position, to the module's state_dict or else to its parameters.
         """
-        state, parameters = list(module.state_dict()), [name for name, _ in module.named_parameters()]
-        if shared_names == [str(index) for index in range(len(shared_names))] and set(shared_names) != set(state):
-            if len(shared_names) == len(state):
-                return state
-            if len(shared_names) != len(parameters):
-                raise self._mismatch_error(f"it has {len(state)} arrays, and the app shares {len(shared_names)}")
-            shared_names = parameters
-        if unknown := [name for name in shared_names if name not in state]:
+        state_names = list(module.state_dict())
+        parameter_names = [name for name, _ in module.named_parameters()]
+        is_unnamed = shared_names == [str(index) for index in range(len(shared_names))]
+        if is_unnamed and set(shared_names) != set(state_names):
+            if len(shared_names) == len(state_names):
+                return state_names
+            if len(shared_names) != len(parameter_names):
+                raise self._mismatch_error(f"it has {len(state_names)} arrays, and the app shares {len(shared_names)}")
+            shared_names = parameter_names
+        if unknown := [name for name in shared_names if name not in state_names]:
             raise self._mismatch_error(f"the app shares {unknown[0]}, which it does not have")
         tensors = module.state_dict(keep_vars=True)
-        loaded = {id(tensors[name]) for name in shared_names}  # tied weights have several names
-        if missing := [name for name in state if id(tensors[name]) not in loaded and _is_learned(name, tensors[name])]:
+        loaded_ids = {id(tensors[name]) for name in shared_names}  # tied weights have several names
+        if missing := [
+            name for name in state_names if id(tensors[name]) not in loaded_ids and _is_learned(name, tensors[name])
+        ]:
             raise self._mismatch_error(f"the app does not share its {missing[0]}, which would be served untrained")
         return shared_names
 

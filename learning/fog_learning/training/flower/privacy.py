@@ -90,10 +90,11 @@ def find_privacy_parts_in_source(files: Iterable[Path], folder: Path, used: bool
     `used` says whether to assume that the app uses them, because nothing shows otherwise.
     """
     names = sorted({name for tree in _parse_with_imports(files, folder) for name in _identifiers(tree)})
-    parts = [{"name": name, "key": key, "used": used} for name in names if (key := _privacy_key_of(name))]
-    return parts + [
+    classes = [{"name": name, "key": key, "used": used} for name in names if (key := _privacy_key_of(name))]
+    noise_functions = [
         {"name": name, "key": "dp", "used": False} for name in names if re.fullmatch(_NOISE_FUNCTION_PATTERN, name)
     ]
+    return classes + noise_functions
 
 
 def module_files(module: str, folder: Path) -> list[Path]:
@@ -131,11 +132,9 @@ def _parse_with_imports(files: Iterable[Path], folder: Path) -> Iterator[ast.AST
         yield tree
         for node in ast.walk(tree):
             if isinstance(node, ast.Import):
-                pending += [each for alias in node.names for each in module_files(alias.name, folder)]
+                for alias in node.names:
+                    pending += module_files(alias.name, folder)
             elif isinstance(node, ast.ImportFrom):
                 package = file.relative_to(folder).parts[: -node.level] if node.level else ()
-                pending += [
-                    each
-                    for alias in node.names
-                    for each in module_files(".".join((*package, node.module or "", alias.name)), folder)
-                ]
+                for alias in node.names:
+                    pending += module_files(".".join((*package, node.module or "", alias.name)), folder)

@@ -65,15 +65,16 @@ class FlowerProject:
 
     def __init__(self, folder: str, run_config: Mapping[str, Any], initial: str) -> None:
         file = Path(folder, "pyproject.toml")
-        app = (
-            toml.loads(file.read_text("utf-8")).get("tool", {}).get("flwr", {}).get("app", {})
-            if folder and file.is_file()
-            else {}
-        )
+        app = {}
+        if folder and file.is_file():
+            app = toml.loads(file.read_text("utf-8")).get("tool", {}).get("flwr", {}).get("app", {})
         self.run_config = _flatten_config(app.get("config", {})) | _flatten_config(run_config)
         self.initial_weights = named_arrays(import_project_callable("initial", initial, folder)()) if initial else None
-        self._folder, self._server_app_reference = folder, app.get("components", {}).get("serverapp", "")
-        self._server_start, self._failure = _ServerStarted(), None
+        self._folder = folder
+        self._server_app_reference = app.get("components", {}).get("serverapp", "")
+        self._server_start = _ServerStarted()
+        self._failure: str | None = None
+        """The name of the exception that the ServerApp raised, if any."""
         try:
             if self._server_app_reference:
                 self._server_start = _run_until_started(
@@ -95,11 +96,14 @@ class FlowerProject:
 
     def config(self, kind: str, round_number: int) -> dict[str, Any]:
         """Return what the ServerApp would send with a call to `train` or `evaluate` in that round."""
-        function = getattr(
-            self._settings_strategy, "on_fit_config_fn" if kind == "train" else "on_evaluate_config_fn", None
-        )
-        config = function(round_number) if function else self._server_start.arguments.get(f"{kind}_config") or {}
-        return dict(config) | (proximal_config(self._settings_strategy) if kind == "train" else {})
+        function_name = "on_fit_config_fn" if kind == "train" else "on_evaluate_config_fn"
+        if config_function := getattr(self._settings_strategy, function_name, None):
+            config = dict(config_function(round_number))
+        else:
+            config = dict(self._server_start.arguments.get(f"{kind}_config") or {})
+        if kind == "train":
+            config |= proximal_config(self._settings_strategy)
+        return config
 
     def describe(self, client: str, node_count: int) -> dict[str, Any]:
         """Return what the job must adopt, refuse or warn about, as the fields of a `flower_app.ServerAppInfo`.
@@ -108,7 +112,8 @@ class FlowerProject:
         "ignored" the settings that have no effect here. `client` is the ClientApp's module, and `node_count` is the
         number of nodes with data.
         """
-        started, files = self._server_start, self._server_files(client)
+        started = self._server_start
+        files = self._server_files(client)
         if started.strategy is None:
             return {
                 "custom": self._unreadable_server_text(files),
@@ -121,14 +126,12 @@ class FlowerProject:
             for title, driver in started.drivers.items()
             if not is_defined_by_flower(driver) and not describe_privacy_part(driver)
         ]
-        used_parts = list(
-            filter(None, map(describe_privacy_part, reachable_objects(started.strategy, *started.drivers.values())))
-        )
+        server_objects = reachable_objects(started.strategy, *started.drivers.values())
+        used_parts = list(filter(None, map(describe_privacy_part, server_objects)))
+        used_keys = {part["key"] for part in used_parts}
         parts_in_source = find_privacy_parts_in_source(files, Path(self._folder), used=False)
-        return description | {
-            "private": used_parts
-            + [part for part in parts_in_source if all(part["key"] != other["key"] for other in used_parts)]
-        }
+        unused_parts = [part for part in parts_in_source if part["key"] not in used_keys]
+        return description | {"private": used_parts + unused_parts}
 
     def _server_initial_weights(self) -> Arrays | None:
         if (arrays := self._server_start.arguments.get("initial_arrays")) is not None:
@@ -163,13 +166,16 @@ class FlowerProject:
 def _run_until_started(server: Any, context: Any) -> _ServerStarted:
     """Run the ServerApp as far as it takes to build its strategy. Flower has no public way to do so."""
     if getattr(server, "_main", None) is None:
-        parts = server._server_fn(context) if server._server_fn else None
-        driver, strategy = (parts.server, parts.strategy) if parts else (server._server, server._strategy)
+        components = server._server_fn(context) if server._server_fn else None
+        if components:
+            driver, strategy = components.server, components.strategy
+        else:
+            driver, strategy = server._server, server._strategy
         if driver is None:
             return _ServerStarted(strategy or LegacyFedAvg())
         return _ServerStarted(driver.strategy, drivers={f"the server {type(driver).__name__}": driver})
 
-    def attribute(strategy: Any, name: str) -> Any:
+    def get_attribute(strategy: Any, name: str) -> Any:
         """Intercept `start` on lookup, so that a subclass's override, which is server code, does not run either."""
         value = object.__getattribute__(strategy, name)
         return partial(_stop_at_start, strategy, value) if name == "start" else value
@@ -181,7 +187,7 @@ def _run_until_started(server: Any, context: Any) -> _ServerStarted:
         )
 
     with (
-        patch.object(Strategy, "__getattribute__", attribute),
+        patch.object(Strategy, "__getattribute__", get_attribute),
         patch.object(DefaultWorkflow, "__call__", stop_at_workflow),
     ):
         try:
@@ -198,11 +204,13 @@ def _stop_at_start(strategy: Any, start: Any, /, *values: Any, **keywords: Any) 
         names = list(inspect.signature(Strategy.start).parameters)[1:]
     arguments = dict(zip(names, values, strict=False)) | keywords
     if not isinstance(arguments.get("initial_arrays"), ArrayRecord):
-        arguments["initial_arrays"] = next((each for each in arguments.values() if isinstance(each, ArrayRecord)), None)
-    configs = {
+        arguments["initial_arrays"] = next(
+            (argument for argument in arguments.values() if isinstance(argument, ArrayRecord)), None
+        )
+    usable_arguments = {
         name: value for name, value in arguments.items() if not name.endswith("_config") or isinstance(value, Mapping)
     }
-    raise _ServerStarted(strategy, configs)
+    raise _ServerStarted(strategy, usable_arguments)
 
 
 class _NoGrid:
@@ -219,8 +227,8 @@ def named_arrays(model: Any) -> Arrays:
     """
     model = model.state_dict() if hasattr(model, "state_dict") else model
     pairs = model.items() if isinstance(model, Mapping) else enumerate(model)
-    tensors = {str(name): each.detach().cpu() if hasattr(each, "detach") else each for name, each in pairs}
-    return {name: np.array(each.numpy() if hasattr(each, "numpy") else each) for name, each in tensors.items()}
+    tensors = {str(name): tensor.detach().cpu() if hasattr(tensor, "detach") else tensor for name, tensor in pairs}
+    return {name: np.array(tensor.numpy() if hasattr(tensor, "numpy") else tensor) for name, tensor in tensors.items()}
 
 
 def _import_reference(reference: str) -> Any:
@@ -230,8 +238,10 @@ def _import_reference(reference: str) -> Any:
 
 def _flatten_config(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     """Flatten nested tables by joining their keys with dots, as Flower does."""
-    parts = (
-        _flatten_config(value, f"{prefix}{key}.") if isinstance(value, Mapping) else {f"{prefix}{key}": value}
-        for key, value in table.items()
-    )
-    return {key: value for part in parts for key, value in part.items()}
+    flat: dict[str, Any] = {}
+    for key, value in table.items():
+        if isinstance(value, Mapping):
+            flat |= _flatten_config(value, f"{prefix}{key}.")
+        else:
+            flat[f"{prefix}{key}"] = value
+    return flat

@@ -64,9 +64,9 @@ def reachable_objects(*roots: object) -> list[Any]:
     found: dict[int, Any] = {}
     level = list(roots)
     for _ in range(MAX_DEPTH):
-        new = {id(each): each for each in level if id(each) not in found}
-        found |= new
-        level = [child for each in new.values() for child in islice(_children(each), MAX_ITEMS)]
+        unseen = {id(item): item for item in level if id(item) not in found}
+        found |= unseen
+        level = [child for item in unseen.values() for child in islice(_children(item), MAX_ITEMS)]
     return list(found.values())
 
 
@@ -77,23 +77,27 @@ def _children(holder: Any) -> Iterator[object]:
         yield from holder
     elif ismethod(holder):
         yield holder.__self__
-    elif not (ismodule(holder) or isclass(holder) or isfunction(holder)) and type(holder).__module__.partition(".")[
-        0
-    ] not in ("logging", "torch"):
+    elif not (ismodule(holder) or isclass(holder) or isfunction(holder)):
+        package = type(holder).__module__.partition(".")[0]
+        if package in ("logging", "torch"):
+            return
         yield from getattr(holder, "__dict__", {}).values()
 
 
 def find_settings_strategy(strategy: Any) -> Any:
     """Return the strategy that has FedAvg's settings: this one, or the one that it wraps."""
-    strategies = (each for each in reachable_objects(strategy) if isinstance(each, Strategy | LegacyStrategy))
-    return next((each for each in strategies if "fraction_evaluate" in vars(each)), strategy)
+    strategies = (
+        candidate for candidate in reachable_objects(strategy) if isinstance(candidate, Strategy | LegacyStrategy)
+    )
+    return next((candidate for candidate in strategies if "fraction_evaluate" in vars(candidate)), strategy)
 
 
 def proximal_config(settings: Any) -> dict[str, float]:
     """Return what FedProx (Li et al. 2020) adds to the training config: mu, the weight of its proximal term."""
     if not any(base.__name__ == "FedProx" and is_defined_by_flower(base) for base in type(settings).__mro__):
         return {}
-    return {"proximal_mu" if isinstance(settings, LegacyStrategy) else "proximal-mu": settings.proximal_mu}
+    key = "proximal_mu" if isinstance(settings, LegacyStrategy) else "proximal-mu"
+    return {key: settings.proximal_mu}
 
 
 def describe_strategy(strategy: Any, node_count: int) -> dict[str, Any]:
@@ -107,7 +111,8 @@ def describe_strategy(strategy: Any, node_count: int) -> dict[str, Any]:
     while describe_privacy_part(strategy):  # unwrap it, since the job's section `privacy` replaces the wrapper
         ignored += _overridden_methods(strategy, _AGGREGATING_METHODS + _OTHER_METHODS)
         strategy = strategy.strategy
-    built_in, settings = _built_in_equivalent(strategy), find_settings_strategy(strategy)
+    built_in = _built_in_equivalent(strategy)
+    settings = find_settings_strategy(strategy)
     custom = None
     if built_in is None:
         custom = f"strategy {type(strategy).__name__}"
@@ -121,7 +126,8 @@ def describe_strategy(strategy: Any, node_count: int) -> dict[str, Any]:
         for name, function in functions.items()
         if function and getattr(function, "__name__", "") not in _WEIGHTED_MEAN_FUNCTIONS
     ]
-    ignored += [] if getattr(settings, "accept_failures", True) else ["accept_failures"]
+    if not getattr(settings, "accept_failures", True):
+        ignored.append("accept_failures")
     evaluates = getattr(settings, "evaluate_fn", None) is not None
     return {
         "strategy": built_in,
@@ -147,12 +153,12 @@ def _built_in_equivalent(strategy: Any) -> dict[str, Any] | None:
     if name not in _ARGUMENTS_BY_STRATEGY or not values.keys() >= set(_ARGUMENTS_BY_STRATEGY[name]):
         return None
     arguments = {key: float(values[key]) for key in _ARGUMENTS_BY_STRATEGY[name]}
-    if name == "Bulyan" and not is_defined_by_flower(
-        values.get("selection_rule") or values.get("first_aggregation_rule")
-    ):
-        return None
-    if name == "Bulyan" and isinstance(strategy, LegacyStrategy):
-        name = "IterativeBulyan"
+    if name == "Bulyan":
+        selection_rule = values.get("selection_rule") or values.get("first_aggregation_rule")
+        if not is_defined_by_flower(selection_rule):
+            return None
+        if isinstance(strategy, LegacyStrategy):
+            name = "IterativeBulyan"
     return {"name": name, "arguments": arguments}
 
 
@@ -167,4 +173,5 @@ def _overridden_methods(strategy: Any, methods: tuple[str, ...]) -> list[str]:
 def _sampled_fraction(settings: Any, node_count: int) -> float:
     fraction = getattr(settings, "fraction_train", getattr(settings, "fraction_fit", 1.0))
     minimum = getattr(settings, "min_train_nodes", getattr(settings, "min_fit_clients", 1))
-    return float(min(1.0, max(int(fraction * node_count), minimum, 1) / node_count))
+    sampled_nodes = max(int(fraction * node_count), minimum, 1)
+    return float(min(1.0, sampled_nodes / node_count))

@@ -51,7 +51,8 @@ class _RemoteConsole:
     encoding = "utf-8"
 
     def __init__(self, sock: socket.socket | None) -> None:
-        self._socket, self._pid = sock, os.getpid()
+        self._socket = sock
+        self._pid = os.getpid()
         self.pending_output = ""
 
     def require_terminal(self) -> socket.socket:
@@ -72,8 +73,10 @@ class _RemoteConsole:
         return False
 
     def readline(self) -> str:
-        text, self.pending_output = self.pending_output, ""
-        return f"{self._request({'debugger': text})['line']}\n"
+        text = self.pending_output
+        self.pending_output = ""
+        reply = self._request({"debugger": text})
+        return f"{reply['line']}\n"
 
     def quit(self) -> None:
         """End the simulation, and with it this process."""
@@ -82,7 +85,8 @@ class _RemoteConsole:
     def _request(self, values: dict[str, Any]) -> dict[str, Any]:
         sock = self.require_terminal()
         pipe.send(sock, values, {})
-        return pipe.receive(sock)[0]
+        reply, _ = pipe.receive(sock)
+        return reply
 
 
 class _PdbFinder:
@@ -94,7 +98,10 @@ class _PdbFinder:
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        if name != "pdb" or (spec := PathFinder.find_spec(name)) is None or spec.loader is None:
+        if name != "pdb":
+            return None
+        spec = PathFinder.find_spec(name)
+        if spec is None or spec.loader is None:
             return None
         execute = spec.loader.exec_module
 

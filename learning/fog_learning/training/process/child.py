@@ -128,8 +128,10 @@ class UserCodeHost:
     def _import_reference(self, reference: str) -> Any:
         module, _, name = reference.partition(":")
         self.current_activity = f"importing {module}"
-        if not self.folder and (spec := find_spec(module.partition(".")[0])) is not None and spec.origin:
-            self.folder = str(Path(spec.origin).parent) if spec.submodule_search_locations else spec.origin
+        if not self.folder:  # the code is installed, so find out where
+            spec = find_spec(module.partition(".")[0])
+            if spec is not None and spec.origin:
+                self.folder = str(Path(spec.origin).parent) if spec.submodule_search_locations else spec.origin
         gc.disable()  # imports make many objects, and nearly all of them stay
         try:
             namespace = import_module(module)
@@ -197,6 +199,7 @@ class LearnerHost(UserCodeHost):
         """
         learner = self._get_learner(request)
         examples = self._count_examples(learner) if request["count"] else 0
+        # Only a TorchLearner has `uses_our_loop`. Its class is not imported here, because that would import torch.
         if examples and hasattr(learner, "uses_our_loop") and (check_setup := getattr(learner, "_check_setup", None)):
             self._call_seeded("TorchLearner", partial(check_setup, private=request.get("per_row", False)))
         description = {"examples": examples, "declarations": declarations_digest(learner)}
@@ -206,19 +209,20 @@ class LearnerHost(UserCodeHost):
         self._compare_shapes(weights)
         if not request["first"]:
             return description, {}
-        buffers, base = (
-            self._call_seeded("buffers", lambda: sorted(map(str, learner.buffers()))),
-            self._call_seeded("base_digest", learner.base_digest),
-        )
+        buffers = self._call_seeded("buffers", lambda: sorted(map(str, learner.buffers())))
+        base = self._call_seeded("base_digest", learner.base_digest)
         return {**description, "buffers": buffers, "base": str(base)}, {"weights": weights}
 
     def _compare_shapes(self, weights: Arrays) -> None:
         """Check that all instances have the same shapes. In a simulation there is no coordinator to compare them."""
         shapes = {name: array.shape for name, array in weights.items()}
-        reference_shapes = self._shapes = self._shapes or shapes
-        if name := next(
-            (name for name in (*reference_shapes, *shapes) if reference_shapes.get(name) != shapes.get(name)), None
-        ):
+        if not self._shapes:
+            self._shapes = shapes
+        reference_shapes = self._shapes
+        differing_names = (
+            name for name in (*reference_shapes, *shapes) if reference_shapes.get(name) != shapes.get(name)
+        )
+        if name := next(differing_names, None):
             difference = (
                 f"{name[:80]!r} is {shapes.get(name, 'missing')} here, "
                 f"and {reference_shapes.get(name, 'missing')} on another node"
@@ -233,9 +237,11 @@ class LearnerHost(UserCodeHost):
         The reply's `seconds` is the time of a full round, extrapolated if the Learner ran only a fraction. If a dry run
         reaches its time limit, the reply has only the elapsed time.
         """
-        learner, setup = self._get_learner(request), self._setup
+        learner = self._get_learner(request)
+        setup = self._setup
         seed = round_seed(setup["seed"], request["slot"], request["round"])
-        config, is_dry_run = {**setup["config"], **request.get("config", {})}, bool(request["trial_s"])
+        config = {**setup["config"], **request.get("config", {})}
+        is_dry_run = bool(request["trial_s"])
         round_ = Round(
             request["round"],
             setup["rounds"],
@@ -267,7 +273,9 @@ class LearnerHost(UserCodeHost):
             }
             arrays = {"weights": as_arrays("train", weights), "state": as_arrays("train", round_.state, "round.state")}
             arrays["extras"] = as_arrays("train", round_.extras, "round.extras")
-            return values | ({"examples": self._count_examples(learner)} if setup["flower"] else {}), arrays
+            if setup["flower"]:
+                return values | {"examples": self._count_examples(learner)}, arrays
+            return values, arrays
         return {"seconds": time.perf_counter() - started_at}, {}
 
     def privacy(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
@@ -276,15 +284,14 @@ class LearnerHost(UserCodeHost):
         With `per_row`, which means that privacy protects each example, the schedule is that of DP-SGD.
         """
         learner = self._get_learner(request)
-        schedule = (
-            self._call_seeded("DP-SGD", _require_built_in_loop(learner).poisson_schedule)
-            if request["per_row"]
-            else (1.0, 1)
-        )
+        schedule = (1.0, 1)
+        if request["per_row"]:
+            schedule = self._call_seeded("DP-SGD", _require_built_in_loop(learner).poisson_schedule)
         return {"schedule": schedule, "data": sorted(learner.context.asked)}, {}
 
     def evaluate(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
-        learner, started_at = self._get_learner(request), time.perf_counter()
+        learner = self._get_learner(request)
+        started_at = time.perf_counter()
         with _time_limit(request["trial_s"]):
             self._call_seeded("restore", lambda: learner.restore(groups["state"]))
             # Use a secret seed only if the job asks, because code that samples held-out rows needs a fixed one.
@@ -303,7 +310,8 @@ class LearnerHost(UserCodeHost):
 
     def count_correct(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
         """Evaluate under differential privacy."""
-        learner, started_at = _require_built_in_loop(self._get_learner(request)), time.perf_counter()
+        learner = _require_built_in_loop(self._get_learner(request))
+        started_at = time.perf_counter()
         with _time_limit(request["trial_s"]):
             examples, correct = self._call_seeded("evaluate", partial(learner.evaluate_privately, groups["weights"]))
             return {
@@ -324,7 +332,8 @@ class LearnerHost(UserCodeHost):
 
     def function(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
         """Call the "module:function" that the request names, with the Learner as its first argument."""
-        learner, (module, _, name) = self._get_learner(request), request["function"].partition(":")
+        learner = self._get_learner(request)
+        module, _, name = request["function"].partition(":")
         arrays, value = self._call_seeded(
             name, lambda: getattr(import_module(module), name)(learner, groups["arrays"], **request["arguments"])
         )
@@ -437,9 +446,11 @@ def _time_limit(seconds: float) -> Iterator[None]:
     def interrupt(signal_number: int, frame: FrameType | None) -> None:
         # An import that is cut off leaves broken modules behind, and torch imports much when the first optimiser is
         # built.
-        if not any(each.f_code.co_filename.startswith("<frozen importlib") for each, _ in traceback.walk_stack(frame)):
+        file_names = (caller.f_code.co_filename for caller, _ in traceback.walk_stack(frame))
+        is_importing = any(file_name.startswith("<frozen importlib") for file_name in file_names)
+        if not is_importing:
             raise _DryRunTimeout
-        signal.setitimer(signal.ITIMER_REAL, 0.1)
+        signal.setitimer(signal.ITIMER_REAL, 0.1)  # try again shortly
 
     if not seconds:
         yield
@@ -455,20 +466,20 @@ def _time_limit(seconds: float) -> Iterator[None]:
 
 def _require_pair(method_name: str, returned: object, expected: str) -> tuple[Any, Any]:
     if not isinstance(returned, tuple | list) or len(returned) != 2:
-        actual = (
-            f"{len(returned)} values"
-            if isinstance(returned, tuple | list)
-            else "None"
-            if returned is None
-            else f"a {type(returned).__name__}"
-        )
+        if isinstance(returned, tuple | list):
+            actual = f"{len(returned)} values"
+        elif returned is None:
+            actual = "None"
+        else:
+            actual = f"a {type(returned).__name__}"
         raise InterfaceViolation(public(f"{method_name} returned {actual}; return {expected}"))
     return returned[0], returned[1]
 
 
 def _require_count(method_name: str, value: Any) -> int:
     with contextlib.suppress(TypeError):
-        if 0 <= (count := operator.index(value)) <= MAX_EXAMPLES:
+        count = operator.index(value)
+        if 0 <= count <= MAX_EXAMPLES:
             return count
     expectation = f"as the number of examples; expected a whole number from 0 to {MAX_EXAMPLES}"
     raise InterfaceViolation(
@@ -537,27 +548,29 @@ def _describe_error(error: BaseException, code_host: UserCodeHost) -> Problem:
     """Log the traceback, and return a one-line problem that names the innermost line of the user's code."""
     if isinstance(error, InterfaceViolation):
         return as_problem(error.args[0])
-    trace, folder = traceback.TracebackException.from_exception(error), code_host.folder
+    trace = traceback.TracebackException.from_exception(error)
+    folder = code_host.folder
     user_frames = [frame for frame in trace.stack if folder and is_user_file(frame.filename, folder)]
-    del trace.stack[: trace.stack.index(user_frames[0]) if user_frames else 0]
+    if user_frames:
+        del trace.stack[: trace.stack.index(user_frames[0])]
     raised_by_foglearn = isinstance(error, FogError) and user_frames[-1:] != trace.stack[-1:]
     stack = trace.stack.format() if user_frames else []
     # Logs are sent without end-to-end encryption.
-    sys.stderr.writelines([*stack, f"{problem_of(error).unsealed}\n"] if raised_by_foglearn else trace.format())
-    location = (
-        f" ({Path(user_frames[-1].filename).name}:{user_frames[-1].lineno}: {(user_frames[-1].line or '')[:120]})"
-        if user_frames
-        else ""
-    )
+    if raised_by_foglearn:
+        sys.stderr.writelines([*stack, f"{problem_of(error).unsealed}\n"])
+    else:
+        sys.stderr.writelines(trace.format())
+    location = ""
+    if user_frames:
+        innermost = user_frames[-1]
+        location = f" ({Path(innermost.filename).name}:{innermost.lineno}: {(innermost.line or '')[:120]})"
     if isinstance(error, ModuleNotFoundError) and error.name:
         return public(f"Python package {error.name} is not installed{location}; install it for {sys.executable}")
     if isinstance(error, SystemExit):
         text = f"{code_host.current_activity} called exit({error.code!r}){location}"
-        return (
-            public(text)
-            if isinstance(error.code, int) and 0 <= error.code < 256
-            else Problem(text, f"{code_host.current_activity} called exit{location}")
-        )
+        if isinstance(error.code, int) and 0 <= error.code < 256:
+            return public(text)
+        return Problem(text, f"{code_host.current_activity} called exit{location}")
     if isinstance(error, FogError):
         # A user's text may quote anything.
         problem = problem_of(error) if raised_by_foglearn else Problem(str(error), type(error).__name__)
@@ -570,9 +583,9 @@ def _describe_error(error: BaseException, code_host: UserCodeHost) -> Problem:
             "; a DataLoader cannot shuffle an empty data set, so write shuffle=len(dataset) > 0, "
             "and the job trains without this node"
         )
-    return wrap_problem(
-        f"{code_host.current_activity} raised ", _one_line(public(str(problem)) if about_code else problem), location
-    )
+    if about_code:  # such a text quotes only code, and no data
+        problem = public(str(problem))
+    return wrap_problem(f"{code_host.current_activity} raised ", _one_line(problem), location)
 
 
 def _problem_texts(problem: Problem) -> list[str]:
@@ -585,7 +598,8 @@ def _one_line(problem: Problem) -> Problem:
 
 def _resource_usage() -> dict[str, float]:
     """Return the CPU seconds of this process and its finished children, and its peak memory in bytes."""
-    process_usage, children = resource.getrusage(resource.RUSAGE_SELF), resource.getrusage(resource.RUSAGE_CHILDREN)
+    process_usage = resource.getrusage(resource.RUSAGE_SELF)
+    children = resource.getrusage(resource.RUSAGE_CHILDREN)
     peak = process_usage.ru_maxrss
     with contextlib.suppress(OSError), open("/proc/self/status") as file:  # on Linux ru_maxrss begins with the parent's
         peak = next((1024 * int(line.split()[1]) for line in file if line.startswith("VmHWM:")), 1024 * peak)
@@ -603,10 +617,12 @@ def main(
     raise_oom_score()
     faulthandler.enable(stack_fd, all_threads=False)
     faulthandler.register(signal.SIGUSR1, stack_fd, all_threads=True)
-    sock, original_pid = socket.socket(fileno=socket_fd), os.getpid()
+    sock = socket.socket(fileno=socket_fd)
+    original_pid = os.getpid()
     sock.set_inheritable(False)
     with contextlib.suppress(EOFError, ConnectionError):
-        code_host = open_host(pipe.receive(sock)[0])
+        setup, _ = pipe.receive(sock)
+        code_host = open_host(setup)
         while True:
             request, groups = pipe.receive(sock)
             try:

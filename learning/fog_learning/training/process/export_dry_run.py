@@ -64,7 +64,8 @@ def export_warnings(
     env = options.get("env")
     setup = {**options, "env": None if env is None else dict(env), "seed": job.seed, "threads": job.resources.threads}
     try:
-        if not process.call_function("fog_learning.training.learner:describe", {})[1]["has_module"]:
+        _, description = process.call_function("fog_learning.training.learner:describe", {})
+        if not description["has_module"]:
             return []
         with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
             Path(folder, SETUP_FILE).write_bytes(pickle.dumps((job.learner, setup, bool(job.privacy.is_enabled))))
@@ -80,7 +81,8 @@ def _run_subprocess(folder: str, memory_bytes: int) -> str | None:
     # The agent kills a worker that, with its direct children, exceeds the job's memory limit. The shell makes the
     # export a grandchild, which does not count. If memory runs low, the loop below stops only the export.
     command = command_tied_to_parent("/bin/sh", "-c", '"$@"; exit $?', "sh", *COMMAND, folder)
-    env, devnull = child_environment(TMPDIR=folder, PYTHONBREAKPOINT="0"), subprocess.DEVNULL
+    env = child_environment(TMPDIR=folder, PYTHONBREAKPOINT="0")
+    devnull = subprocess.DEVNULL
     child = subprocess.Popen(command, stdin=devnull, stdout=devnull, stderr=devnull, env=env, start_new_session=True)
     deadline = time.monotonic() + TIME_LIMIT_S
     try:

@@ -54,20 +54,13 @@ def _package_of(module: str) -> _Package | None:
         return None
     installed = file.parent if file.stem == "__init__" else file
     sibling_packages = _packages_in(str(installed.parent))
-    if (
-        same_name_package := next(
-            (package for package in sibling_packages if package.name == _normalise_name(module)), None
-        )
-    ) is not None:
-        return same_name_package
-    return next(
-        (
-            package
-            for package in sibling_packages
-            if installed.name in _top_level_names(package) or module in _top_level_names(package)
-        ),
-        None,
-    )
+    for package in sibling_packages:
+        if package.name == _normalise_name(module):
+            return package
+    for package in sibling_packages:
+        if installed.name in _top_level_names(package) or module in _top_level_names(package):
+            return package
+    return None
 
 
 @cache
@@ -78,8 +71,9 @@ def _packages_in(folder: str) -> list[_Package]:
 def _scan_packages(folder: str) -> Iterator[_Package]:
     with contextlib.suppress(OSError):
         for name in os.listdir(folder):
-            if found := _METADATA_FOLDER.fullmatch(name):
-                yield _Package(_normalise_name(found[1]), found[2], Path(folder, name))
+            if match := _METADATA_FOLDER.fullmatch(name):
+                package_name, version = match[1], match[2]
+                yield _Package(_normalise_name(package_name), version, Path(folder, name))
 
 
 @cache

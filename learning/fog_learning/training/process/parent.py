@@ -40,6 +40,7 @@ from fog_learning.training.throttling import is_throttled, pause_if_throttled
 
 MAX_LINES_PER_CALL: Final = 200
 MAX_LINE_CHARS: Final = 500
+_MAX_LINE_BYTES: Final = 4 * MAX_LINE_CHARS  # UTF-8 takes up to 4 bytes for a character
 THROTTLE_AFTER_BYTES: Final = 1_000_000
 """After this much output in one call, the pipe is read slowly, so that endless printing cannot occupy the worker."""
 
@@ -48,12 +49,14 @@ class OutputForwarder:
     """Reads the child's output on a background thread, and logs each line with the prefix `label`."""
 
     def __init__(self, fd: int, label: str) -> None:
-        self._fd, self._label = fd, label
+        self._fd = fd
+        self._label = label
         self._line_count = self._byte_count = 0
         self.last_line = ""
         """The newest line."""
         self._read_lock = threading.Lock()
-        self._partial_line, self._ended = b"", False
+        self._partial_line = b""
+        self._ended = False
         self._thread = threading.Thread(target=self._read, name="learner-output", daemon=True)
         self._thread.start()
 
@@ -71,8 +74,11 @@ class OutputForwarder:
                 return
             chunk = os.read(self._fd, 1 << 16)
             *lines, partial_line = (self._partial_line + chunk).split(b"\n")
-            self._partial_line, self._ended = partial_line[-4 * MAX_LINE_CHARS :], not chunk
-            for line in lines if self._line_count <= MAX_LINES_PER_CALL else lines[-1:]:
+            self._partial_line = partial_line[-_MAX_LINE_BYTES:]
+            self._ended = not chunk
+            if self._line_count > MAX_LINES_PER_CALL:
+                lines = lines[-1:]  # nothing more is logged, but `last_line` must stay current
+            for line in lines:
                 self._log_line(line)
             self._byte_count += len(chunk)
 
@@ -87,9 +93,11 @@ class OutputForwarder:
 
     def _log_line(self, line: bytes) -> None:
         visible_text = line.rstrip(b"\r").rpartition(b"\r")[2]  # keep only the last state of a progress bar
-        if not (text := printable(visible_text[: 4 * MAX_LINE_CHARS].decode(errors="replace"), MAX_LINE_CHARS)).strip():
+        text = printable(visible_text[:_MAX_LINE_BYTES].decode(errors="replace"), MAX_LINE_CHARS)
+        if not text.strip():
             return
-        self.last_line, self._line_count = text, self._line_count + 1
+        self.last_line = text
+        self._line_count += 1
         if self._line_count <= MAX_LINES_PER_CALL:
             sys.stderr.write(f"{self._label}: {text}\n")
         elif self._line_count == MAX_LINES_PER_CALL + 1:
@@ -125,11 +133,14 @@ class UserCodeProcess:
         threads: int,
         timeout_s: float,
     ) -> None:
-        self._section, self._title = section, f"the {section.capitalize()}"
+        self._section = section
+        self._title = f"the {section.capitalize()}"
         self._folder = _absolute_path(str(project or ""))
         """The folder of the user's code. For installed code, the child reports it."""
         self._setup: dict[str, Any] = {**setup, "section": section, "project": self._folder}
-        self._python, self._threads, self._timeout_s = env.get(PYTHON_ENV_VAR) or sys.executable, threads, timeout_s
+        self._python = env.get(PYTHON_ENV_VAR) or sys.executable
+        self._threads = threads
+        self._timeout_s = timeout_s
         self._child: _Child | None = None
         self.peak_bytes = 0
         """The peak memory of the process so far."""
@@ -170,8 +181,10 @@ class UserCodeProcess:
             self.close()
             raise
         children.add_child_cpu_time(reply["cpu_s"] - child.cpu_s)
-        child.cpu_s, self.peak_bytes = reply["cpu_s"], max(self.peak_bytes, reply["peak_bytes"])
-        self._folder, self.warnings = reply["folder"], [Problem(*texts) for texts in reply["warnings"]]
+        child.cpu_s = reply["cpu_s"]
+        self.peak_bytes = max(self.peak_bytes, reply["peak_bytes"])
+        self._folder = reply["folder"]
+        self.warnings = [Problem(*texts) for texts in reply["warnings"]]
         if reply["libraries"].keys() - self.libraries.keys():
             self.libraries = valid_libraries({"foglearn": version(), **reply["libraries"], **self.libraries})
         if "error" in reply:
@@ -200,10 +213,8 @@ class UserCodeProcess:
         reply, arrays = pipe.receive(child.socket)
         if "debugger" not in reply:
             return reply, arrays
-        heading, prompt_s = (
-            f"{self._title} has stopped{_call_text(call, values)}; c continues, q ends the simulation\n",
-            0.0,
-        )
+        heading = f"{self._title} has stopped{_call_text(call, values)}; c continues, q ends the simulation\n"
+        prompt_s = 0.0
         while "debugger" in reply:
             if reply["debugger"] is None:
                 raise KeyboardInterrupt
@@ -211,7 +222,8 @@ class UserCodeProcess:
             child.output.begin_call()
             prompted_at = time.monotonic()
             line = terminal.read_command(heading + reply["debugger"])
-            heading, prompt_s = "", prompt_s + time.monotonic() - prompted_at
+            heading = ""
+            prompt_s = prompt_s + time.monotonic() - prompted_at
             pipe.send(child.socket, {"line": line}, {})
             child.wait_for_answer(math.inf)
             reply, arrays = pipe.receive(child.socket)
@@ -247,12 +259,12 @@ class UserCodeProcess:
                 f"{stack.removeprefix(launch.BAD_INTERPRETER_PREFIX)}"
             )
         location = self._user_code_location(stack)
-        exit_code, call_text = child.process.returncode, f" in {call}" if call in _USER_METHOD_REQUESTS else ""
-        cause = (
-            f"exited with code {exit_code}"
-            if exit_code >= 0
-            else f"was ended by signal {-exit_code} ({signal.strsignal(-exit_code)})"
-        )
+        exit_code = child.process.returncode
+        call_text = f" in {call}" if call in _USER_METHOD_REQUESTS else ""
+        if exit_code >= 0:
+            cause = f"exited with code {exit_code}"
+        else:
+            cause = f"was ended by signal {-exit_code} ({signal.strsignal(-exit_code)})"
         hint = ", perhaps for lack of memory" if exit_code == -signal.SIGKILL else ""
         text = f"{self._title}'s process {cause}{call_text}{location}{hint}"
         return Problem(f"{text}; its last output: {child.output.last_line}" if child.output.last_line else text, text)
@@ -260,8 +272,12 @@ class UserCodeProcess:
     def _user_code_location(self, stack: str) -> str:
         """Return the innermost line of the user's code in a faulthandler dump, which lists the main thread last."""
         frames = re.findall(r'File "(.+)", line (\d+)', stack.rstrip().rpartition("\n\n")[2])
-        user_frames = [frame for frame in frames if self._folder and is_user_file(frame[0], self._folder)] or frames
-        return f" ({Path(user_frames[0][0]).name}:{user_frames[0][1]})" if user_frames else ""
+        user_frames = [(file, line) for file, line in frames if self._folder and is_user_file(file, self._folder)]
+        user_frames = user_frames or frames
+        if not user_frames:
+            return ""
+        file, line = user_frames[0]
+        return f" ({Path(file).name}:{line})"
 
 
 class LearnerProcess(UserCodeProcess):
@@ -362,8 +378,10 @@ class _Child:
         }
         self.socket, child_socket = socket.socketpair()
         self.socket.settimeout(timeout_s)
-        (output_read_fd, output_write_fd), (self._stack_fd, stack_write_fd) = os.pipe(), os.pipe()
-        self.output, self.cpu_s = OutputForwarder(output_read_fd, label), 0.0
+        output_read_fd, output_write_fd = os.pipe()
+        self._stack_fd, stack_write_fd = os.pipe()
+        self.output = OutputForwarder(output_read_fd, label)
+        self.cpu_s = 0.0
         fds = (child_socket.fileno(), stack_write_fd)
         command = [python, launch.__file__, json.dumps(packages), *map(str, (os.getpid(), *fds))]
         try:
@@ -417,23 +435,27 @@ class _Child:
     def read_stack_dump(self, wait_s: float = 0.0) -> str:
         """Return faulthandler's output, which arrives in many small writes."""
         text = b""
-        while (
-            _is_readable(self._stack_fd, 0.1 if text else wait_s)
-            and len(text) < 1 << 20
-            and (chunk := os.read(self._stack_fd, 1 << 16))
-        ):
+        while _is_readable(self._stack_fd, 0.1 if text else wait_s) and len(text) < 1 << 20:
+            chunk = os.read(self._stack_fd, 1 << 16)
+            if not chunk:
+                break
             text += chunk
         return text.decode(errors="replace").partition("\n\nExtension modules")[0]
 
 
 def _call_text(call: str, values: Mapping[str, Any]) -> str:
     """Describe a call for a message, as in ' in train (slot 1, round 2)'."""
-    details = ["central" if values["central"] else f"slot {values['slot']}"] if "slot" in values else []
+    details = []
+    if "slot" in values:
+        details.append("central" if values["central"] else f"slot {values['slot']}")
     if values.get("trial_s"):  # the time limit of a dry run, which is part of the checks before a job starts
         details.append("preflight")
     elif "round" in values:
         details.append(f"round {values['round']}")
-    return (f" in {call}" if call in _USER_METHOD_REQUESTS else "") + (f" ({', '.join(details)})" if details else "")
+    text = f" in {call}" if call in _USER_METHOD_REQUESTS else ""
+    if details:
+        text += f" ({', '.join(details)})"
+    return text
 
 
 def _is_readable(fd: int, wait_s: float | None) -> bool:
@@ -464,4 +486,4 @@ def _terminate_child(
 
 def _absolute_path(path: str) -> str:
     """Make a path absolute, because the child's working directory is the project's folder."""
-    return path and os.path.abspath(os.path.expanduser(path))
+    return os.path.abspath(os.path.expanduser(path)) if path else path

@@ -18,9 +18,10 @@ _FOGLEARN_PACKAGES: Final = ("foglearn", "fog_common", "fog_learning")
 
 def is_user_file(file: str, folder: str) -> bool:
     """Whether a file is the user's code in that folder, which may also hold a virtual environment."""
-    return Path(file).is_relative_to(folder) and not {"site-packages", "fog_learning"} & set(
-        Path(file).relative_to(folder).parts
-    )
+    path = Path(file)
+    if not path.is_relative_to(folder):
+        return False
+    return {"site-packages", "fog_learning"}.isdisjoint(path.relative_to(folder).parts)
 
 
 class ProjectModules:
@@ -55,24 +56,27 @@ class ProjectModules:
 
         Return False if no earlier owner has any.
         """
-        if (first_owner_modules := next(filter(None, self._inactive_modules.values()), None)) is None:
+        first_owner_modules = next((modules for modules in self._inactive_modules.values() if modules), None)
+        if first_owner_modules is None:
             return False
         sys.modules.update(first_owner_modules)
-        self._folder, self._packages, self._project_module_names, self._inactive_modules = "", set(), set(), {}
+        self._folder = ""
+        self._packages = set()
+        self._project_module_names = set()
+        self._inactive_modules = {}
         return True
 
     def _find_new_modules(self) -> None:
-        new = sys.modules.keys() - self._seen_modules
-        self._seen_modules |= new
-        for name in new if self._folder else ():
-            file = getattr(sys.modules[name], "__dict__", {}).get("__file__")  # getattr would wake a lazy module
-            if (
-                isinstance(file, str)
-                and is_user_file(file, self._folder)
-                and name.partition(".")[0] not in _FOGLEARN_PACKAGES
-            ):
-                self._packages.add(name.partition(".")[0])
-        if new:  # a package without __init__.py has no file
+        new_names = sys.modules.keys() - self._seen_modules
+        self._seen_modules |= new_names
+        if self._folder:
+            for name in new_names:
+                # Read __dict__, because getattr would load a lazy module.
+                file = getattr(sys.modules[name], "__dict__", {}).get("__file__")
+                package = name.partition(".")[0]
+                if isinstance(file, str) and is_user_file(file, self._folder) and package not in _FOGLEARN_PACKAGES:
+                    self._packages.add(package)
+        if new_names:  # select by package name, because a package without __init__.py has no file
             self._project_module_names = {
                 name for name in self._seen_modules if name.partition(".")[0] in self._packages
             }

@@ -31,18 +31,19 @@ class StrategyHost(UserCodeHost):
 
     def offered(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
         """Return the strategies that installed packages register as entry points, without importing any."""
-        return {
-            "offered": sorted(
-                {(point.name, f"{point.module}:{point.attr}") for point in entry_points(group=ENTRY_POINT_GROUP)}
-            )
-        }, {}
+        names_and_targets = {
+            (point.name, f"{point.module}:{point.attr}") for point in entry_points(group=ENTRY_POINT_GROUP)
+        }
+        return {"offered": sorted(names_and_targets)}, {}
 
     def describe(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
         return {"needs_each_update": bool(self._get_strategy(request).needs_each_update)}, {}
 
     def configure(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
         """Return the settings that the Strategy sends to the nodes for a round."""
-        strategy, state, round_number = self._get_strategy(request), _read_only(groups["state"]), request["round"]
+        strategy = self._get_strategy(request)
+        state = _read_only(groups["state"])
+        round_number = request["round"]
         config = self._call_with_noise_seed(
             "configure", lambda seed: strategy.configure(round_number, state), self._seed(round_number)
         )
@@ -59,16 +60,11 @@ class StrategyHost(UserCodeHost):
 
     def extras(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
         """Return the arrays that the Strategy sends to the nodes besides the weights."""
-        strategy, weights, state = (
-            self._get_strategy(request),
-            _read_only(groups["weights"]),
-            _read_only(groups["state"]),
-        )
-        return {}, {
-            "extras": as_arrays(
-                "extras", self._call_seeded("extras", lambda: strategy.extras(weights, state)), "extras"
-            )
-        }
+        strategy = self._get_strategy(request)
+        weights = _read_only(groups["weights"])
+        state = _read_only(groups["state"])
+        extras = self._call_seeded("extras", lambda: strategy.extras(weights, state))
+        return {}, {"extras": as_arrays("extras", extras, what="extras")}
 
     def aggregate(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
         """Return the next weights, and the `state` that the Strategy keeps from round to round.
@@ -81,7 +77,9 @@ class StrategyHost(UserCodeHost):
         def update(name: str, examples: float, slot: int = -1) -> Update:
             return Update(_read_only(groups[name]), examples, _read_only(groups[f"{name}/extras"]), slot)
 
-        strategy, weights, state = self._get_strategy(request), _read_only(groups["weights"]), groups["state"]
+        strategy = self._get_strategy(request)
+        weights = _read_only(groups["weights"])
+        state = groups["state"]
         individual_updates = [
             update(str(index), examples, slot) for index, (examples, slot) in enumerate(request["each"])
         ]
@@ -97,7 +95,7 @@ class StrategyHost(UserCodeHost):
         return {}, {}
 
     def _seed(self, round_number: int) -> int:
-        return round_seed(self._setup["seed"], -1, round_number)
+        return round_seed(self._setup["seed"], -1, round_number)  # -1 in place of a node's slot
 
     def _get_strategy(self, request: Mapping[str, Any]) -> Strategy:
         if self._instance is None:

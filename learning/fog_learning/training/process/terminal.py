@@ -13,18 +13,26 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from importlib import import_module
+from typing import NamedTuple
 
 PauseOutput = Callable[[], AbstractContextManager[object]]
 """Keeps other output, such as a progress bar, off the terminal during a block."""
 
-_debug_terminal: ContextVar[tuple[int, PauseOutput] | None] = ContextVar("terminal", default=None)
-"""The id of the process that may use the terminal, and how it pauses other output. None forbids debugging."""
+
+class _Terminal(NamedTuple):
+    owner_pid: int
+    pause_output: PauseOutput
+
+
+_debug_terminal: ContextVar[_Terminal | None] = ContextVar("terminal", default=None)
+"""The terminal on which a debugger may prompt, or None if there is none."""
 
 
 @contextlib.contextmanager
 def breakpoints_allowed(pause: PauseOutput = contextlib.nullcontext) -> Iterator[None]:
     """Let the Learners and Strategies that start in this block stop at breakpoints, if this process has a terminal."""
-    token = _debug_terminal.set((os.getpid(), pause) if os.isatty(0) and os.isatty(2) else None)
+    is_interactive = os.isatty(0) and os.isatty(2)  # stdin and stderr
+    token = _debug_terminal.set(_Terminal(os.getpid(), pause) if is_interactive else None)
     try:
         yield
     finally:
@@ -34,7 +42,7 @@ def breakpoints_allowed(pause: PauseOutput = contextlib.nullcontext) -> Iterator
 def has_terminal() -> bool:
     """Whether a debugger may prompt here. Forks may not, because several would read one terminal."""
     terminal = _debug_terminal.get()
-    return terminal is not None and terminal[0] == os.getpid()
+    return terminal is not None and terminal.owner_pid == os.getpid()
 
 
 def read_command(text: str) -> str:
@@ -45,7 +53,8 @@ def read_command(text: str) -> str:
     """
     terminal = _debug_terminal.get()
     output, newline, prompt = text.rpartition("\n")
-    with terminal[1]() if terminal is not None else contextlib.nullcontext():
+    pause_output = contextlib.nullcontext if terminal is None else terminal.pause_output
+    with pause_output():
         has_line_editing = sys.stdout.isatty()  # otherwise `input` would write its prompt into redirected output
         if has_line_editing:
             with contextlib.suppress(ImportError):

@@ -33,20 +33,22 @@ def unoptimised_parameters(model: nn.Module, stateful: Collection[Any]) -> list[
     Raises:
         ConfigError: An optimiser trains a parameter that would be neither shared nor kept.
     """
-    optimisers = [each for each in stateful if hasattr(each, "param_groups")]
-    optimised = {id(each): each for optimiser in optimisers for each in _parameters(optimiser)}
-    owned_ids = {
-        id(each) for module in (model, *stateful) if isinstance(module, nn.Module) for each in module.parameters()
-    }
+    optimisers = [component for component in stateful if hasattr(component, "param_groups")]
+    optimised = {id(parameter): parameter for optimiser in optimisers for parameter in _parameters(optimiser)}
+    modules = [component for component in (model, *stateful) if isinstance(component, nn.Module)]
+    owned_ids = {id(parameter) for module in modules for parameter in module.parameters()}
     missing = [
         name
-        for name, each in model.named_parameters()
-        if optimisers and each.requires_grad and id(each) not in optimised
+        for name, parameter in model.named_parameters()
+        if optimisers and parameter.requires_grad and id(parameter) not in optimised
     ]
-    if foreign_parameters := [each for key, each in optimised.items() if each.requires_grad and key not in owned_ids]:
+    foreign_parameters = [
+        parameter for parameter in optimised.values() if parameter.requires_grad and id(parameter) not in owned_ids
+    ]
+    if foreign_parameters:
         finding = (
             "the optimiser holds parameters that are not the model's (shapes "
-            f"{format_list([str(tuple(each.shape)) for each in foreign_parameters], 4)})"
+            f"{format_list([str(tuple(parameter.shape)) for parameter in foreign_parameters], 4)})"
         )
         if missing:
             raise ConfigError(
@@ -73,23 +75,29 @@ def names_with_gradients(model: nn.Module, names: Collection[str]) -> list[str]:
 
     16-bit parameters are skipped, because rounding can cancel their steps.
     """
-    parameters = ((name, each) for name, each in model.named_parameters() if name in names and each.element_size() > 2)
+    parameters = (
+        (name, parameter)
+        for name, parameter in model.named_parameters()
+        if name in names and parameter.element_size() > 2
+    )
     return [
-        name for name, each in parameters if each.grad is not None and not each.grad.is_sparse and bool(each.grad.any())
+        name
+        for name, parameter in parameters
+        if parameter.grad is not None and not parameter.grad.is_sparse and bool(parameter.grad.any())
     ]
 
 
 def check_extras(stateful: Mapping[str, Any], model: nn.Module) -> None:
     """Warn if the optimiser trains a module among the extras. Call this only if the Learner keeps no state."""
-    optimised = {
-        id(each)
+    optimised_ids = {
+        id(parameter)
         for optimiser in stateful.values()
         if hasattr(optimiser, "param_groups")
-        for each in _parameters(optimiser)
+        for parameter in _parameters(optimiser)
     }
-    local = optimised - {*map(id, model.parameters())}
+    unshared_ids = optimised_ids - {*map(id, model.parameters())}
     for name, module in stateful.items():
-        if isinstance(module, nn.Module) and not local.isdisjoint(map(id, module.parameters())):
+        if isinstance(module, nn.Module) and not unshared_ids.isdisjoint(map(id, module.parameters())):
             warn(public(f"{name} is reset in every round, so it forgets what it has learned; pass keep_state=True"))
 
 
@@ -99,15 +107,21 @@ def record_input_shapes(model: nn.Module) -> Iterator[list[tuple[int, ...]]]:
     shapes: list[tuple[int, ...]] = []
 
     def record(module: nn.Module, inputs: tuple[Any, ...]) -> None:
-        shapes.extend(tuple(each.shape[1:]) for each in inputs[:1] if isinstance(each, Tensor))
+        if inputs and isinstance(inputs[0], Tensor):
+            shapes.append(tuple(inputs[0].shape[1:]))
 
-    with nullcontext() if isinstance(model, jit.ScriptModule) else model.register_forward_pre_hook(record):
+    # A TorchScript module takes no hooks.
+    hook = nullcontext() if isinstance(model, jit.ScriptModule) else model.register_forward_pre_hook(record)
+    with hook:
         yield shapes
 
 
 def check_input(batch: Any, shapes: Sequence[tuple[int, ...]]) -> None:
     """Warn if the training loop gives the model a different shape from the loader's, which the ONNX export uses."""
-    if isinstance(batch, Tensor) and shapes and (loader_shape := tuple(batch.shape[1:])) not in shapes:
+    if not isinstance(batch, Tensor) or not shapes:
+        return
+    loader_shape = tuple(batch.shape[1:])
+    if loader_shape not in shapes:
         warn(
             f"train_loader gives examples of shape {loader_shape}, but your loop gives the model {shapes[0]}. "
             "What the loop does to a batch is not served, so declare `image` or `sound` as the model gets it, "
@@ -117,9 +131,11 @@ def check_input(batch: Any, shapes: Sequence[tuple[int, ...]]) -> None:
 
 def check_scheduler(scheduler: Any, model: nn.Module) -> None:
     """Warn if the scheduler belongs to an optimiser of other parameters."""
-    if hasattr(optimiser := getattr(scheduler, "optimizer", None), "param_groups") and {
-        *map(id, model.parameters())
-    }.isdisjoint(map(id, _parameters(optimiser))):
+    optimiser = getattr(scheduler, "optimizer", None)
+    if not hasattr(optimiser, "param_groups"):
+        return
+    model_parameter_ids = {*map(id, model.parameters())}
+    if model_parameter_ids.isdisjoint(map(id, _parameters(optimiser))):
         warn(
             public(
                 "the scheduler belongs to an optimiser that has no parameter of the model; "
@@ -180,7 +196,11 @@ def required_arguments(step: Any) -> list[str]:
     """Return the arguments without which an optimiser's or a scheduler's `step` cannot be called."""
     parameters = signature(step).parameters.values()
     explicit_parameters = [
-        each for each in parameters if each.kind not in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
+        parameter for parameter in parameters if parameter.kind not in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
     ]
     # Skip `self`, which appears when a scheduler has wrapped the optimiser's unbound step.
-    return [each.name for each in explicit_parameters if each.default is Parameter.empty and each.name != "self"]
+    return [
+        parameter.name
+        for parameter in explicit_parameters
+        if parameter.default is Parameter.empty and parameter.name != "self"
+    ]

@@ -24,18 +24,22 @@ class ForwardSignature:
         except ValueError:  # compiled code has no signature
             parameters = list(inspect.signature(nn.Module.__call__).parameters.values())[1:]
         self.positional = [
-            each.name for each in parameters if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)
+            parameter.name
+            for parameter in parameters
+            if parameter.kind in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD)
         ]
         self.keywords = [
-            each.name for each in parameters if each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY)
+            parameter.name
+            for parameter in parameters
+            if parameter.kind in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY)
         ]
         self.required = [
-            each.name
-            for each in parameters
-            if each.default is each.empty and each.name in (*self.positional, *self.keywords)
+            parameter.name
+            for parameter in parameters
+            if parameter.default is parameter.empty and parameter.name in (*self.positional, *self.keywords)
         ]
-        self.takes_any_position = any(each.kind == each.VAR_POSITIONAL for each in parameters)
-        self.takes_any_keyword = any(each.kind == each.VAR_KEYWORD for each in parameters)
+        self.takes_any_position = any(parameter.kind == parameter.VAR_POSITIONAL for parameter in parameters)
+        self.takes_any_keyword = any(parameter.kind == parameter.VAR_KEYWORD for parameter in parameters)
 
 
 def batch_inputs(module: nn.Module, batch: Any) -> Any:

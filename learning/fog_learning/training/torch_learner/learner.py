@@ -100,16 +100,22 @@ class TorchLearner(Learner):
         sound: Mapping[str, Any] | None = None,
     ) -> None:
         super().__init__(context)
-        self.model, self.optimizer, self.scheduler = model, optimizer, scheduler
-        self._train_loader, self._test_loader = train_loader, test_loader
+        self.model = model
+        self.optimizer = optimizer
+        self.scheduler = scheduler
+        self._train_loader = train_loader
+        self._test_loader = test_loader
         if loss is not None and (train is not None or optimizer is None):
             raise ValueError("loss= replaces train=, and needs optimizer=")
-        self._train, self._evaluate, self.__loss = train, evaluate, loss
+        self._train = train
+        self._evaluate = evaluate
+        self.__loss = loss
         self.__mechanism: Sequence[Any] | None = None
         """The fields of a DpSgdMechanism while `train_privately` runs, and otherwise None."""
         self.__unoptimised: list[str] | None = None
         """Trainable parameters that no optimiser holds; None until they are compared."""
-        self._keep_state, self._example_input = keep_state, example_input
+        self._keep_state = keep_state
+        self._example_input = example_input
         for name, value in (("classes", classes), ("features", features), ("image", image), ("sound", sound)):
             if value is not None:  # a subclass may have its own
                 setattr(self, name, value)
@@ -123,10 +129,9 @@ class TorchLearner(Learner):
             name: buffer.clone() for name, buffer in buffers.items() if name not in self._statistics
         }
         self._initial_arrays = self._read_shared_weights()
-        stateful = {"optimizer": optimizer, "scheduler": scheduler} | {
-            f"extras.{name}": each for name, each in (extras or {}).items()
-        }
-        self._stateful = {name: each for name, each in stateful.items() if each is not None}
+        stateful = {"optimizer": optimizer, "scheduler": scheduler}
+        stateful |= {f"extras.{name}": extra for name, extra in (extras or {}).items()}
+        self._stateful = {name: component for name, component in stateful.items() if component is not None}
         self._initial_optimizer_state = copy.deepcopy(self._collect_state_dicts())
 
     @cached_property
@@ -149,7 +154,8 @@ class TorchLearner(Learner):
             raise NotImplementedError(
                 f"{type(self).__name__} cannot train: pass train=FUNCTION, or write the method train_model"
             )
-        return self._train(self.model, loader, *(each for each in (self.optimizer, self.scheduler) if each is not None))
+        optional_arguments = [argument for argument in (self.optimizer, self.scheduler) if argument is not None]
+        return self._train(self.model, loader, *optional_arguments)
 
     def evaluate_model(self, loader: Any) -> Mapping[str, Any]:
         """Return metrics of `self.model` on `loader`: means over the examples, or `Count`s."""
@@ -191,7 +197,9 @@ class TorchLearner(Learner):
         if not round.trial:
             return self._train_on(self.train_loader, weights, round)
         try:
-            if self.__mechanism is None and (batches := self._count_batches(self.train_loader)) > DRY_RUN_BATCHES:
+            # DP-SGD draws its own batches, so its loader is not shortened.
+            batches = self._count_batches(self.train_loader) if self.__mechanism is None else 0
+            if batches > DRY_RUN_BATCHES:
                 # Try a few batches first. The user's code may need a whole pass, so on failure use the full loader.
                 with contextlib.suppress(Exception):
                     loader = TruncatedLoader(self.train_loader, batches, self.num_examples())
@@ -211,11 +219,10 @@ class TorchLearner(Learner):
     def _train_on(self, loader: Any, weights: Arrays, round: Round) -> tuple[Arrays, dict[str, float]]:
         started_at = perf_counter()
         self._write_shared_weights(weights)
-        self._load_state_dicts(
-            _unpack_state(round.state)
-            if self._keep_state and STATE_STRUCTURE_KEY in round.state
-            else copy.deepcopy(self._initial_optimizer_state)
-        )
+        if self._keep_state and STATE_STRUCTURE_KEY in round.state:
+            self._load_state_dicts(_unpack_state(round.state))
+        else:
+            self._load_state_dicts(copy.deepcopy(self._initial_optimizer_state))
         self.model.zero_grad(set_to_none=True)
         self.model.train()
         reseed_loader(self.train_loader)
@@ -232,9 +239,10 @@ class TorchLearner(Learner):
         trained = self._read_shared_weights()
         if self.uses_our_loop or not round.trial:  # the user's loop may step a second optimiser only every few batches
             self._report_untrained(trained, weights)
-        return trained, _tensors_to_scalars(
-            {} if returned is None else returned if isinstance(returned, Mapping) else {"loss": returned}
-        )
+        if returned is None:
+            return trained, {}
+        metrics = returned if isinstance(returned, Mapping) else {"loss": returned}
+        return trained, _tensors_to_scalars(metrics)
 
     def evaluate(self, weights: Arrays) -> tuple[int, dict[str, float]]:
         if self.test_loader is None:
@@ -358,11 +366,11 @@ class TorchLearner(Learner):
                 tensor.copy_(torch.from_numpy(np.require(weights[name], requirements=["C", "W"])))
 
     def _collect_state_dicts(self) -> dict[str, Any]:
-        return {name: each.state_dict() for name, each in self._stateful.items()}
+        return {name: component.state_dict() for name, component in self._stateful.items()}
 
     def _load_state_dicts(self, state: Mapping[str, Any]) -> None:
-        for name, each in self._stateful.items():
-            each.load_state_dict(state[name])
+        for name, component in self._stateful.items():
+            component.load_state_dict(state[name])
 
     def _check_unshared(self) -> None:
         """Raise ValueError if training changes an unshared tensor, which the result and checkpoints would lack."""
@@ -384,24 +392,25 @@ class TorchLearner(Learner):
 
     def _report_untrained(self, trained: Arrays, start_weights: Arrays) -> None:
         """Warn about trainable parameters that did not change because no optimiser seems to hold them."""
-        candidate_names = self._trainable if self.optimizer is None else self.__unoptimised or ()
+        candidate_names = self._trainable if self.optimizer is None else (self.__unoptimised or ())
         unchanged = [name for name in candidate_names if np.array_equal(trained[name], start_weights[name])]
         remedy = "add them to it, or freeze them with requires_grad_(False), which also saves their traffic"
         if unchanged and self.optimizer is not None:
             warn(public(f"the optimiser lacks {format_list(unchanged, 4)}, so they are not trained; {remedy}"))
-        elif len(unchanged) < len(self._trainable) and (
-            unchanged_with_gradients := checks.names_with_gradients(self.model, unchanged)
-        ):
-            warn(
-                f"{format_list(unchanged_with_gradients, 4)} got gradients but did not change, "
-                f"so your optimiser probably lacks them; {remedy}"
-            )
+        elif len(unchanged) < len(self._trainable):
+            unchanged_with_gradients = checks.names_with_gradients(self.model, unchanged)
+            if unchanged_with_gradients:
+                warn(
+                    f"{format_list(unchanged_with_gradients, 4)} got gradients but did not change, "
+                    f"so your optimiser probably lacks them; {remedy}"
+                )
 
     def _count_batches(self, loader: Any) -> float:
         """Return the number of batches in one pass, or 0 if it is unknown."""
         if (length := loaders.length_or_none(loader)) is not None:
             return length
-        return self.num_examples() / size if (size := getattr(loader, "batch_size", None)) else 0
+        batch_size = getattr(loader, "batch_size", None)
+        return self.num_examples() / batch_size if batch_size else 0
 
 
 def _persistent_buffers(model: torch.nn.Module) -> dict[str, torch.Tensor]:
@@ -453,7 +462,8 @@ def _pack_state(states: Mapping[str, Any]) -> Arrays:
     arrays: Arrays = {}
 
     def store_array(array: np.ndarray[Any, Any]) -> str:
-        arrays[name := f"torch/{len(arrays)}"] = array
+        name = f"torch/{len(arrays)}"
+        arrays[name] = array
         return name
 
     def describe(value: Any, path: str) -> Any:
@@ -464,10 +474,10 @@ def _pack_state(states: Mapping[str, Any]) -> Arrays:
         if value is None or isinstance(value, bool | int | float | str):
             return value
         if isinstance(value, Mapping):
-            items = [[describe(key, path), describe(each, f"{path}.{key}")] for key, each in value.items()]
+            items = [[describe(key, path), describe(item, f"{path}.{key}")] for key, item in value.items()]
             return ["counter" if isinstance(value, Counter) else "dict", items]
         if isinstance(value, list | tuple):
-            return ["list" if isinstance(value, list) else "tuple", [describe(each, path) for each in value]]
+            return ["list" if isinstance(value, list) else "tuple", [describe(item, path) for item in value]]
         raise TypeError(
             f"keep_state cannot keep {path}, a {type(value).__name__}; "
             "it keeps tensors, numbers, text, and lists and dicts of these"
@@ -489,7 +499,7 @@ def _unpack_state(arrays: Arrays) -> dict[str, Any]:
             case ["scalar", name]:
                 return arrays[name][()]
             case ["dict" | "counter" as kind, items]:
-                built = {build(key): build(each) for key, each in items}
+                built = {build(key): build(item) for key, item in items}
                 return Counter(built) if kind == "counter" else built
             case [kind, items]:
                 return _SEQUENCES[kind](map(build, items))

@@ -54,20 +54,19 @@ def refuse_dropped_examples(loader: Any, examples: int) -> None:
     """Given a loader that yields no batches, raise ConfigError if it does have examples."""
     if examples:
         size = getattr(getattr(loader, "batch_sampler", None), "batch_size", None)
-        cause = (
-            f", since it drops the last batch if that has fewer than {size}; set drop_last=False, or lower batch_size"
-            if size
-            else ""
-        )
+        cause = ""
+        if size:
+            cause = (
+                f", since it drops the last batch if that has fewer than {size}; "
+                "set drop_last=False, or lower batch_size"
+            )
         raise ConfigError(public(f"train_loader gives no batch of its {examples} examples{cause}"))
 
 
 def check_count(loader: Any, examples: int, first_batch: Any) -> None:
     """Warn if the example count is far from what the batch count and the first batch's size suggest."""
-    batches, sizes = (
-        length_or_none(loader),
-        {len(each) if getattr(each, "ndim", 0) else 0 for each in _batch_parts(first_batch)},
-    )
+    batches = length_or_none(loader)
+    sizes = {len(part) if getattr(part, "ndim", 0) else 0 for part in _batch_parts(first_batch)}
     if isinstance(loader, DataLoader) and loader.batch_size:  # its collate function may return anything
         sizes = {loader.batch_size}
     elif (
@@ -76,9 +75,14 @@ def check_count(loader: Any, examples: int, first_batch: Any) -> None:
         or len(_batch_parts(first_batch)) < 2
     ):
         return  # its batches may differ in size, or a lone tensor's first axis may not be the batch axis
-    if not batches or len(sizes) != 1 or not (size := sizes.pop()):
+    if not batches or len(sizes) != 1:
         return
-    if not (batches - 1) * size / 2 <= examples <= batches * size * 2:
+    size = sizes.pop()
+    if not size:
+        return
+    min_plausible = (batches - 1) * size / 2
+    max_plausible = batches * size * 2
+    if not min_plausible <= examples <= max_plausible:
         warn(
             f"{examples} examples are counted, which is this node's weight in the average, but train_loader gives "
             f"{batches} batches of {size}; write the method count_examples in a subclass of TorchLearner"
@@ -86,7 +90,11 @@ def check_count(loader: Any, examples: int, first_batch: Any) -> None:
 
 
 def _batch_parts(batch: Any) -> list[Any]:
-    return list(batch.values() if isinstance(batch, Mapping) else batch if isinstance(batch, list | tuple) else [batch])
+    if isinstance(batch, Mapping):
+        return list(batch.values())
+    if isinstance(batch, list | tuple):
+        return list(batch)
+    return [batch]
 
 
 def _count_rows(batch: Any) -> int:
@@ -106,7 +114,9 @@ class TruncatedLoader:
     """
 
     def __init__(self, loader: Any, batches: float, examples: int) -> None:
-        self._loader, self._skipped_batches, self._examples = loader, batches - DRY_RUN_BATCHES, examples
+        self._loader = loader
+        self._skipped_batches = batches - DRY_RUN_BATCHES
+        self._examples = examples
         self.first_batch: Any = None
         self.skipped_s = 0.0
         """The time of the skipped batches, estimated from the last batch, since the first includes warm-up."""

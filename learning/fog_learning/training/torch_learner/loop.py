@@ -77,8 +77,9 @@ def poisson_schedule(model: nn.Module, loader: Any, optimizer: Any) -> tuple[flo
     if supports_ghost_clipping(model):
         # Opacus's ghost clipping will compute the gradient norms. Import it now, so that it is not timed as a step.
         import_module("opacus")
-    model_parameter_ids = {id(each) for each in model.parameters()}
-    for parameter in (each for group in optimizer.param_groups for each in group["params"]):
+    model_parameter_ids = {id(parameter) for parameter in model.parameters()}
+    optimised_parameters = (parameter for group in optimizer.param_groups for parameter in group["params"])
+    for parameter in optimised_parameters:
         if parameter.requires_grad and id(parameter) not in model_parameter_ids:
             raise ConfigError(
                 f"privacy.dp: the optimiser holds a parameter of shape {tuple(parameter.shape)} outside the model, "
@@ -90,7 +91,8 @@ def poisson_schedule(model: nn.Module, loader: Any, optimizer: Any) -> tuple[flo
             "privacy.dp: the node draws the batches itself, "
             "so train_loader must be a DataLoader with batch_size and without a sampler; choose rows with Subset"
         )
-    return min(1.0, loader.batch_size / len(loader.dataset)), max(1, len(loader))
+    sampling_rate = min(1.0, loader.batch_size / len(loader.dataset))
+    return sampling_rate, max(1, len(loader))
 
 
 def reads_each_row_once(loader: Any) -> bool:
@@ -114,28 +116,25 @@ def _run_dp_sgd_steps(model: nn.Module, loader: Any, loss: Any, optimizer: Any, 
     # may use the weights as a penalty does, or own collate function, which may pad, sort or mix the rows.
     is_torch_loss = getattr(loss, "__module__", "") in (nn.CrossEntropyLoss.__module__, nn.functional.__name__)
     separable = is_torch_loss and loader.collate_fn is default_collate
-    items: dict[int, Any] = {}
+    loaded_rows: dict[int, Any] = {}
 
-    def losses(rows: Array) -> Tensor:
-        items.update({row: loader.dataset[row] for row in rows.tolist() if row not in items})
-        outputs, targets = forward(model, loader.collate_fn([items[row] for row in rows.tolist()]))
-        # Other losses may broadcast one row's target over the batch.
-        if len(rows) == 1 or type(loss) in (
-            nn.CrossEntropyLoss,
-            nn.NLLLoss,
-        ):
+    def row_losses(rows: Array) -> Tensor:
+        loaded_rows.update({row: loader.dataset[row] for row in rows.tolist() if row not in loaded_rows})
+        outputs, targets = forward(model, loader.collate_fn([loaded_rows[row] for row in rows.tolist()]))
+        # Other losses are called row by row, because they may broadcast one row's target over the batch.
+        if len(rows) == 1 or type(loss) in (nn.CrossEntropyLoss, nn.NLLLoss):
             return loss(outputs, targets).reshape(len(rows), -1).mean(1)
         return torch.stack([loss(*pair).mean() for pair in zip(outputs.split(1), targets.split(1), strict=True)])
 
-    parameters = [each for each in model.parameters() if each.requires_grad]
+    parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
     for gradients in noisy_gradients(
-        model, losses, len(loader.dataset), DpSgdMechanism(*mechanism), separable=separable, loss=loss
+        model, row_losses, len(loader.dataset), DpSgdMechanism(*mechanism), separable=separable, loss=loss
     ):
         for parameter, gradient in zip(parameters, gradients, strict=True):
             parameter.grad = gradient
         optimizer.step()
         model.zero_grad()
-        items.clear()
+        loaded_rows.clear()
 
 
 def forward(model: nn.Module, batch: Any) -> tuple[Any, Tensor]:
@@ -147,7 +146,8 @@ def forward(model: nn.Module, batch: Any) -> tuple[Any, Tensor]:
                 "change the loader's collate_fn, or pass train=FUNCTION"
             )
         )
-    (inputs, targets), device = batch, next(model.parameters()).device
+    inputs, targets = batch
+    device = next(model.parameters()).device
     if not (hasattr(inputs, "to") or isinstance(inputs, Mapping)) or not hasattr(targets, "to"):
         raise TypeError(
             public(
@@ -155,9 +155,8 @@ def forward(model: nn.Module, batch: Any) -> tuple[Any, Tensor]:
                 "otherwise pass train=FUNCTION"
             )
         )
-    outputs = (
-        model(**{name: each.to(device) for name, each in inputs.items()})
-        if isinstance(inputs, Mapping)
-        else model(inputs.to(device))
-    )
+    if isinstance(inputs, Mapping):
+        outputs = model(**{name: tensor.to(device) for name, tensor in inputs.items()})
+    else:
+        outputs = model(inputs.to(device))
     return outputs, targets.to(device)

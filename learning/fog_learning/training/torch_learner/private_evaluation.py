@@ -34,13 +34,15 @@ def count_correct(model: nn.Module, loader: Any, loss: Loss | None) -> tuple[int
             "privacy.dp: the node counts the right answers itself, so test_loader must be a DataLoader with "
             "batch_size and without a sampler; pass one, or set `evaluation: {where: none}`"
         )
-    examples, correct = len(loader.dataset), 0
+    examples = len(loader.dataset)
+    correct = 0
     seed_from_secret(os.urandom(32))  # with a public seed, one row would shift the random transforms of all later ones
     # `restore_state` undoes whatever a row has left in the model's attributes.
     with torch.no_grad(), isolate_rows(model) as restore_state:
         for row in range(examples):
             outputs, target = forward(model, loader.collate_fn([loader.dataset[row]]))
-            correct += _is_correct(outputs, target, loss)
+            if _is_correct(outputs, target, loss):
+                correct += 1
             restore_state()
     return examples, correct
 
@@ -63,4 +65,6 @@ def _binary_threshold(loss: Loss | None) -> float | None:
     """Return the score above which the answer is 1; None if this is not the loss of a binary classifier."""
     if isinstance(loss, nn.BCEWithLogitsLoss) or loss is functional.binary_cross_entropy_with_logits:
         return 0.0
-    return 0.5 if isinstance(loss, nn.BCELoss) or loss is functional.binary_cross_entropy else None
+    if isinstance(loss, nn.BCELoss) or loss is functional.binary_cross_entropy:
+        return 0.5
+    return None
