@@ -81,9 +81,8 @@ def forward(backend: TensorBackend, module: nn.Module, parameters: dict[str, Ten
         else:
             value = functional_call(layer, layer_parameters, (value,)) if layer_parameters else layer(value)
         if layer_parameters:
-            outputs.append(
-                (value, {names[local_name]: parameter for local_name, parameter in layer_parameters.items()})
-            )
+            by_model_name = {names[local_name]: parameter for local_name, parameter in layer_parameters.items()}
+            outputs.append((value, by_model_name))
     return ForwardGraph(value, parameters, outputs)
 
 
@@ -101,7 +100,8 @@ def backward(
     Returns:
         dl/dz of each input by slot, and dl/dw. A parameter that the forward pass did not use has a gradient of 0.
     """
-    inputs, input_count = list(graph.inputs_by_slot.values()), len(graph.inputs_by_slot)
+    inputs = list(graph.inputs_by_slot.values())
+    input_count = len(inputs)
     if defer_weight_gradients and inputs and graph.layers:
         gradients = _compute_gradients(output, [*inputs, *(value for value, _ in graph.layers)], gradient, retain=True)
         weight_gradients = WeightGradients(
@@ -129,7 +129,9 @@ def layers_of(module: nn.Module) -> list[tuple[nn.Module, dict[str, str]]]:
     if module not in _layer_cache:
         layers = _layer_cache[module] = _flatten_layers(module, "")
         for index in range(len(layers) - 1):
-            if isinstance(layers[index][0], nn.ReLU) and isinstance(layers[index + 1][0], nn.MaxPool2d):
+            layer, _ = layers[index]
+            next_layer, _ = layers[index + 1]
+            if isinstance(layer, nn.ReLU) and isinstance(next_layer, nn.MaxPool2d):
                 layers[index], layers[index + 1] = layers[index + 1], layers[index]
     return _layer_cache[module]
 
@@ -209,11 +211,9 @@ def pack_activations(name: str, values: Tensor, wire: CutCodec) -> dict[str, Ten
         # torch converts to float16 several times faster than numpy.
         return {name: (scaled if wire == "int8" else scaled.half()).reshape(values.shape), f"{name}.scale": scale}
     coded = encode_rows(rows, wire.scheme)
-    return (
-        {name: values}
-        if coded is None
-        else {name: torch.empty(0, *values.shape[1:]), f"{name}.coded": torch.from_numpy(coded)}
-    )
+    if coded is None:
+        return {name: values}
+    return {name: torch.empty(0, *values.shape[1:]), f"{name}.coded": torch.from_numpy(coded)}
 
 
 def unpack_activations(
@@ -225,13 +225,13 @@ def unpack_activations(
     encoded rows that do not fit the codec or their shape.
     """
     coded = tensors.get(f"{name}.coded")
-    tensor = (tensors[name] if coded is None else _decode_activations(coded, tensors[name].shape[1:], wire)).to(
-        backend.device, backend.dtype
-    )
+    tensor = tensors[name] if coded is None else _decode_activations(coded, tensors[name].shape[1:], wire)
+    tensor = tensor.to(backend.device, backend.dtype)
     scale = tensors.get(f"{name}.scale")
     if scale is None:
         return _ensure_aligned(tensor) if aligned else tensor
-    return tensor * scale.to(backend.device, backend.dtype).reshape(-1, *(1,) * (tensor.dim() - 1))
+    broadcast_axes = (1,) * (tensor.dim() - 1)
+    return tensor * scale.to(backend.device, backend.dtype).reshape(-1, *broadcast_axes)
 
 
 def _decode_activations(coded: Tensor, shape: tuple[int, ...], wire: CutCodec) -> Tensor:
@@ -285,10 +285,12 @@ def trained_parameters(backend: TensorBackend, module: nn.Module) -> dict[str, T
 
 def load_untrained_tensors(backend: TensorBackend, module: nn.Module | None) -> None:
     """Copy the model's initial values, which may be pretrained, into the module's buffers and frozen parameters."""
-    names = backend.models.untrained
-    for name, tensor in (*module.named_parameters(), *module.named_buffers()) if module is not None and names else ():
+    untrained_names = backend.models.untrained
+    if module is None or not untrained_names:
+        return
+    for name, tensor in (*module.named_parameters(), *module.named_buffers()):
         # Shapes can differ if a node's blocks were built for inputs of another shape than the job's model.
-        if name in names and tensor.shape == backend.models.initial_weights()[name].shape:
+        if name in untrained_names and tensor.shape == backend.models.initial_weights()[name].shape:
             tensor.data.copy_(backend.models.initial_weights()[name])
 
 
@@ -299,9 +301,8 @@ def evaluation_segment(backend: TensorBackend, first: int, last: int | None) -> 
     """
     if not backend.models.spec.factory:
         return backend.models.module(first, last)
-    module = build_module(backend.models.spec, first, last, backend.job.seed, backend.dtype, training=False).to(
-        backend.device
-    )
+    module = build_module(backend.models.spec, first, last, backend.job.seed, backend.dtype, training=False)
+    module = module.to(backend.device)
     load_untrained_tensors(backend, module)
     return module
 
@@ -322,11 +323,12 @@ def apply_optimiser_step(
     If `opt`, the optimiser state, is None, the optimiser starts fresh. Pass `count_step=False` if the same step
     continues on other weights with this state. Read-only weights are copied first (`Weights.own`).
     """
-    weights, opt, train = weights.own(), prepare_optimizer_state(opt), backend.job.train
-    optimizer_step(
-        weights.items(), [gradients.get(name) for name in weights], opt, train, train.lr, int(opt[STEP_COUNT_KEY]) + 1
-    )
-    opt[STEP_COUNT_KEY] += int(count_step)
+    weights = weights.own()
+    opt = prepare_optimizer_state(opt)
+    train = backend.job.train
+    step_number = int(opt[STEP_COUNT_KEY]) + 1
+    optimizer_step(weights.items(), [gradients.get(name) for name in weights], opt, train, train.lr, step_number)
+    opt[STEP_COUNT_KEY] += 1 if count_step else 0
     return weights, opt
 
 

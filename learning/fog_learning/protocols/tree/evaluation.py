@@ -57,45 +57,40 @@ class EvaluationSums(Struct, frozen=True, omit_defaults=True):
         `job_metrics` is the job's choice of metrics, or UNSET if it uses the default ones.
         """
         sums = [evaluation._sanitised(slots, job_metrics) for slots, evaluation in answers if evaluation is not UNSET]
-        metric_name = (
-            ""
-            if job_metrics is UNSET
-            else job_metrics.primary_name({evaluation.metric_name: 0.0 for evaluation in sums})
-        )
+        if job_metrics is UNSET:
+            metric_name = ""
+        else:
+            metric_name = job_metrics.primary_name({evaluation.metric_name: 0.0 for evaluation in sums})
         slot_values = sorted(
             pair
             for evaluation in sums
             if evaluation.metric_name == metric_name
             for pair in evaluation.metric_by_slot.items()
         )
-        return cls(
-            tuple(pool_into_subtotals((part for evaluation in sums for part in evaluation.subtotals), job_metrics)),
-            dict(slot_values[:MAX_REPORTED_SLOTS]),
-            metric_name,
-        )
+        subtotals = (subtotal for evaluation in sums for subtotal in evaluation.subtotals)
+        pooled = tuple(pool_into_subtotals(subtotals, job_metrics))
+        return cls(pooled, dict(slot_values[:MAX_REPORTED_SLOTS]), metric_name)
 
     def _sanitised(self, slots: Slots, job_metrics: JobMetrics | UnsetType) -> EvaluationSums:
         """Drop what a sender with these slots cannot know. A single slot's metric is derived from its subtotal."""
-        parts = self.subtotals[: len(slots)]
-        if len(slots) > 1 or not parts:
+        subtotals = self.subtotals[: len(slots)]
+        if len(slots) > 1 or not subtotals:
             min_value = 0.0 if job_metrics is UNSET else -inf
-            return EvaluationSums(
-                parts,
-                {
-                    slot: value
-                    for slot, value in self.metric_by_slot.items()
-                    if slot in slots and min_value <= value and isfinite(value)
-                },
-                self.metric_name,
-            )
+            valid_metric_by_slot = {
+                slot: value
+                for slot, value in self.metric_by_slot.items()
+                if slot in slots and min_value <= value and isfinite(value)
+            }
+            return EvaluationSums(subtotals, valid_metric_by_slot, self.metric_name)
         # Under differential privacy, a node reports only a noisy accuracy.
-        if job_metrics is UNSET or is_noisy(parts[0]):
-            metric_name, value = "", primary_metric_value(parts[0])
+        if job_metrics is UNSET or is_noisy(subtotals[0]):
+            metric_name = ""
+            value = primary_metric_value(subtotals[0])
         else:
-            recorded = job_metrics.for_round_record(evaluation_metrics(sanitise_evaluation(parts[0], job_metrics)))
+            recorded = job_metrics.for_round_record(evaluation_metrics(sanitise_evaluation(subtotals[0], job_metrics)))
             metric_name = job_metrics.primary_name(recorded)
             value = recorded.get(metric_name)
-        return EvaluationSums(parts, {} if value is None else {slots.members[0]: value}, metric_name)
+        return EvaluationSums(subtotals, {} if value is None else {slots.members[0]: value}, metric_name)
 
     def round_metrics(self, job_metrics: JobMetrics | UnsetType) -> Metrics:
         """Return the metrics for the record of the evaluated round."""

@@ -41,11 +41,11 @@ def graph_from_edges(n: int, edges: set[tuple[int, int]]) -> Graph:
             raise ValueError(f"no edge of a graph on {n} nodes: {(a, b)}")
         neighbours[a].add(b)
         neighbours[b].add(a)
-    return tuple(tuple(sorted(each)) for each in neighbours)
+    return tuple(tuple(sorted(node_neighbours)) for node_neighbours in neighbours)
 
 
 def edges_of(graph: Graph) -> set[tuple[int, int]]:
-    return {(a, b) for a, row in enumerate(graph) for b in row if a < b}
+    return {(a, b) for a, neighbours in enumerate(graph) for b in neighbours if a < b}
 
 
 def full_graph(n: int) -> Graph:
@@ -53,7 +53,8 @@ def full_graph(n: int) -> Graph:
 
 
 def ring_graph(n: int) -> Graph:
-    return graph_from_edges(n, {(min(a, b), max(a, b)) for a in range(n) if (b := (a + 1) % n) != a})
+    successors = ((a, (a + 1) % n) for a in range(n))
+    return graph_from_edges(n, {(min(a, b), max(a, b)) for a, b in successors if a != b})
 
 
 def geometric_graph(n: int, radius: float, seed: int) -> Graph:
@@ -72,10 +73,10 @@ def small_world_graph(n: int, degree: int, rewire: float, seed: int) -> Graph:
 
     It is a ring with links to the `degree` nearest nodes, each of which is moved with probability `rewire`.
     """
-    half = max(1, min(degree, n - 1) // 2)
+    neighbours_per_side = max(1, min(degree, n - 1) // 2)
     rng = random.Random(f"small_world/{seed}/{n}")
     edges: set[tuple[int, int]] = set()
-    for step in range(1, half + 1):
+    for step in range(1, neighbours_per_side + 1):
         for a in range(n):
             b = (a + step) % n
             if a != b:
@@ -119,7 +120,7 @@ def multi_site_graph(sites: Sequence[str], make_site_graph: Callable[[int], Grap
     adjacent_sites = list(pairwise(groups))
     if len(groups) > 2:  # close the ring
         adjacent_sites.append((groups[-1], groups[0]))
-    edges |= {(one[-1], other[0]) for one, other in adjacent_sites}
+    edges |= {(site_nodes[-1], next_nodes[0]) for site_nodes, next_nodes in adjacent_sites}
     return graph_from_edges(len(sites), edges)
 
 
@@ -147,12 +148,15 @@ def contact_graph(
                     seconds_left[index[one], index[other]] = seconds
     exchange_s = needed_s(graph_from_edges(len(names), set(seconds_left)))
     # Go through the links from the longest-lived to the shortest, and track which nodes they connect so far.
-    edges, component_of = set(), list(range(len(names)))
+    edges = set()
+    component_of = list(range(len(names)))
     for (a, b), seconds in sorted(seconds_left.items(), key=lambda link: (-link[1], link[0])):
         if seconds >= exchange_s or component_of[a] != component_of[b]:
             edges.add((a, b))
         if component_of[a] != component_of[b]:
-            component_of = [component_of[a] if each == component_of[b] else each for each in component_of]
+            component_of = [
+                component_of[a] if component == component_of[b] else component for component in component_of
+            ]
     return graph_from_edges(len(names), edges)
 
 
@@ -164,9 +168,11 @@ def subgraph(graph: Graph, component: Sequence[int]) -> Graph:
 
 def components(graph: Graph) -> list[tuple[int, ...]]:
     """Return the connected components, each sorted. The largest comes first, and ties go to the smaller index."""
-    unvisited, parts = set(range(len(graph))), []
+    unvisited = set(range(len(graph)))
+    parts = []
     while unvisited:
-        reached, frontier = set(), [min(unvisited)]
+        reached = set()
+        frontier = [min(unvisited)]
         while frontier:
             node = frontier.pop()
             if node not in reached:
@@ -181,8 +187,9 @@ def connect_components(graph: Graph, distance: Callable[[int, int], float]) -> G
     """Return the graph made connected by repeatedly linking the closest pair of nodes in separate components."""
     edges = edges_of(graph)
     while len(parts := components(graph_from_edges(len(graph), edges))) > 1:
-        first, rest = parts[0], [node for part in parts[1:] for node in part]
-        a, b = min(((a, b) for a in first for b in rest), key=lambda pair: (distance(*pair), pair))
+        largest = parts[0]
+        other_nodes = [node for part in parts[1:] for node in part]
+        a, b = min(((a, b) for a in largest for b in other_nodes), key=lambda pair: (distance(*pair), pair))
         edges.add((min(a, b), max(a, b)))
     return graph_from_edges(len(graph), edges)
 
@@ -245,17 +252,18 @@ def second_eigenvalue(weights: MixingWeights) -> float:
         return 0.0
     rng = random.Random(n)
     x = _subtract_mean([rng.gauss(0.0, 1.0) for _ in range(n)])
-    value = 0.0
+    estimate = 0.0
     for _ in range(20_000):
         norm = math.hypot(*x)
         if norm < 1e-150:
             return 0.0
-        x = [each / norm for each in x]
+        x = [element / norm for element in x]
         x = _subtract_mean(_apply_weights(weights, _apply_weights(weights, x)))
-        previous, value = value, math.hypot(*x)
-        if abs(value - previous) <= 1e-12 * max(value, 1e-300):
+        previous = estimate
+        estimate = math.hypot(*x)
+        if abs(estimate - previous) <= 1e-12 * max(estimate, 1e-300):
             break
-    return math.sqrt(min(1.0, value))
+    return math.sqrt(min(1.0, estimate))
 
 
 def iterations_needed(eigenvalue: float, tolerance: float) -> int:

@@ -234,7 +234,8 @@ class ClusterHead(Struct):
             return []
         # Call all members again. The earlier instance may have got further than its checkpoint, and members follow
         # the newest lineage.
-        self.call_state.set_lineage((*self.call_state.lineage[: -len(self.own_lineage)], *self.own_lineage))
+        parent_lineage = self.call_state.lineage[: -len(self.own_lineage)]
+        self.call_state.set_lineage((*parent_lineage, *self.own_lineage))
         self.answers = {}
         new_member_calls = self._call_more_members(new_members) if new_members else []
         # This includes the members that were awaited in the checkpoint and have returned.
@@ -281,10 +282,11 @@ class ClusterHead(Struct):
         self.call_state.on_joined(name, was_interrupted=name in self.backoff.stragglers)
         if not self.intake.strikes.add_peer(peer):
             return []
-        recovery_commands = (
-            self._on_instance_lost(name, now) if name in self.children and self.phase != "gathering" else []
-        )
+        recovery_commands: list[Command] = []
+        if name in self.children and self.phase != "gathering":
+            recovery_commands = self._on_instance_lost(name, now)
         child = Child.from_peer(peer)
+        # If the round has sampled its sub-clusters, a head that was not called may have been left out on purpose.
         may_be_unsampled = (
             child.is_head
             and name not in self.call_state.cohort.slots_by_member
@@ -308,9 +310,8 @@ class ClusterHead(Struct):
         if may_be_unsampled and any(other in self.children for other in self.called_members):
             return recovery_commands
         if not self.backoff.select([name]):
-            self.backed_off = tuple(
-                sorted({*self.backed_off, *self.call_state.cohort.filter_eligible([name], self.children)})
-            )
+            eligible = self.call_state.cohort.filter_eligible([name], self.children)
+            self.backed_off = tuple(sorted({*self.backed_off, *eligible}))
             return [*recovery_commands, *self._close_if_ready(now)]
         return [*recovery_commands, *self._call_more_members((name,))]
 
@@ -338,13 +339,15 @@ class ClusterHead(Struct):
 
     def wake_time(self) -> float | None:
         """Return the job time at which the owner must call `on_timer`, or None if no timer is needed."""
-        head_deadlines = (
-            [until for name, until in self.awaited_heads.deadlines.items() if name in self.missing_members()]
-            if self.phase == "gathering"
-            else []
-        )
-        closes_at, ends_at = self.closing_policy.wake_times()
-        times = [*head_deadlines, closes_at, ends_at if self.phase == "gathering" else None, self.channel.wake_time()]
+        head_deadlines: list[float] = []
+        if self.phase == "gathering":
+            head_deadlines = [
+                until for name, until in self.awaited_heads.deadlines.items() if name in self.missing_members()
+            ]
+        adaptive_deadline_at, fixed_deadline_at = self.closing_policy.wake_times()
+        if self.phase != "gathering":
+            fixed_deadline_at = None
+        times = [*head_deadlines, adaptive_deadline_at, fixed_deadline_at, self.channel.wake_time()]
         return min((wake_at for wake_at in times if wake_at is not None), default=None)
 
     def _on_instance_lost(self, name: str, now: float) -> list[Command]:
@@ -359,10 +362,8 @@ class ClusterHead(Struct):
             return slice_requests if self.consensus.is_result_available else self._restart_consensus_without(name, now)
         if self.phase != "gathering":
             return []
-        return [
-            *(self._call_unreached(self.missing_members()) if self.call_state.is_relay(name) else []),
-            *self._close_if_ready(now),
-        ]
+        calls = self._call_unreached(self.missing_members()) if self.call_state.is_relay(name) else []
+        return [*calls, *self._close_if_ready(now)]
 
     def _call_more_members(self, names: tuple[str, ...]) -> list[Command]:
         """Add members to the open round.
@@ -370,7 +371,8 @@ class ClusterHead(Struct):
         Before the first answer, this may change the mode between vertical and d2d, in which case all members are called
         again.
         """
-        if not (names := self.call_state.cohort.filter_eligible(names, self.children)):
+        names = self.call_state.cohort.filter_eligible(names, self.children)
+        if not names:
             return []
         sites = {self.children[name].site for name in self.called_members if name in self.children}
         if self.call_state.d2d and self.answers:
@@ -489,7 +491,8 @@ class ClusterHead(Struct):
     # -- messages of members ---------------------------------------------------------------
 
     def receive_message(self, sender: str, message: HeadBoundMessage, now: float) -> list[Command]:
-        consensus, call_state = self.consensus, self.call_state
+        consensus = self.consensus
+        call_state = self.call_state
         match message:
             case MissingBlocksRequest(round_number, lineage) if (
                 call_state.matches(round_number, lineage) and self.phase != "idle" and call_state.base is not None
@@ -510,10 +513,9 @@ class ClusterHead(Struct):
                     self.empty_members = tuple(sorted({*self.empty_members, sender}))
                     return self._close_if_ready(now)
                 return self._on_member_error(sender, reason, now)
-            case NoUpdate(round_number, lineage, reason) if call_state.matches(
-                round_number, lineage
-            ) and self._is_in_consensus(sender):
-                return self._on_member_error(sender, reason, now)
+            case NoUpdate(round_number, lineage, reason) if call_state.matches(round_number, lineage):
+                if self._is_in_consensus(sender):
+                    return self._on_member_error(sender, reason, now)
             case ConsensusDone(epoch) if (
                 epoch == consensus.epoch and self._is_in_consensus(sender) and message.iteration >= consensus.iterations
             ):
@@ -541,9 +543,8 @@ class ClusterHead(Struct):
         tag = ("joined", self.call_state.round_number, self.open_count)
         if not self.consensus.component_by_member:
             return [self.consensus.join_op(template, tag, self.excluded_blocks)]
-        return self.consensus.average_components(
-            {name: each.examples for name, each in self.answers.items()}, template, tag, self.excluded_blocks
-        )
+        examples_by_member = {name: answer.examples for name, answer in self.answers.items()}
+        return self.consensus.average_components(examples_by_member, template, tag, self.excluded_blocks)
 
     def _is_in_consensus(self, name: str) -> bool:
         return self.phase == "agreeing" and name in self.consensus.members
@@ -606,17 +607,14 @@ class ClusterHead(Struct):
     def _on_member_error(self, name: str, reason: str, now: float) -> list[Command]:
         self.errors_by_member[name] = reason
         self.answers.pop(name, None)
-        return [
-            ReportMetric("updates", 1, "troubled"),
-            *(self._start_consensus(now) if self._is_in_consensus(name) else self._close_if_ready(now)),
-        ]
+        commands = self._start_consensus(now) if self._is_in_consensus(name) else self._close_if_ready(now)
+        return [ReportMetric("updates", 1, "troubled"), *commands]
 
     def _refuse_update(self, name: str, reason: str, now: float) -> list[Command]:
         is_excluded = self.intake.record_refusal(name, reason)
-        return [
-            *self._on_member_error(name, f"its update was refused: {reason}", now),
-            *(self._remove_member(name, now) if is_excluded else []),
-        ]
+        error_commands = self._on_member_error(name, f"its update was refused: {reason}", now)
+        removal_commands = self._remove_member(name, now) if is_excluded else []
+        return [*error_commands, *removal_commands]
 
     # -- a round closes --------------------------------------------------------------------
 
@@ -651,19 +649,22 @@ class ClusterHead(Struct):
         member_count = sum(1 for name in self.called_members if name in self.children) + len(backed_off)
         all_answered = not self.missing_members()
         needs_backed_off = all_answered and backed_off and not self._has_enough_answers(member_count)
-        if needs_backed_off and (calls := self._call_more_members(backed_off)):
-            return calls
+        if needs_backed_off:
+            calls = self._call_more_members(backed_off)
+            if calls:
+                return calls
         if self.closing_policy.decide(now, len(self.answers), member_count, all_answered) != "open":
             return self._close_round(now)
-        if all_answered and (failed_members := sorted(self.errors_by_member.keys() - set(self.intake.refused_members))):
+        if not all_answered:
+            return []
+        failed_members = sorted(self.errors_by_member.keys() - set(self.intake.refused_members))
+        if failed_members:
             self.phase = "idle"
             self.failure_reason = f"{failed_members[0]}: {self.errors_by_member[failed_members[0]]}"
+            return []
         # If all members chosen for this round are gone, call the others.
-        elif all_answered and (
-            uncalled_members := tuple(name for name in self.children if name not in self.called_members)
-        ):
-            return self._call_more_members(uncalled_members)
-        return []
+        uncalled_members = tuple(name for name in self.children if name not in self.called_members)
+        return self._call_more_members(uncalled_members) if uncalled_members else []
 
     def _has_enough_answers(self, member_count: int) -> bool:
         """Whether the round can close without the members in back-off."""
@@ -688,9 +689,10 @@ class ClusterHead(Struct):
         masked = self._masked_answers()
         if len(masked) >= MIN_GROUP_SIZE:
             self.phase = "averaging"
+            instance = (self.own_lineage[0], self.own_lineage[1])
             return self.channel.begin_masked_sum(
                 self.call_state.round_number,
-                (self.own_lineage[0], self.own_lineage[1]),
+                instance,
                 self.checkpoint_label or 0,
                 masked,
                 now,
@@ -712,22 +714,14 @@ class ClusterHead(Struct):
         if self.call_state.d2d:
             return self._start_consensus(now)
         self.phase = "averaging"
-        return [
-            self.intake.merge_op(
-                self._inner_channel,
-                self.call_state.template,
-                ("mean", self.call_state.round_number, self.open_count),
-                self.excluded_blocks,
-            )
-        ]
+        tag = ("mean", self.call_state.round_number, self.open_count)
+        return [self.intake.merge_op(self._inner_channel, self.call_state.template, tag, self.excluded_blocks)]
 
     def on_op_completed(self, event: OpCompleted) -> list[Command]:
         """Continue after an op. `event.refs` holds its output tensors, and `event.numbers` its metrics."""
+        awaits_result = self.phase in ("averaging", "joining")
         match event.tag:
-            case ("mean" | "joined", _, open_count) if open_count == self.open_count and self.phase in (
-                "averaging",
-                "joining",
-            ):
+            case ("mean" | "joined", _, open_count) if open_count == self.open_count and awaits_result:
                 self.size_bytes = int(event.numbers.get("bytes", self.size_bytes))
                 # With too few updates for the job's aggregation rule, the op takes their median.
                 if event.numbers.get("median"):
@@ -755,7 +749,7 @@ class ClusterHead(Struct):
                 return self._close_if_ready(now)
             case ("part", str() as name, *epoch) if tuple(epoch) == self.consensus.epoch and self.phase == "joining":
                 self.phase = "agreeing"
-                self.open_count = self.open_count + 1
+                self.open_count += 1
                 return self._refuse_update(name, event.why, now)
             case ("joined", round_number, open_count) if open_count == self.open_count and self.phase == "joining":
                 # Ask one member for the full result, so that a wrong result can be traced to its sender.
@@ -777,13 +771,15 @@ class ClusterHead(Struct):
     def _finish_round(self, weights: Ref) -> None:
         d2d = self.call_state.d2d
         counted_inputs = [self.answers[name] for name in (self.consensus.members if d2d else sorted(self.answers))]
-        result = (
-            ClusterResult.from_inputs(weights, counted_inputs, self.consensus.error, self.consensus.error_bound())
-            if d2d
-            else ClusterResult.from_inputs(weights, counted_inputs, None)
-        )
+        if d2d:
+            result = ClusterResult.from_inputs(
+                weights, counted_inputs, self.consensus.error, self.consensus.error_bound()
+            )
+        else:
+            result = ClusterResult.from_inputs(weights, counted_inputs, None)
         self.result = replace(result, metrics=result.metrics | self.channel.round_metrics(self.answers.values()))
         if self.intake.member_models:
+            # Sort the (model, input) pairs by the slots of their inputs.
             member_models = sorted(
                 ((model, self.answers[name]) for name, (model, _) in self.intake.member_models.items()),
                 key=lambda pair: pair[1].slots.members,
@@ -799,7 +795,7 @@ class ClusterHead(Struct):
         if self.call_state.evaluate is UNSET:
             return UNSET
         return EvaluationSums.add_up(
-            ((each.slots, each.evaluation) for _, each in sorted(self.answers.items())), self.job_metrics
+            ((answer.slots, answer.evaluation) for _, answer in sorted(self.answers.items())), self.job_metrics
         )
 
     # -- masked updates: the channel collects their sum ------------------------------------
@@ -845,7 +841,8 @@ class ClusterHead(Struct):
 
     def _on_secure_sum(self, unmasked: SumUnmasked, now: float) -> list[Command]:
         """Count the unmasked sum as one input, under the name of its first member."""
-        masked, first_member = self._masked_answers(), unmasked.members[0]
+        masked = self._masked_answers()
+        first_member = unmasked.members[0]
         slots = Slots.of(*(masked[name].slots.members[0] for name in unmasked.members))
         examples = sum(masked[name].examples for name in unmasked.members)
         evaluation = EvaluationSums((unmasked.metrics.evaluation,)) if unmasked.metrics.evaluation else UNSET
@@ -877,9 +874,15 @@ class ClusterHead(Struct):
             self.call_state.holders = ()
             return [*self._call_unreached(self.missing_members()), *self._close_if_ready(now)]
         self.phase = "agreeing"
-        share_s = self.mode_chooser.costs.d2d_latency_s + self._model_bytes / self.mode_chooser.costs.d2d_bytes_s
+        neighbour_transfer_s = (
+            self.mode_chooser.costs.d2d_latency_s + self._model_bytes / self.mode_chooser.costs.d2d_bytes_s
+        )
         return self.consensus.begin_epoch(
-            examples, (*self.call_state.lineage, *self.own_lineage), self.call_state.round_number, now, share_s
+            examples,
+            (*self.call_state.lineage, *self.own_lineage),
+            self.call_state.round_number,
+            now,
+            neighbour_transfer_s,
         )
 
     def _restart_consensus_without(self, name: str, now: float) -> list[Command]:
@@ -887,7 +890,7 @@ class ClusterHead(Struct):
         if name not in self.awaited_heads.deadlines:
             return self._start_consensus(now)
         self.phase = "gathering"
-        self.answers = {other: each for other, each in self.answers.items() if other in self.children}
+        self.answers = {other: answer for other, answer in self.answers.items() if other in self.children}
         return [*self._call_unreached(self.missing_members()), *self._close_if_ready(now)]
 
     def _on_error_measured(self) -> list[Command]:
@@ -902,11 +905,8 @@ class ClusterHead(Struct):
 
     def status_note(self) -> str:
         """Return a note for the user on the averaging mode and its reason, refused updates and stragglers."""
-        mode_note = (
-            f"{'d2d' if self.call_state.d2d else 'vertical'}: {self.mode_chooser.reason}"
-            if self.mode_chooser.reason
-            else ""
-        )
+        mode = "d2d" if self.call_state.d2d else "vertical"
+        mode_note = f"{mode}: {self.mode_chooser.reason}" if self.mode_chooser.reason else ""
         backoff_note = self.backoff.status_note(
             self.children, self.intake.strikes.node_by_task, self.closing_policy.stragglers, may_accept_late=False
         )

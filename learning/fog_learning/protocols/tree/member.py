@@ -20,7 +20,19 @@ from typing import Final, Literal
 from msgspec import UNSET, Struct, UnsetType, field
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Blob, Command, Metrics, OpCompleted, OpFailed, Peer, Ref, RunOp, Send, Waiting
+from fog_common.runtime.machine import (
+    Blob,
+    Command,
+    Metrics,
+    OpCompleted,
+    OpFailed,
+    Peer,
+    Ref,
+    RunOp,
+    Send,
+    Tag,
+    Waiting,
+)
 from fog_common.wire.control.slots import Slots
 from fog_learning.compression.messages import UpdateId
 from fog_learning.protocols.offload.movement.messages import RowPortions
@@ -52,6 +64,7 @@ MAX_RELAYED_MODELS: Final = 4
 
 It is more than one, so that a hostile neighbour cannot displace the right weights.
 """
+_MAX_PENDING_RELAYS: Final = 8
 
 
 class ClusterMember(Struct):
@@ -184,11 +197,9 @@ class ClusterMember(Struct):
         ]
         self.pending_relays = [request for request in self.pending_relays if request not in due_relays]
         relay_targets = [*call.relay_to, *(name for request in due_relays for name in request.relay_to)]
-        missed_notice = (
-            [Send(call.head, RelayMissed(call.round_number, call.lineage))]
-            if call.is_relayed and not already_has_weights
-            else []
-        )
+        missed_notice: list[Command] = []
+        if call.is_relayed and not already_has_weights:
+            missed_notice.append(Send(call.head, RelayMissed(call.round_number, call.lineage)))
         return [*missed_notice, *_relay_weights(call.weights, relay_targets)]
 
     def classify_call(
@@ -217,17 +228,15 @@ class ClusterMember(Struct):
         self.lineage = call.lineage
         if call.round_number < newest_round and not has_newer_lineage:
             return "drop"
-        if (
-            call.round_number == self.round_number
-            and self.weights is not None
-            and _weights_digest(call) == self.base_digest
-        ):
+        has_input_for_round = call.round_number == self.round_number and self.weights is not None
+        if has_input_for_round and _weights_digest(call) == self.base_digest:
             return "again"
-        if (
+        is_same_work = (
             current_call is not None
             and call.round_number == current_call.round_number
             and _weights_digest(call) == _weights_digest(current_call)
-        ):
+        )
+        if is_same_work:
             return "adopt"
         return "begin" if has_newer_lineage or call.round_number > newest_round else "drop"
 
@@ -307,9 +316,8 @@ class ClusterMember(Struct):
             update_ids=self.update_ids,
             evaluation=self.evaluation,
         )
-        return [
-            Send(call.head, update, keep=call.root_round, newest=queue_length(self.previous_round, call.round_number))
-        ]
+        max_queued = queue_length(self.previous_round, call.round_number)
+        return [Send(call.head, update, keep=call.root_round, newest=max_queued)]
 
     def receive_message(self, sender: str, message: MemberBoundMessage, now: float) -> list[Command]:
         match message:
@@ -318,15 +326,14 @@ class ClusterMember(Struct):
             case RelayedWeights(weights) if self.call is None or self.call.weights != weights:
                 others = [(name, ref) for name, ref in self.relayed_weights.items() if name != sender]
                 self.relayed_weights = dict([*others, (sender, weights)][-MAX_RELAYED_MODELS:])
+            # The last number of an epoch is its round.
             case StartConsensus(epoch, iterations, link_weights, max_examples) if (
                 epoch[-1] == self.round_number and self.weights is not None
             ):
-                return self._after_consensus_step(
-                    self.consensus.begin_epoch(
-                        epoch, link_weights, iterations, self.weights, self.examples, max_examples
-                    ),
-                    now,
+                commands = self.consensus.begin_epoch(
+                    epoch, link_weights, iterations, self.weights, self.examples, max_examples
                 )
+                return self._after_consensus_step(commands, now)
             case ExtendConsensus(epoch, iterations) if epoch == self.consensus.epoch:
                 return self._after_consensus_step(self.consensus.extend(iterations), now)
             case ResultRequest(epoch, slice_index, slice_count) if (
@@ -341,10 +348,10 @@ class ClusterMember(Struct):
                         {"m": self.consensus.mass, "part": slice_index, "of": slice_count},
                     )
                 ]
-            case RelayRequest(round_number, lineage, relay):
+            case RelayRequest(round_number, lineage, relay_to):
                 if self.call is not None and (self.call.round_number, self.call.lineage) == (round_number, lineage):
-                    return _relay_weights(self.call.weights, relay)
-                self.pending_relays = [*self.pending_relays[-7:], message]
+                    return _relay_weights(self.call.weights, relay_to)
+                self.pending_relays = [*self.pending_relays, message][-_MAX_PENDING_RELAYS:]
         return []
 
     def on_op_completed(self, event: OpCompleted, now: float) -> list[Command]:
@@ -380,6 +387,7 @@ class ClusterMember(Struct):
     def on_op_failed(self, event: OpFailed) -> list[Command]:
         """Tell the head if an op of the consensus has failed, so that the other members continue without this node."""
         match event.tag:
+            # Each of these tags ends with the epoch.
             case ("paired" | "mixed" | "sketched" | "pulled" as op_kind, *rest) if (
                 tuple(rest[-len(self.consensus.epoch) :]) == self.consensus.epoch
             ):
@@ -430,12 +438,8 @@ class ClusterMember(Struct):
                 "size": self.consensus_settings.sketch,
                 "seed": sketch_seed(self.seed, *position),
             }
-            return [
-                *commands,
-                RunOp(
-                    "sketch", {"value": consensus.value}, ("sketched", consensus.iteration, *consensus.epoch), params
-                ),
-            ]
+            tag: Tag = ("sketched", consensus.iteration, *consensus.epoch)
+            return [*commands, RunOp("sketch", {"value": consensus.value}, tag, params)]
         return commands
 
 

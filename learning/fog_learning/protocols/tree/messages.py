@@ -330,7 +330,7 @@ class Child(Struct, frozen=True):
 
     @classmethod
     def from_peer(cls, peer: Peer) -> Child:
-        return cls(peer.site, peer.link, peer.slot < 0, peer.slot)
+        return cls(peer.site, peer.link, is_head=peer.slot < 0, slot=peer.slot)
 
 
 class MemberInput(Struct):
@@ -344,15 +344,19 @@ class MemberInput(Struct):
 
     def examples_by_slot(self) -> dict[int, int]:
         """Return the number of examples of each slot, or an empty dict if they are unknown."""
-        examples_per_slot = self.examples_per_slot or ((self.examples,) if len(self.slots) == 1 else ())
-        return dict(zip(self.slots, examples_per_slot, strict=True)) if examples_per_slot else {}
+        if self.examples_per_slot:
+            return dict(zip(self.slots, self.examples_per_slot, strict=True))
+        if len(self.slots) == 1:
+            return dict.fromkeys(self.slots, self.examples)
+        return {}
 
 
 def consensus_bound_of(metrics: Metrics) -> float:
     """Return the consensus bound in another task's metrics. A head of an earlier release sends only its error."""
-    return next(
-        (metrics[name] for name in (CONSENSUS_BOUND, "consensus_error") if is_plausible(metrics.get(name), 0.0)), 0.0
-    )
+    for name in (CONSENSUS_BOUND, "consensus_error"):
+        if is_plausible(metrics.get(name), 0.0):
+            return metrics[name]
+    return 0.0
 
 
 class ClusterResult(Struct, frozen=True):
@@ -381,27 +385,21 @@ class ClusterResult(Struct, frozen=True):
             bound: A bound on the distance of `weights` from the mean of the inputs. By the triangle inequality, the
                 weighted mean of the inputs' own bounds is added to it.
         """
-        examples = sum(each.examples for each in inputs)
-        metrics = mean_metrics((each.examples, each.metrics) for each in inputs)
-        reported_errors = (member_input.metrics.get("consensus_error") for member_input in inputs)
-        errors = [each for each in reported_errors if each is not None and is_plausible(each, 0.0)]
+        examples = sum(member.examples for member in inputs)
+        metrics = mean_metrics((member.examples, member.metrics) for member in inputs)
+        reported_errors = (member.metrics.get("consensus_error") for member in inputs)
+        errors = [reported for reported in reported_errors if reported is not None and is_plausible(reported, 0.0)]
         if error is not None:
             errors.append(error)
         if errors:
             metrics["consensus_error"] = max(errors)
-            metrics[CONSENSUS_BOUND] = (
-                bound + sum(each.examples * consensus_bound_of(each.metrics) for each in inputs) / examples
-            )
-        metrics |= pacing_metrics((each.examples, each.metrics) for each in inputs)
-        examples_by_slot = {slot: n for each in inputs for slot, n in each.examples_by_slot().items()}
-        return cls(
-            weights,
-            examples,
-            Slots.of(*(slot for each in inputs for slot in each.slots)),
-            len(inputs),
-            metrics,
-            examples_by_slot,
-        )
+            weighted_bounds = sum(member.examples * consensus_bound_of(member.metrics) for member in inputs)
+            metrics[CONSENSUS_BOUND] = bound + weighted_bounds / examples
+        # Add the longest training time and the mean initial loss, which `local_steps: auto` needs.
+        metrics |= pacing_metrics((member.examples, member.metrics) for member in inputs)
+        examples_by_slot = {slot: count for member in inputs for slot, count in member.examples_by_slot().items()}
+        slots = Slots.of(*(slot for member in inputs for slot in member.slots))
+        return cls(weights, examples, slots, len(inputs), metrics, examples_by_slot)
 
 
 class CodedClusterCall(Struct, frozen=True, tag="LeanCall", omit_defaults=True):
@@ -447,21 +445,21 @@ class ModelCatchUpReply(CatchUpMessage, frozen=True, tag="ModelWay"):
 
 
 MESSAGES: Final = (
-    *(
-        Call,
-        MissingBlocksRequest,
-        RelayRequest,
-        RelayedWeights,
-        RelayMissed,
-        Ready,
-        MemberUpdate,
-        NoUpdate,
-        StartConsensus,
-        ConsensusDone,
-        ExtendConsensus,
-        ResultRequest,
-        ConsensusStalled,
-        ConsensusShare,
-    ),
-    *(CodedClusterCall, ModelCatchUpRequest, ModelCatchUpReply),
+    Call,
+    MissingBlocksRequest,
+    RelayRequest,
+    RelayedWeights,
+    RelayMissed,
+    Ready,
+    MemberUpdate,
+    NoUpdate,
+    StartConsensus,
+    ConsensusDone,
+    ExtendConsensus,
+    ResultRequest,
+    ConsensusStalled,
+    ConsensusShare,
+    CodedClusterCall,
+    ModelCatchUpRequest,
+    ModelCatchUpReply,
 )

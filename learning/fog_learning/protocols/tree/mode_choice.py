@@ -50,7 +50,8 @@ class LinkCosts(Struct, frozen=True, forbid_unknown_fields=True):
 
 def apply_known_links(costs: LinkCosts, links: Sequence[NodeLink]) -> LinkCosts:
     """Return `costs` with the uplink values replaced by the slowest and most expensive of the known `links`."""
-    rates = [rate for link in links if (rate := link.bandwidth_bytes_s or 0.0) > 0.0]
+    link_rates = (link.bandwidth_bytes_s or 0.0 for link in links)
+    rates = [rate for rate in link_rates if rate > 0.0]
     max_rtt_s = max((link.rtt_s or 0.0 for link in links), default=0.0)
     max_byte_j = max((link.byte_j or 0.0 for link in links), default=0.0)
     overrides: dict[str, float] = {"up_bytes_s": min(rates)} if rates else {}
@@ -110,29 +111,33 @@ def compare_modes(
         relay: Whether in d2d mode one member receives the weights and forwards them. Otherwise each uses its own
             uplink.
     """
-    size, n = size_bytes or DEFAULT_MODEL_BYTES, len(graph)
-    directed_links = sum(len(row) for row in graph)
-    max_degree = max((len(row) for row in graph), default=0)
-    vertical_bytes, d2d_bytes = 2 * n * size, (2 if relay else n + 1) * size
-    relay_bytes = (n - 1) * size if relay else 0
+    size = size_bytes or DEFAULT_MODEL_BYTES
+    member_count = len(graph)
+    directed_links = sum(len(neighbours) for neighbours in graph)
+    max_degree = max((len(neighbours) for neighbours in graph), default=0)
+    vertical_up_bytes = 2 * member_count * size
+    d2d_downloads = 1 if relay else member_count
+    d2d_up_bytes = (d2d_downloads + 1) * size
+    relay_bytes = (member_count - 1) * size if relay else 0
     neighbour_bytes = iterations * directed_links * size + relay_bytes
-    vertical_j = vertical_bytes * costs.up_j_per_byte
-    d2d_j = d2d_bytes * costs.up_j_per_byte + neighbour_bytes * costs.d2d_j_per_byte
+    vertical_j = vertical_up_bytes * costs.up_j_per_byte
+    d2d_j = d2d_up_bytes * costs.up_j_per_byte + neighbour_bytes * costs.d2d_j_per_byte
     up_s = costs.up_latency_s + size / costs.up_bytes_s
     slice_s = costs.up_latency_s + size / max(1, slices) / costs.up_bytes_s
     iteration_s = costs.d2d_latency_s + max_degree * size / costs.d2d_bytes_s
-    d2d_s = (relay_s(n, size, costs) if relay else up_s) + iterations * iteration_s + slice_s
+    distribution_s = relay_s(member_count, size, costs) if relay else up_s
+    d2d_s = distribution_s + iterations * iteration_s + slice_s
     d2d_cost, vertical_cost, unit = {
         "energy": (d2d_j, vertical_j, "J"),
         "latency": (d2d_s, 2 * up_s, "s"),
-        "uplink": (float(d2d_bytes), float(vertical_bytes), "B over the uplink"),
+        "uplink": (float(d2d_up_bytes), float(vertical_up_bytes), "B over the uplink"),
     }[objective]
     d2d = d2d_cost < vertical_cost
     reason = (
         f"{objective}: d2d {d2d_cost:.3g} {unit} ({iterations} turn{'' if iterations == 1 else 's'} on "
         f"{directed_links // 2} links), vertical {vertical_cost:.3g} {unit}"
     )
-    return ModeComparison(d2d, reason, d2d_j, vertical_bytes, d2d_bytes)
+    return ModeComparison(d2d, reason, d2d_j, vertical_up_bytes, d2d_up_bytes)
 
 
 class ModeChooser(Struct):

@@ -46,13 +46,11 @@ class Cohort(Struct, frozen=True):
         if gains is UNSET or not gains:
             return self
         slots = {name: self.slots_by_member.get(name, (child.slot,)) for name, child in children.items()}
-        gains_by_member = {name: {slot: gains[slot] for slot in each if slot in gains} for name, each in slots.items()}
-        return Cohort(
-            self.fraction,
-            self.chosen_slots,
-            self.slots_by_member,
-            {name: each for name, each in gains_by_member.items() if each},
-        )
+        gains_by_member = {
+            name: {slot: gains[slot] for slot in member_slots if slot in gains} for name, member_slots in slots.items()
+        }
+        non_empty_gains = {name: member_gains for name, member_gains in gains_by_member.items() if member_gains}
+        return Cohort(self.fraction, self.chosen_slots, self.slots_by_member, non_empty_gains)
 
     def gains_of(self, name: str) -> dict[int, float] | UnsetType:
         return UNSET if self.gains is UNSET else self.gains.get(name, UNSET)
@@ -77,10 +75,10 @@ class Cohort(Struct, frozen=True):
         """
         heads = sorted({*awaited_heads, *(name for name, child in children.items() if child.is_head)})
         if self.fraction < 1.0 and heads:
-            heads = random.Random(rng_seed).sample(heads, max(1, math.ceil(self.fraction * len(heads) - 1e-9)))
-        return self.filter_eligible(
-            sorted({*heads, *(name for name, child in children.items() if not child.is_head)}), children
-        )
+            sample_size = max(1, math.ceil(self.fraction * len(heads) - 1e-9))
+            heads = random.Random(rng_seed).sample(heads, sample_size)
+        trainers = (name for name, child in children.items() if not child.is_head)
+        return self.filter_eligible(sorted({*heads, *trainers}), children)
 
 
 def with_random_first(names: Sequence[str], rng_seed: str) -> tuple[str, ...]:
@@ -199,14 +197,16 @@ class CallState(Struct):
     def on_joined(self, name: str, was_interrupted: bool) -> None:
         """Add a member that has joined to `interrupted`, or remove it from there."""
         others = tuple(other for other in self.interrupted or () if other != name)
-        self.interrupted = ((*others, name) if was_interrupted else others) or UNSET
+        interrupted = (*others, name) if was_interrupted else others
+        self.interrupted = interrupted or UNSET
 
     def on_relay_missed(self, name: str, seconds: float) -> None:
         """Record that the member got the weights without a neighbour's help, `seconds` after the round opened.
 
         The relay counts as failed only if the neighbour has had its full `defer_s`.
         """
-        if (neighbour := self.relay_by_member.pop(name, None)) is not None and seconds >= self.defer_s:
+        neighbour = self.relay_by_member.pop(name, None)
+        if neighbour is not None and seconds >= self.defer_s:
             self.failed_relays = (*self.failed_relays, (neighbour, name))
         self.add_holder(name)
 
@@ -240,7 +240,8 @@ class CallState(Struct):
         the first of `names` becomes the relay. In every case each member gets the Call itself from the head, and acts
         only on that. A Call is sent as `latest`, so it replaces an older one that is still queued.
         """
-        commands, direct_targets = list[Command](), list(names)
+        commands: list[Command] = []
+        direct_targets = list(names)
         self.relay_by_member = {
             name: neighbour for name, neighbour in self.relay_by_member.items() if name not in names
         }

@@ -78,13 +78,8 @@ class SecureHeadChannel(Struct):
         `instance` identifies the head's current process, and `checkpoint_label` numbers the checkpoint that will hold
         the sum.
         """
-        return self.secure_sum.begin_attempt(
-            round_number,
-            instance,
-            checkpoint_label,
-            {name: (each.slots.members[0], each.examples) for name, each in ready_members.items()},
-            now,
-        )
+        slot_and_examples = {name: (ready.slots.members[0], ready.examples) for name, ready in ready_members.items()}
+        return self.secure_sum.begin_attempt(round_number, instance, checkpoint_label, slot_and_examples, now)
 
     @property
     def is_collecting(self) -> bool:
@@ -119,7 +114,7 @@ class SecureHeadChannel(Struct):
 
         This count adds up over clusters, whereas all other metrics are means.
         """
-        clipped_counts = [each.metrics.get(CLIPPED_COUNT_METRIC, 0.0) for each in inputs]
+        clipped_counts = [member_input.metrics.get(CLIPPED_COUNT_METRIC, 0.0) for member_input in inputs]
         total = sum(count for count in clipped_counts if is_plausible(count, 0.0))
         return {CLIPPED_COUNT_METRIC: total} if total else {}
 
@@ -174,12 +169,11 @@ class SecureMemberChannel(Struct):
             return [Send(call.head, NoUpdate(call.round_number, call.lineage, reason, is_empty=True), latest=True)]
         metrics = SummedMetrics(member.metrics, member.evaluation.subtotals[0] if member.evaluation else {})
         trained_weights = None if call.evaluate == "only" else member.weights
-        self.secure_sum.hold(
-            LocalUpdate(call.round_number, member.base_digest, member.examples, metrics), trained_weights, call.weights
-        )
-        return [
-            Send(call.head, Ready(call.round_number, call.lineage, member.examples, member.slots), keep=call.root_round)
-        ]
+        update = LocalUpdate(call.round_number, member.base_digest, member.examples, metrics)
+        self.secure_sum.hold(update, trained_weights, call.weights)
+        ready = Ready(call.round_number, call.lineage, member.examples, member.slots)
+        # The message is kept for resending until the root of the tree has safely checkpointed this round.
+        return [Send(call.head, ready, keep=call.root_round)]
 
     def metric_commands(self, metrics: Metrics) -> list[Command]:
         """Report nothing, because the node's heartbeats would reveal its training loss."""

@@ -139,7 +139,7 @@ class PublicCopies(ShareChannel):
 
     def on_op_completed(self, event: OpCompleted) -> None:
         self.public_copy = event.refs["public"]
-        self.seed = self.seed + 1
+        self.seed += 1
         if "pull" in event.refs:
             self.disagreement = event.refs["pull"]
             self.is_uncompressed = False
@@ -148,6 +148,5 @@ class PublicCopies(ShareChannel):
         return str(Scheme() if self.is_uncompressed else self.scheme)
 
     def _state_refs(self) -> dict[str, Ref]:
-        return {
-            name: ref for name, ref in (("public", self.public_copy), ("pull", self.disagreement)) if ref is not None
-        }
+        state = {"public": self.public_copy, "pull": self.disagreement}
+        return {name: ref for name, ref in state.items() if ref is not None}

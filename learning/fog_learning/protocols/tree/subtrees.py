@@ -46,10 +46,13 @@ class SubtreeIndex(Struct):
         """
         if not self.has_subclusters:
             return
+        # Find the slots that may now lie below another member: a known trainer's, or any if a head has a new parent.
+        moved_slots: Iterable[int] = ()
         if peer.slot >= 0:
-            moved_slots: Iterable[int] = (peer.slot,) if peer.slot in self.parent_by_slot else ()
-        else:
-            moved_slots = self.parent_by_slot if self.parent_by_head.get(peer.task, peer.parent) != peer.parent else ()
+            if peer.slot in self.parent_by_slot:
+                moved_slots = (peer.slot,)
+        elif self.parent_by_head.get(peer.task, peer.parent) != peer.parent:
+            moved_slots = self.parent_by_slot
         previous_members = {slot: self.member_of_slot(slot) for slot in moved_slots}
         if peer.slot >= 0:
             self.parent_by_slot[peer.slot] = peer.task if is_member else peer.parent

@@ -183,17 +183,17 @@ class UpdateIntake(Struct):
             tag: Identifies the op when its result comes back.
             excluded_blocks: The comma-separated names of the top-level layers that the update leaves out.
         """
-        run, model = channel.add_update_op(
+        op, kept_model = channel.add_update_op(
             self.aggregation, name, update, self.subtrees, template, running_sum, tag, excluded_blocks
         )
         # After a restore in the middle of a round, the sum so far is a Blob, the serialised bytes in the checkpoint.
         if isinstance(self.running_sum, Blob):
-            run = replace(run, refs={**run.refs, "sum": self.running_sum})
-        if model is None:
+            op = replace(op, refs={**op.refs, "sum": self.running_sum})
+        if kept_model is None:
             self.running_sum = running_sum
         else:
-            self.member_models[name] = (model, float(update.examples))
-        return run
+            self.member_models[name] = (kept_model, float(update.examples))
+        return op
 
     def record_refusal(self, name: str, reason: str) -> bool:
         """Record a refused update, and return whether the member's node is now excluded from the job."""

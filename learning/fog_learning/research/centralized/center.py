@@ -59,13 +59,12 @@ class SampleSource(Machine):
                 self.requester = sender
                 return [RunOp("samples", {}, ("samples",), {"slot": self.slot})]
             case OpCompleted(("samples",), refs, metrics) if self.requester:
-                sender, self.requester, self.waiting_since = self.requester, "", now
-                return [Send(sender, Samples(self.slot, refs["samples"], int(metrics["examples"])))]
+                requester = self._pop_requester(now)
+                return [Send(requester, Samples(self.slot, refs["samples"], int(metrics["examples"])))]
             case OpFailed(("samples",), reason) if self.requester:
-                sender, self.requester, self.waiting_since = self.requester, "", now
-                return [Send(sender, SamplesUnavailable(self.slot, reason))]
+                requester = self._pop_requester(now)
+                return [Send(requester, SamplesUnavailable(self.slot, reason))]
             case Delivered(sender, EvaluationRequest(request_id, _, weights)):
-                # An empty `layers` selects the whole model.
                 return [
                     RunOp(
                         "evaluate_local",
@@ -82,6 +81,13 @@ class SampleSource(Machine):
 
     def waiting(self, now: float) -> Waiting | None:
         return None if self.requester else Waiting("a question", since=self.waiting_since)
+
+    def _pop_requester(self, now: float) -> str:
+        """Return the task that asked for the samples, and start to wait for the next request."""
+        requester = self.requester
+        self.requester = ""
+        self.waiting_since = now
+        return requester
 
 
 OPT = Handle("opt")
@@ -123,17 +129,15 @@ class Center(Machine):
         if self.round_log.over:
             return []
         commands = self._handle_event(event, now)
-        return (
-            commands
-            if self.evaluation is UNSET
-            else [*commands, *self._advance_evaluation(self.evaluation, event, now)]
-        )
+        if self.evaluation is UNSET:
+            return commands
+        return [*commands, *self._advance_evaluation(self.evaluation, event, now)]
 
     def _handle_event(self, event: Event, now: float) -> list[Command]:
         match event:
             case Started(roster):
                 self._set_roster(roster)
-                return [RunOp("init", {}, ("init",), {"layers": ""})]
+                return [RunOp("init", {}, ("init",), {"layers": ""})]  # an empty `layers` selects the whole model
             case Restored(_, roster):
                 self._set_roster(roster)
                 sample_requests: list[Command] = [
@@ -143,26 +147,29 @@ class Center(Machine):
                 ]
                 return [*sample_requests, *self._train_if_ready()]
             case Joined(peer) if peer.role == "source":
-                self.sources[peer.task], self.task_by_slot[peer.slot] = peer.slot, peer.task
-                return (
-                    []
-                    if peer.slot in self.samples or self.phase == "starting"
-                    else [Send(peer.task, SamplesRequest(), latest=True)]
-                )
+                self.sources[peer.task] = peer.slot
+                self.task_by_slot[peer.slot] = peer.task
+                if peer.slot in self.samples or self.phase == "starting":
+                    return []
+                return [Send(peer.task, SamplesRequest(), latest=True)]
+            # `False` means that no new instance of the task is about to join.
             case Left(peer, False) if peer.role == "source":
                 self.sources.pop(peer.task, None)
                 return self._train_if_ready()
             case Delivered(sender, Samples(slot, samples, examples)) if (
                 slot not in self.samples and self.task_by_slot.get(slot) == sender
             ):
-                self.samples[slot], self.example_counts[slot] = samples, examples
+                self.samples[slot] = samples
+                self.example_counts[slot] = examples
                 return self._train_if_ready()
             case Delivered(sender, SamplesUnavailable(slot, reason)) if (
                 slot not in self.samples and self.task_by_slot.get(slot) == sender
             ):
                 return self.round_log.fail(f"slot {slot} does not share its samples: {reason}")
             case OpCompleted(("init",), refs):
-                self.weights, self.phase, self.waiting_since = refs["weights"], "collecting", now
+                self.weights = refs["weights"]
+                self.phase = "collecting"
+                self.waiting_since = now
                 return [Broadcast("source", SamplesRequest(), latest=True)]
             case OpCompleted(("trained", round_number), refs, metrics) if round_number == self.round_log.round:
                 return self._on_trained(refs, metrics, now)
@@ -194,11 +201,9 @@ class Center(Machine):
         self.task_by_slot |= {slot: task for task, slot in self.sources.items()}
 
     def _train_if_ready(self) -> list[Command]:
-        if (
-            self.phase != "collecting"
-            or not self.samples
-            or any(slot not in self.samples for slot in self.sources.values())
-        ):
+        if self.phase != "collecting" or not self.samples:
+            return []
+        if any(slot not in self.samples for slot in self.sources.values()):
             return []
         self.phase = "training"
         return [SaveCheckpoint(0), self._training_op()]
@@ -221,8 +226,10 @@ class Center(Machine):
         )
 
     def _on_trained(self, refs: dict[str, Ref], metrics: Metrics, now: float) -> list[Command]:
-        self.weights, self.opt = refs["weights"], refs["opt"]
-        round_number, is_last_round = self.round_log.round, self.round_log.is_last_round
+        self.weights = refs["weights"]
+        self.opt = refs["opt"]
+        round_number = self.round_log.round
+        is_last_round = self.round_log.is_last_round
         record = RoundRecord(
             round_number,
             now,
@@ -232,9 +239,8 @@ class Center(Machine):
         )
         loss_report = ReportMetric("loss", metrics["loss"])
         is_evaluated_centrally = self.round_log.is_evaluated_centrally(round_number)
-        close_commands = self.round_log.close(
-            record, rate=self.round_log.is_evaluated(round_number), weights=self.weights
-        )
+        needs_evaluation = self.round_log.is_evaluated(round_number)
+        close_commands = self.round_log.close(record, rate=needs_evaluation, weights=self.weights)
         if self.round_log.awaits_evaluation(round_number) and not is_evaluated_centrally:
             self.evaluation = PeerEvaluations(EVALUATION_TIMEOUT_S)
             return [
@@ -242,11 +248,11 @@ class Center(Machine):
                 SaveCheckpoint(round_number),
                 *self.evaluation.begin((0, round_number), round_number, self.weights, self.sources, now, "source"),
             ]
-        evaluation_ops: list[Command] = (
-            [RunOp("evaluate", {"weights": self.weights}, ("rated", round_number), {"round": round_number})]
-            if is_evaluated_centrally
-            else []
-        )
+        evaluation_ops: list[Command] = []
+        if is_evaluated_centrally:
+            evaluation_ops.append(
+                RunOp("evaluate", {"weights": self.weights}, ("rated", round_number), {"round": round_number})
+            )
         if not is_last_round:
             next_commands: list[Command] = [self._training_op()]
         else:
@@ -256,7 +262,8 @@ class Center(Machine):
     def _advance_evaluation(self, evaluation: PeerEvaluations, event: Event, now: float) -> list[Command]:
         """Go on with the federated evaluation, and after it with the next round."""
         assert self.weights is not None
-        round_number, commands = self.round_log.round, list[Command]()
+        round_number = self.round_log.round
+        commands: list[Command] = []
         match event:
             case Restored():
                 commands += evaluation.begin((0, round_number), round_number, self.weights, self.sources, now, "source")
@@ -270,14 +277,10 @@ class Center(Machine):
                 evaluation.receive_answer(sender, answer, now)
         if (metrics_by_task := evaluation.pop_finished(now).get(round_number)) is None:
             return [*commands, SetTimer(min(evaluation.wake_times()))]
-        self.evaluation, metrics_by_slot = (
-            UNSET,
-            {
-                slot: metrics_by_task[task]
-                for slot, task in sorted(self.task_by_slot.items())
-                if task in metrics_by_task
-            },
-        )
+        metrics_by_slot = {
+            slot: metrics_by_task[task] for slot, task in sorted(self.task_by_slot.items()) if task in metrics_by_task
+        }
+        self.evaluation = UNSET
         commands += self._on_evaluated(round_number, federated_metrics(metrics_by_slot, self.round_log.metrics))
         return commands if self.round_log.is_last_round else [*commands, self._training_op()]
 

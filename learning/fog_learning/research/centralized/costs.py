@@ -57,26 +57,21 @@ def traffic(
     if stored_value_bytes is None:
         return None
     steps = plan.round_steps * len(records)
-    formula_bytes = (
-        steps
-        * traffic_per_step(
-            spec, int(records[-1].numbers["samples"]), steps, stored_value_bytes, 8 if job.regression else 0
-        ).total
-    )
+    sample_count = int(records[-1].numbers["samples"])  # `numbers` holds the round's metrics
+    regression_target_bytes = 8 if job.regression else 0
+    step_traffic = traffic_per_step(spec, sample_count, steps, stored_value_bytes, regression_target_bytes)
+    formula_bytes = steps * step_traffic.total
     if job.evaluation.where == "federated":  # one broadcast of the model for each evaluation
-        formula_bytes += (
-            spec.parameters * value_bytes(job) * sum(round_log_of(job).is_evaluated(record.round) for record in records)
-        )
-    return TrafficEstimate(
-        steps,
-        formula_bytes,
-        float(value_bytes(job) * paper_values_per_step(spec, [record.examples for record in records])),
-    )
+        evaluations = sum(1 for record in records if round_log_of(job).is_evaluated(record.round))
+        formula_bytes += spec.parameters * value_bytes(job) * evaluations
+    paper_bytes = float(value_bytes(job) * paper_values_per_step(spec, [record.examples for record in records]))
+    return TrafficEstimate(steps, formula_bytes, paper_bytes)
 
 
 def requirements(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Requirements, ...]:
     """Return the requirements of the only option for running the job, with `slots` sources."""
-    batch, parameters = job.train.batch_size * slots, spec.parameters
+    batch = job.train.batch_size * slots
+    parameters = spec.parameters
     activation_values = activation_count(spec) * batch * 2
     # A cycle does not count the samples, which are uploaded only once.
     return (
@@ -85,6 +80,6 @@ def requirements(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_exa
             cycle=(Phase("center", TRAINING_STEP_COST * spec.flops * batch + UPDATE_FLOPS * parameters),),
             cycles=plan.round_steps,
             round=evaluation_phases(job, spec, "center", test_examples),
-            memory={"center": worker_memory_bytes(job, parameters, activation_values, 5)},
+            memory={"center": worker_memory_bytes(job, parameters, activation_values, copies=5)},
         ),
     )

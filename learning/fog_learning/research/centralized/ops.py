@@ -40,11 +40,12 @@ def samples(backend: TensorBackend, task: str, inputs: dict[str, Any], params: A
 
 def try_samples(backend: TensorBackend, slot: int) -> None:
     """Dry-run the upload by encoding and decoding two rows."""
-    tensors = samples(backend, "", {}, {"slot": slot})[0]["samples"]
+    outputs, _ = samples(backend, "", {}, {"slot": slot})
+    tensors = outputs["samples"]
     two_rows = Weights({name: tensor[:2] if name in ("x", "y") else tensor for name, tensor in tensors.items()})
-    ReceivedRows(
-        {slot: backend.decode(backend.encode(two_rows))}, backend.device, backend.dtype, backend.models.spec.classes
-    ).train(slot).take(slice(None))
+    decoded = backend.decode(backend.encode(two_rows))
+    received_rows = ReceivedRows({slot: decoded}, backend.device, backend.dtype, backend.models.spec.classes)
+    received_rows.train(slot).take(slice(None))
 
 
 def train_union(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
@@ -58,35 +59,35 @@ def train_union(backend: TensorBackend, task: str, inputs: dict[str, Any], param
         for name, tensors in sorted(inputs.items())
         if name.startswith("samples")
     }
-    slots, source = (
-        sorted(samples_by_slot),
-        ReceivedRows(samples_by_slot, backend.device, backend.dtype, backend.models.spec.classes),
-    )
-    weights, opt = inputs["weights"], prepare_optimizer_state(inputs.get("opt"), backend.device)
-    module, train, steps = backend.models.module().train(), backend.job.train, int(params["steps"])
+    slots = sorted(samples_by_slot)
+    received_rows = ReceivedRows(samples_by_slot, backend.device, backend.dtype, backend.models.spec.classes)
+    weights = inputs["weights"]
+    opt = prepare_optimizer_state(inputs.get("opt"), backend.device)
+    module = backend.models.module().train()
+    train_settings = backend.job.train
+    steps = int(params["steps"])
     backend.models.load(module, weights)
     trained_parameters = [(name, parameter) for name, parameter in module.named_parameters() if parameter.requires_grad]
-    total_loss, examples_seen = 0.0, 0
+    total_loss = 0.0
+    examples_seen = 0
     step_range = range((int(params["round"]) - 1) * steps, int(params["round"]) * steps)
-    gradient_fn = make_gradient_fn(
-        backend,
-        module,
-        torch.cat([source.train(slot).y for slot in slots]) if train.class_weights == "balanced" else None,
-    )
+    labels_to_balance = None
+    if train_settings.class_weights == "balanced":
+        labels_to_balance = torch.cat([received_rows.train(slot).y for slot in slots])
+    gradient_fn = make_gradient_fn(backend, module, labels_to_balance)
     for step, lr in zip(step_range, learning_rates(backend, step_range), strict=True):
-        batches = [backend.batches.batch_at(slot, step, source) for slot in slots]
+        batches = [backend.batches.batch_at(slot, step, received_rows) for slot in slots]
         y = torch.cat([y for _, y in batches])
         backend.models.seed_module_rng("union", step)
         loss, gradients = gradient_fn(torch.cat([x for x, _ in batches]), y)
         opt[STEP_COUNT_KEY] += 1
-        optimizer_step(trained_parameters, gradients, opt, train, lr, int(opt[STEP_COUNT_KEY]))
-        total_loss, examples_seen = total_loss + float(loss.detach()) * len(y), examples_seen + len(y)
+        optimizer_step(trained_parameters, gradients, opt, train_settings, lr, int(opt[STEP_COUNT_KEY]))
+        total_loss += float(loss.detach()) * len(y)
+        examples_seen += len(y)
     if not isfinite(total_loss):
         raise OpError(
             f"training diverged in round {int(params['round'])}: the loss is {total_loss}; "
-            f"lower train.lr ({train.lr:g})"
+            f"lower train.lr ({train_settings.lr:g})"
         )
-    return {"weights": backend.models.weights_of(module), "opt": opt}, {
-        "loss": total_loss / max(1, examples_seen),
-        "examples": float(examples_seen),
-    }
+    metrics = {"loss": total_loss / max(1, examples_seen), "examples": float(examples_seen)}
+    return {"weights": backend.models.weights_of(module), "opt": opt}, metrics

@@ -35,7 +35,10 @@ class ConsensusServer(Server, kw_only=True):
     @property
     def _update_shape_params(self) -> OpParams:
         """The op params that describe the shape of a valid update."""
-        return {"rows": self.public_rows, **({"regression": 1} if self.regression else {})}
+        params: OpParams = {"rows": self.public_rows}
+        if self.regression:
+            params["regression"] = 1
+        return params
 
     def _handle_event(self, event: ServerEvent, now: float) -> list[Command]:
         if not isinstance(event, Started):
@@ -48,7 +51,8 @@ class ConsensusServer(Server, kw_only=True):
         """Return the op that checks an update and adds it to the sum in `tally`, the record of the round's updates."""
         assert update.weights is not None
         slot = update.slots.members[0]
-        tag, params = ("added", self.round, index, slot), {"slot": slot, **self._update_shape_params}
+        tag = ("added", self.round, index, slot)
+        params = {"slot": slot, **self._update_shape_params}
         # A rule that is not streaming, such as the median, needs all updates at once. The op then only checks the
         # update, which is kept until the round closes.
         if not self.aggregation.is_streaming:
@@ -61,7 +65,9 @@ class ConsensusServer(Server, kw_only=True):
 
     def _aggregation_ops(self) -> list[Command]:
         assert self.weights is not None
-        refs: dict[str, Ref] = {"before": self.weights, **({} if self.tally.sum is None else {"sum": self.tally.sum})}
+        refs: dict[str, Ref] = {"before": self.weights}
+        if self.tally.sum is not None:
+            refs["sum"] = self.tally.sum
         params: OpParams = {**self._update_shape_params, "temperature": self.temperature}
         if not self.aggregation.is_streaming:
             held_outputs = [
@@ -98,7 +104,8 @@ class Student(Trainer):
         The digested model is not kept as state, because a round that is called again must digest its own consensus.
         """
         assert self.ops
-        round_number, self.state_in_use = call.message.round_number, self.state_before_round(call.message.round_number)
+        round_number = call.message.round_number
+        self.state_in_use = self.state_before_round(round_number)
         digest_op = self._digest_op(model, self.state_in_use, (DIGEST_TAG, round_number))
         digested_model = Handle(f"digested{round_number}")
         commands: list[Command] = [replace(digest_op, into={"own": digested_model})]
@@ -106,23 +113,16 @@ class Student(Trainer):
             commands.append(
                 RunOp(self.ops.rate, {"weights": digested_model}, ("scored", round_number), self._op_params)
             )
-        return [
-            *commands,
-            *(
-                self._training_ops(call.message, {**digest_op.refs, "model": digested_model})
-                if call.message.train
-                else ()
-            ),
-        ]
+        if call.message.train:
+            commands += self._training_ops(call.message, {**digest_op.refs, "model": digested_model})
+        return commands
 
     def _digest_op(self, consensus: Ref, state: Ref | None, tag: Tag) -> RunOp:
         assert self.ops
-        return RunOp(
-            "digest",
-            {"weights": consensus} | ({} if state is None else {"own": state}),
-            tag,
-            {"slot": self.slot, **self.ops.numbers},
-        )
+        refs = {"weights": consensus}
+        if state is not None:
+            refs["own"] = state
+        return RunOp("digest", refs, tag, {"slot": self.slot, **self.ops.numbers})
 
     def _on_op_failed(self, op_kind: str, reason: str, now: float) -> list[Command]:
         assert self.current_call is not None

@@ -104,13 +104,12 @@ def revisit_flops(workload: Workload, params: Arguments) -> float:
     outputs per label, the node is assumed to have as many examples as its steps use.
     """
     steps = steps_from_params(params)
-    return TRAINING_STEP_COST * workload.batch * steps + workload.forward * (
-        float(params["rows"]) or steps * workload.batch_size
-    )
+    predicted_examples = float(params["rows"]) or steps * workload.batch_size
+    return TRAINING_STEP_COST * workload.batch * steps + workload.forward * predicted_examples
 
 
 def consensus_flops(workload: Workload, params: Arguments) -> float:
-    """Estimate the FLOPs of a consensus op, assuming a hundred outputs in a row."""
+    """Estimate the FLOPs of a consensus op, assuming 100 outputs in a row, and 10 rows if they are per label."""
     return UPDATE_FLOPS * 100 * float(params.get("rows") or 10)
 
 
@@ -127,33 +126,41 @@ def requirements(
     A round is one cycle of two phases, in each of which one side computes and then sends. In a Phase, `saves` counts
     checkpoints, and `cast` means a broadcast. The result has one entry, because there is only one way to run the job.
     """
-    batch, message_bytes = job.train.batch_size, outputs_bytes(job, plan, spec)
+    batch = job.train.batch_size
+    message_bytes = outputs_bytes(job, plan, spec)
     steps = plan.local_steps + (0 if plan.per_label else plan.distill_steps)
     evaluated_examples = test_examples / job.evaluation.every if job.evaluation.where == "central" else 0.0
-    flops = (TRAINING_STEP_COST * spec.flops * batch + UPDATE_FLOPS * spec.parameters) * steps + spec.flops * (
-        (plan.public_rows_per_round(job) or steps * batch) + evaluated_examples
-    )
+    step_flops = TRAINING_STEP_COST * spec.flops * batch + UPDATE_FLOPS * spec.parameters
+    predicted_examples = plan.public_rows_per_round(job) or steps * batch
+    flops = step_flops * steps + spec.flops * (predicted_examples + evaluated_examples)
     sample_size = None if job.participation is None else job.participation.sample_size(slots)
     updates = sample_size or slots
     trainer_phase = Phase(
         "trainer",
         flops,
-        2,
+        ops=2,
         to="server",
         bytes=message_bytes,
         steps=steps * (len(spec.facts()) + 1) / BENCHMARK_MODEL_BLOCKS,
         saves=1,
     )
-    held_updates, value_count = 0 if job.averaging.is_streaming else updates, message_bytes // value_bytes(job)
-    aggregation_flops = UPDATE_FLOPS * value_count * updates + (
-        robust_rule_flops(value_count, held_updates, job.averaging.rule) if held_updates else 0.0
-    )
+    held_updates = 0 if job.averaging.is_streaming else updates  # a robust rule needs all updates at once
+    value_count = message_bytes // value_bytes(job)
+    rule_flops = robust_rule_flops(value_count, held_updates, job.averaging.rule) if held_updates else 0.0
+    aggregation_flops = UPDATE_FLOPS * value_count * updates + rule_flops
     server_phase = Phase(
-        "server", aggregation_flops, updates + 1, to="trainer", bytes=message_bytes, cast=sample_size is None, saves=1
+        "server",
+        aggregation_flops,
+        ops=updates + 1,
+        to="trainer",
+        bytes=message_bytes,
+        cast=sample_size is None,
+        saves=1,
     )
     memory = {
-        "trainer": role_memory_bytes(job, spec, 6 + MAX_UNDO_ROUNDS, trains=True),
-        "server": role_memory_bytes(job, spec, 0, torch_free=True) + (8 + 3 * held_updates) * message_bytes,
+        # A trainer also keeps its models of the last rounds, in case the server calls one of those rounds again.
+        "trainer": role_memory_bytes(job, spec, copies=6 + MAX_UNDO_ROUNDS, trains=True),
+        "server": role_memory_bytes(job, spec, copies=0, torch_free=True) + (8 + 3 * held_updates) * message_bytes,
     }
     return (
         Requirements(
@@ -171,11 +178,14 @@ def traffic(
     job: JobFile, plan: DistillPlan, spec: ModelSpec, records: Sequence[RoundRecord], stored_value_bytes: int | None
 ) -> Traffic:
     """Estimate the traffic of the recorded rounds. The papers count an update and a consensus for each node."""
-    message_bytes, updates = outputs_bytes(job, plan, spec), sum(record.updates for record in records)
+    message_bytes = outputs_bytes(job, plan, spec)
+    updates = sum(record.updates for record in records)
+    # Sampled nodes get the consensus one by one. Otherwise it is broadcast once in each round.
+    consensus_messages = updates if job.participation else len(records)
     return Traffic(
-        plan.local_steps * len(records),
-        message_bytes * (updates + (updates if job.participation else len(records))),
-        2.0 * message_bytes * updates,
+        steps=plan.local_steps * len(records),
+        formula_bytes=message_bytes * (updates + consensus_messages),
+        paper_bytes=2.0 * message_bytes * updates,
     )
 
 
@@ -217,7 +227,8 @@ def build(job: JobFile, plan: DistillPlan, peer: Peer) -> Machine:
 
     The star treats any evaluation as federated, because the nodes run it.
     """
-    where, public_rows = job.evaluation.where, plan.public_rows_per_round(job)
+    where = job.evaluation.where
+    public_rows = plan.public_rows_per_round(job)
     star_job = job if where == "none" else replace(job, evaluation=replace(job.evaluation, where="federated"))
     params: dict[str, Any] = {
         "rows": public_rows,

@@ -72,7 +72,8 @@ class JointAgent:
     """
 
     def __init__(self, inner: Environment) -> None:
-        self._inner, self.spaces = inner, joint_spaces(inner.spaces)
+        self._inner = inner
+        self.spaces = joint_spaces(inner.spaces)
         self._digit_values = inner.spaces.actions ** np.arange(inner.spaces.agents)
 
     def reset(self, seeds: Sequence[int]) -> Observed:

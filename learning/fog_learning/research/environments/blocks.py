@@ -28,27 +28,36 @@ class CompetingLinks:
     """
 
     def __init__(self, settings: BlocksSettings, agents: int) -> None:
-        self._settings, self.spaces = settings, settings.spaces(agents)
+        self._settings = settings
+        self.spaces = settings.spaces(agents)
 
     def reset(self, seeds: Sequence[int]) -> Observed:
-        settings, shape = self._settings, (self._settings.steps + 1, len(seeds), self.spaces.agents)
-        self._gains, self._arrivals = np.empty((*shape, settings.blocks), np.float32), np.empty(shape, np.int64)
+        settings = self._settings
+        # All gains and arrivals are drawn in advance, including those of the observation after the last step.
+        draw_count = settings.steps + 1
+        link_shape = (len(seeds), self.spaces.agents)
+        self._gains = np.empty((draw_count, *link_shape, settings.blocks), np.float32)
+        self._arrivals = np.empty((draw_count, *link_shape), np.int64)
         for env_index, seed in enumerate(seeds):
             for link in range(self.spaces.agents):
                 rng = np.random.default_rng([seed, link])
-                self._gains[:, env_index, link] = rng.exponential(size=(shape[0], settings.blocks))
-                self._arrivals[:, env_index, link] = rng.poisson(settings.load, shape[0])
-        self._step, self._queues = 0, np.zeros(shape[1:], np.int64)
-        all_false = np.zeros(shape[1:], bool)
+                self._gains[:, env_index, link] = rng.exponential(size=(draw_count, settings.blocks))
+                self._arrivals[:, env_index, link] = rng.poisson(settings.load, draw_count)
+        self._step = 0
+        self._queues = np.zeros(link_shape, np.int64)
+        all_false = np.zeros(link_shape, bool)
         return self._begin_step(all_false, all_false)
 
     def step(self, actions: Array) -> Stepped:
-        settings, requests = self._settings, self._arrivals[self._step].sum(1)
+        settings = self._settings
+        requests = self._arrivals[self._step].sum(1)
         chosen_blocks = np.where(self._queues > 0, actions, 0)
         gains = np.take_along_axis(self._gains[self._step], np.maximum(chosen_blocks - 1, 0)[..., None], 2)[..., 0]
         capacity = np.log2(1 + 10 ** (settings.snr_db / 10) * gains.astype(np.float64)).astype(np.int64)
-        served_if_alone = np.minimum(capacity, self._queues) * (chosen_blocks > 0)
-        collided = (chosen_blocks > 0) & ((chosen_blocks[:, :, None] == chosen_blocks[:, None, :]).sum(2) > 1)
+        is_sending = chosen_blocks > 0
+        served_if_alone = np.minimum(capacity, self._queues) * is_sending
+        links_in_same_block = (chosen_blocks[:, :, None] == chosen_blocks[:, None, :]).sum(2)
+        collided = is_sending & (links_in_same_block > 1)
         served = served_if_alone * ~collided
         self._queues -= served
         self._step += 1

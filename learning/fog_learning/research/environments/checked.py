@@ -34,10 +34,13 @@ class CheckedEnvironment:
     """
 
     def __init__(self, inner: Environment, title: str) -> None:
-        self._inner, self._title, self.spaces = inner, title, inner.spaces
+        self._inner = inner
+        self._title = title
+        self.spaces = inner.spaces
 
     def reset(self, seeds: Sequence[int]) -> Observed:
-        self._seeds, self._step = [int(seed) for seed in seeds], 0
+        self._seeds = [int(seed) for seed in seeds]
+        self._step = 0
         self._terminated = self._truncated = np.zeros(len(seeds), bool)
         self._ended: Array | None = None
         """(E,) bool: which copies have ended. It is None while all of them run."""
@@ -52,16 +55,18 @@ class CheckedEnvironment:
             raise self._make_error(f"it gave a {type(step_result).__name__}", "return a Stepped")
         if (step_result.served is None) != (step_result.asked is None):
             raise self._make_error("it gave only one of served and asked", "give both or neither")
-        observed, agents = self._check_observed(step_result.observed), (self.spaces.agents,)
+        observed = self._check_observed(step_result.observed)
+        per_agent_shape = (self.spaces.agents,)
         team = self._check_array("Stepped.team", step_result.team)
         rewards = (
-            self._check_array("Stepped.own", step_result.own, agents),
-            self._check_array("Stepped.split", step_result.split, agents),
+            self._check_array("Stepped.own", step_result.own, per_agent_shape),
+            self._check_array("Stepped.split", step_result.split, per_agent_shape),
         )
         served = None if step_result.served is None else self._check_array("Stepped.served", step_result.served)
         requests = None if step_result.asked is None else self._check_array("Stepped.asked", step_result.asked)
         terminated = self._check_array("Stepped.terminated", step_result.terminated, dtype=bool)
-        self._record_episode_ends(terminated, self._check_array("Stepped.truncated", step_result.truncated, dtype=bool))
+        truncated = self._check_array("Stepped.truncated", step_result.truncated, dtype=bool)
+        self._record_episode_ends(terminated, truncated)
         return Stepped(observed, team, *rewards, self._terminated.copy(), self._truncated.copy(), served, requests)
 
     def _call_inner(self, function: Callable[[Any], Any], argument: Any) -> Any:
@@ -81,7 +86,8 @@ class CheckedEnvironment:
         actions = actions.astype(np.int64)
         if self._ended is not None:
             actions[self._ended] = 0
-        if (out_of_range := (actions < 0) | (actions >= self.spaces.actions)).any():
+        out_of_range = (actions < 0) | (actions >= self.spaces.actions)
+        if out_of_range.any():
             env_index, agent = np.argwhere(out_of_range)[0]
             raise self._make_error(
                 f"agent {agent} chose action {actions[env_index, agent]}",
@@ -102,7 +108,8 @@ class CheckedEnvironment:
     ) -> Array:
         """Return a checked copy of an array, which must have one row of shape `shape_per_env` for each episode."""
         shape = (len(self._seeds), *shape_per_env)
-        if not isinstance(array, np.ndarray) or array.dtype.kind not in ("b" if dtype is bool else "fiub"):
+        allowed_kinds = "b" if dtype is bool else "fiub"  # numpy's codes for float, int, unsigned and bool
+        if not isinstance(array, np.ndarray) or array.dtype.kind not in allowed_kinds:
             kind = f"an array of {array.dtype}" if isinstance(array, np.ndarray) else f"a {type(array).__name__}"
             raise self._make_error(f"{name} is {kind}", f"give a numpy array of {np.dtype(dtype)}")
         if array.shape != shape:
@@ -121,10 +128,12 @@ class CheckedEnvironment:
         return values
 
     def _record_episode_ends(self, terminated: Array, truncated: Array) -> None:
-        self._terminated, self._truncated = self._terminated | terminated, self._truncated | truncated
+        self._terminated = self._terminated | terminated
+        self._truncated = self._truncated | truncated
         ended = self._terminated | self._truncated
         if self._step >= self.spaces.steps:
-            self._truncated, self._ended = self._truncated | ~ended, np.ones_like(ended)
+            self._truncated = self._truncated | ~ended
+            self._ended = np.ones_like(ended)
         elif ended.any():
             if not self.spaces.ends_early:
                 problem = (

@@ -34,7 +34,10 @@ class EpisodeSums(NamedTuple):
     def to_metrics(self) -> dict[str, float]:
         """Return the mean `return` of the episodes and, if there were requests, the `served` ratio."""
         served = self.served_ratio
-        return {"return": float(self.returns.mean())} | ({} if served is None else {"served": served})
+        metrics = {"return": float(self.returns.mean())}
+        if served is not None:
+            metrics["served"] = served
+        return metrics
 
 
 def iterate_steps(environment: Environment, policy: ActingPolicy, seeds: Sequence[int]) -> Iterator[Stepped]:
@@ -50,10 +53,11 @@ def iterate_steps(environment: Environment, policy: ActingPolicy, seeds: Sequenc
 
 def sum_episodes(steps: Iterable[Stepped], env_slice: slice = slice(None)) -> EpisodeSums:
     """Sum the team's reward and the requests of the episodes in `env_slice`. There must be at least one step."""
-    sums: list[Any] = [0.0] * 3
+    sums: list[Any] = [0.0] * 3  # in the order of the fields of EpisodeSums
     for step_result in steps:
-        for row, values in enumerate((step_result.team, step_result.served, step_result.asked)):
-            sums[row] += (np.zeros_like(step_result.team) if values is None else values)[env_slice].astype(np.float64)
+        for index, values in enumerate((step_result.team, step_result.served, step_result.asked)):
+            per_episode = np.zeros_like(step_result.team) if values is None else values
+            sums[index] += per_episode[env_slice].astype(np.float64)
     return EpisodeSums(*sums)
 
 

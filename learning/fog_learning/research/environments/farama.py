@@ -28,15 +28,17 @@ A job may use them freely. For any other it must name the module (`import_target
 ONLY_AGENT: Final = "agent"
 
 
+def _has_safe_entry_point(environment_id: str) -> bool:
+    return str(gymnasium.spec(environment_id).entry_point).startswith(SAFE_ENTRY_POINTS)
+
+
 class SingleAgentAdapter:
     """Gives a Gymnasium environment the interface of a PettingZoo parallel environment with one agent."""
 
     possible_agents: Final = (ONLY_AGENT,)
 
     def __init__(self, settings: GymnasiumSettings) -> None:
-        if not settings.import_target and not str(gymnasium.spec(settings.id).entry_point).startswith(
-            SAFE_ENTRY_POINTS
-        ):
+        if not settings.import_target and not _has_safe_entry_point(settings.id):
             raise ConfigError(
                 "is not of Gymnasium's classic control, toy text or Box2D; name its module, as in id: "
                 f"pkg.mod:{settings.id}"
@@ -52,10 +54,10 @@ class SingleAgentAdapter:
         return self._inner.action_space
 
     def reset(self, seed: int) -> list[dict[str, Any]]:
-        return [{ONLY_AGENT: each} for each in self._inner.reset(seed=seed)]
+        return [{ONLY_AGENT: value} for value in self._inner.reset(seed=seed)]
 
     def step(self, actions: Mapping[str, int]) -> list[dict[str, Any]]:
-        return [{ONLY_AGENT: each} for each in self._inner.step(actions[ONLY_AGENT])]
+        return [{ONLY_AGENT: value} for value in self._inner.step(actions[ONLY_AGENT])]
 
 
 class VectorisedParallelEnv:
@@ -76,7 +78,9 @@ class VectorisedParallelEnv:
                 f"gave a {type(first_env).__name__}, not a parallel environment with possible_agents; "
                 "name its parallel_env"
             )
-        self._make_env, self._envs, self._agent_names = make_env, [first_env], list(first_env.possible_agents)
+        self._make_env = make_env
+        self._envs = [first_env]
+        self._agent_names = list(first_env.possible_agents)
         self._observation_spaces = [first_env.observation_space(name) for name in self._agent_names]
         self._action_spaces = [first_env.action_space(name) for name in self._agent_names]
         self._state_space = getattr(first_env, "state_space", None)
@@ -95,14 +99,16 @@ class VectorisedParallelEnv:
 
     def reset(self, seeds: Sequence[int]) -> Observed:
         self._envs += [self._make_env() for _ in range(len(self._envs), len(seeds))]
-        self._terminated, self._truncated = np.zeros(len(seeds), bool), np.zeros(len(seeds), bool)
+        self._terminated = np.zeros(len(seeds), bool)
+        self._truncated = np.zeros(len(seeds), bool)
         observed = self._empty_observed()
         for env_index, seed in enumerate(seeds):
             self._store_observations(observed, env_index, self._envs[env_index].reset(seed=seed)[0])
         return observed
 
     def step(self, actions: Array) -> Stepped:
-        observed, agent_rewards = self._empty_observed(), np.zeros(actions.shape, np.float32)
+        observed = self._empty_observed()
+        agent_rewards = np.zeros(actions.shape, np.float32)
         for env_index in np.flatnonzero(~(self._terminated | self._truncated)).tolist():
             actions_by_agent = {
                 name: int(space.start + action)
@@ -112,38 +118,35 @@ class VectorisedParallelEnv:
             self._store_observations(observed, env_index, observations)
             agent_rewards[env_index] = self._values_per_agent(rewards, "reward")
             terminated = self._values_per_agent(terminations, "termination")
+            truncated = self._values_per_agent(truncations, "truncation")
             ended = [
                 bool(is_terminated or is_truncated)
-                for is_terminated, is_truncated in zip(
-                    terminated, self._values_per_agent(truncations, "truncation"), strict=True
-                )
+                for is_terminated, is_truncated in zip(terminated, truncated, strict=True)
             ]
             if any(ended) and not all(ended):
                 raise OpError(
                     f"agent {self._agent_names[ended.index(True)]} has ended while others continue; "
                     "keep it until the end with a wrapper"
                 )
-            self._terminated[env_index], self._truncated[env_index] = (
-                all(terminated),
-                all(ended) and not all(terminated),
-            )
+            self._terminated[env_index] = all(terminated)
+            self._truncated[env_index] = all(ended) and not all(terminated)
         return Stepped(observed, agent_rewards.sum(1), agent_rewards, agent_rewards, self._terminated, self._truncated)
 
     def _space_sizes(self, agent: int) -> tuple[tuple[int, ...], int]:
         """Return the shape of an agent's observation, and its number of actions."""
-        observation_space, action_space = self._observation_spaces[agent], self._action_spaces[agent]
+        observation_space = self._observation_spaces[agent]
+        action_space = self._action_spaces[agent]
         if not isinstance(action_space, Discrete):
             raise ConfigError(
                 f"has actions {action_space}; only discrete actions are supported, so make them Discrete with a wrapper"
             )
-        return (
-            observation_space.shape
-            if isinstance(observation_space, Box) and observation_space.shape
-            else (flatdim(observation_space),)
-        ), int(action_space.n)
+        if isinstance(observation_space, Box) and observation_space.shape:
+            return observation_space.shape, int(action_space.n)
+        return (flatdim(observation_space),), int(action_space.n)
 
     def _empty_observed(self) -> Observed:
-        env_count, spaces = len(self._terminated), self.spaces
+        env_count = len(self._terminated)
+        spaces = self.spaces
         return Observed(
             np.zeros((env_count, spaces.agents, *spaces.observation), np.float32),
             np.zeros((env_count, spaces.state), np.float32),
@@ -151,9 +154,8 @@ class VectorisedParallelEnv:
 
     def _store_observations(self, observed: Observed, env_index: int, observations: Mapping[Any, Any]) -> None:
         shape = self.spaces.observation
-        for agent, (space, value) in enumerate(
-            zip(self._observation_spaces, self._values_per_agent(observations, "observation"), strict=True)
-        ):
+        agent_observations = self._values_per_agent(observations, "observation")
+        for agent, (space, value) in enumerate(zip(self._observation_spaces, agent_observations, strict=True)):
             values = _flatten_observation(space, value)
             if values.size != prod(shape):
                 raise OpError(
@@ -161,11 +163,10 @@ class VectorisedParallelEnv:
                     "correct the environment"
                 )
             observed.observations[env_index, agent] = values.reshape(shape)
-        state = (
-            observed.observations[env_index]
-            if self._state_space is None
-            else _flatten_observation(self._state_space, self._envs[env_index].state())
-        )
+        if self._state_space is None:
+            state = observed.observations[env_index]
+        else:
+            state = _flatten_observation(self._state_space, self._envs[env_index].state())
         observed.state[env_index] = state.reshape(self.spaces.state)
 
     def _values_per_agent(self, values: Mapping[Any, Any], value_name: str) -> list[Any]:

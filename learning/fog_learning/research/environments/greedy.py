@@ -26,12 +26,10 @@ def greedy_policy(networks: Sequence[nn.Module]) -> ActingPolicy:
     def act(observations: Array) -> Array:
         observations_by_agent = torch.from_numpy(observations).unbind(1)
         with torch.no_grad():
-            return np.stack(
-                [
-                    network(rows.to(dtype)).argmax(1).numpy()
-                    for network, dtype, rows in zip(networks, dtypes, observations_by_agent, strict=True)
-                ],
-                1,
-            )
+            actions_by_agent = [
+                network(agent_observations.to(dtype)).argmax(1).numpy()
+                for network, dtype, agent_observations in zip(networks, dtypes, observations_by_agent, strict=True)
+            ]
+        return np.stack(actions_by_agent, 1)
 
     return act

@@ -104,14 +104,20 @@ def _import_factory(name: str) -> Any:
     module, _, attribute = name.partition(":")
     factory = getattr(import_module(module), attribute)
     defining_module = str(getattr(factory, "__module__", ""))
-    if not callable(factory) or (
-        defining_module.partition(".")[0] != module.partition(".")[0]
-        and defining_module != "pettingzoo.utils.conversions"
-    ):
+    is_in_same_package = defining_module.partition(".")[0] == module.partition(".")[0]
+    is_pettingzoo_conversion = defining_module == "pettingzoo.utils.conversions"
+    if not callable(factory) or not (is_in_same_package or is_pettingzoo_conversion):
         raise ConfigError(
             "is not a class or function of that module's own package; write one that returns the environment"
         )
     return factory
+
+
+def _has_valid_sizes(spaces: Spaces) -> bool:
+    if not isinstance(spaces.observation, tuple) or not spaces.observation:
+        return False
+    sizes = (spaces.agents, *spaces.observation, spaces.actions, spaces.state, spaces.steps)
+    return all(type(size) is int and size > 0 for size in sizes)
 
 
 def _check_spaces(inner: object, agents: int, steps: int) -> None:
@@ -119,10 +125,7 @@ def _check_spaces(inner: object, agents: int, steps: int) -> None:
     spaces = getattr(inner, "spaces", None)
     if not isinstance(spaces, Spaces):
         raise ConfigError(f"gave a {type(inner).__name__} without `spaces`; give it a Spaces, `reset` and `step`")
-    if not isinstance(spaces.observation, tuple) or not all(
-        type(size) is int and size > 0
-        for size in (spaces.agents, *(spaces.observation or (0,)), spaces.actions, spaces.state, spaces.steps)
-    ):
+    if not _has_valid_sizes(spaces):
         raise ConfigError(f"has {spaces}; each size must be an int above 0, and `observation` a tuple of them")
     if spaces.agents != agents:
         raise ConfigError(f"has {spaces.agents} agents, method.agents is {agents}; make them equal")

@@ -109,12 +109,12 @@ class UavSettings(EnvironmentKind, tag="uav", frozen=True, kw_only=True):
         An agent observes x, y, its charge if it has a battery, the requests that it has just served, the time, and
         which agent it is (one-hot). The state is the x, y and charge of each UAV, and the time.
         """
-        per_uav = 2 if self.battery is None else 3
+        values_per_uav = 2 if self.battery is None else 3
         return Spaces(
             agents=agents,
-            observation=(per_uav + 2 + agents,),
+            observation=(values_per_uav + 2 + agents,),
             actions=HEADING_COUNTS[self.space] + 1,
-            state=agents * per_uav + 1,
+            state=agents * values_per_uav + 1,
             steps=self.steps,
         )
 

@@ -57,9 +57,12 @@ class UavField:
         An episode's requests and each of its UAVs have separate random streams, so that adding a UAV changes nothing
         for the others.
         """
-        settings, shape = self.settings, (len(seeds), self.spaces.agents)
+        settings = self.settings
+        episodes = len(seeds)
+        agents = self.spaces.agents
+        shape = (episodes, agents)
         self._request_rngs = [np.random.default_rng((seed, 0)) for seed in seeds]
-        self._uav_rngs = [np.random.default_rng((seed, 1 + agent)) for seed in seeds for agent in range(shape[1])]
+        self._uav_rngs = [np.random.default_rng((seed, 1 + agent)) for seed in seeds for agent in range(agents)]
         unit_positions = _draw_uniform(self._uav_rngs, 2).reshape(*shape, 2)
         self.positions: Array = (
             np.floor(unit_positions * settings.side)
@@ -71,7 +74,7 @@ class UavField:
             self.positions[:] = settings.base
         self.charges: Array = np.full(shape, settings.battery or settings.steps)
         """(E, n): the number of steps for which each UAV still has charge."""
-        self.requests: Array = np.zeros((shape[0], len(self.users)), bool)
+        self.requests: Array = np.zeros((episodes, len(self.users)), bool)
         """(E, U): the users that asked in the last step."""
         self.serving: Array = np.zeros((*shape, len(self.users)), bool)
         """(E, n, U): the requests that each UAV served in the last step."""
@@ -79,27 +82,29 @@ class UavField:
         return self._observe(np.zeros(shape))
 
     def step(self, actions: Array) -> Stepped:
-        settings, airborne = self.settings, self.charges > 0
+        settings = self.settings
+        airborne = self.charges > 0
         moves = MOVES[: HEADING_COUNTS[settings.space] + 1][np.asarray(actions, np.intp)]
         self.positions = np.clip(self.positions + moves * airborne[..., None], 0, settings.side - 1)
         self.charges = self.charges - airborne
         if settings.battery is not None and settings.base is not None:
-            self.charges[np.linalg.norm(self.positions - settings.base, axis=-1) <= RECHARGE_DISTANCE] = (
-                settings.battery
-            )
+            is_at_base = np.linalg.norm(self.positions - settings.base, axis=-1) <= RECHARGE_DISTANCE
+            self.charges[is_at_base] = settings.battery
         self.requests = _draw_uniform(self._request_rngs, len(self.users)) < self.request_probabilities[self._step]
         self.serving = self.covered_users(self.positions) & self.requests[:, None] & airborne[..., None]
         self._step += 1
-        uavs_per_user, served_per_uav = self.serving.sum(1), self.serving.sum(2)
-        served, request_counts = (uavs_per_user > 0).sum(1), self.requests.sum(1)
+        uavs_per_user = self.serving.sum(1)
+        served_per_uav = self.serving.sum(2)
+        served = (uavs_per_user > 0).sum(1)
+        request_counts = self.requests.sum(1)
+        # A request that several UAVs serve is divided equally among them.
+        credited_per_uav = (self.serving / np.maximum(uavs_per_user, 1)[:, None]).sum(2)
         reward_per_request = 1 / np.maximum(request_counts, 1)
         return Stepped(
             observed=self._observe(served_per_uav),
             team=(served * reward_per_request).astype(np.float32),
             own=(served_per_uav * reward_per_request[:, None]).astype(np.float32),
-            split=((self.serving / np.maximum(uavs_per_user, 1)[:, None]).sum(2) * reward_per_request[:, None]).astype(
-                np.float32
-            ),
+            split=(credited_per_uav * reward_per_request[:, None]).astype(np.float32),
             terminated=np.full(len(request_counts), self._step == settings.steps),
             truncated=np.zeros(len(request_counts), bool),
             served=served.astype(np.float32),
@@ -112,11 +117,12 @@ class UavField:
         With `coverage: snr`, each call draws new fading.
         """
         settings = self.settings
-        squared_distances: Array = (positions[..., :1] - self.users[:, 0]) ** 2 + (
-            positions[..., 1:] - self.users[:, 1]
-        ) ** 2
+        dx = positions[..., :1] - self.users[:, 0]
+        dy = positions[..., 1:] - self.users[:, 1]
+        squared_distances: Array = dx**2 + dy**2
         if settings.coverage == "distance":
             return squared_distances <= settings.radius**2
+        # With Rayleigh fading, the power gain is exponentially distributed.
         fading = -np.log1p(-_draw_uniform(self._uav_rngs, len(self.users))).reshape(squared_distances.shape)
         relative_path_loss: Array = (
             (squared_distances + settings.height**2) / (settings.radius**2 + settings.height**2)
@@ -129,18 +135,20 @@ class UavField:
         In the state, positions and time range from -1 to 1, and charges from 0 to 1. Served requests are observed as a
         fraction of the largest cluster's users.
         """
-        settings, (env_count, agents) = self.settings, served_per_uav.shape
+        settings = self.settings
+        env_count, agents = served_per_uav.shape
         uav_features = 2 * self.positions / (settings.side - 1) - 1
         if settings.battery is not None:
             uav_features = np.dstack([uav_features, self.charges / settings.battery])
-        time, width = 2 * self._step / settings.steps - 1, uav_features.shape[2]
+        time = 2 * self._step / settings.steps - 1
+        feature_count = uav_features.shape[2]
         observations = np.empty((env_count, agents, *self.spaces.observation), np.float32)
-        observations[..., :width] = OBSERVATION_SCALE * uav_features
-        observations[..., width] = served_per_uav / max(settings.clusters)
-        observations[..., width + 1] = OBSERVATION_SCALE * time
-        observations[..., width + 2 :] = np.eye(agents)
+        observations[..., :feature_count] = OBSERVATION_SCALE * uav_features
+        observations[..., feature_count] = served_per_uav / max(settings.clusters)
+        observations[..., feature_count + 1] = OBSERVATION_SCALE * time
+        observations[..., feature_count + 2 :] = np.eye(agents)
         state = np.full((env_count, self.spaces.state), time, np.float32)
-        state[:, :-1] = uav_features.reshape(env_count, agents * width)
+        state[:, :-1] = uav_features.reshape(env_count, agents * feature_count)
         return Observed(observations, state)
 
 

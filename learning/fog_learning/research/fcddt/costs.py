@@ -50,11 +50,13 @@ def traffic_per_step(
     cut_values = prod(blocks[trunk_start - 1].output_shape)
     tail_values = prod(blocks[trunk_end - 1].output_shape) if plan.u_shaped else 0
     front_bytes = value_bytes * sum(block.parameters for block in [*blocks[:trunk_start], *blocks[trunk_end:]])
-    cut_row_bytes, tail_row_bytes = (row_bytes(values, plan.wire, value_bytes) for values in (cut_values, tail_values))
+    cut_row_bytes = row_bytes(cut_values, plan.wire, value_bytes)
+    tail_row_bytes = row_bytes(tail_values, plan.wire, value_bytes)
     label_bytes = 0 if plan.u_shaped else target_bytes(spec.classes, value_bytes if regression else 0)
-    total_rows, front_count = sum(batches), len(batches)
+    total_rows = sum(batches)
+    front_count = len(batches)
     if plan.is_front_frozen:
-        return Traffic(total_rows * (cut_row_bytes + label_bytes), 0.0, 0.0)
+        return Traffic(up=total_rows * (cut_row_bytes + label_bytes), down=0.0, broadcast=0.0)
     return Traffic(
         up=total_rows * (cut_row_bytes + tail_row_bytes + label_bytes) + front_count * front_bytes / plan.sync_every,
         down=total_rows * (cut_row_bytes + tail_row_bytes),
@@ -65,9 +67,9 @@ def traffic_per_step(
 def paper_values_per_step(spec: ModelSpec, trunk_start: int, batches: Sequence[float]) -> float:
     """Return the values sent per step by the paper's formula, sum_i (B_i l_m + |w_local|)."""
     blocks = spec.facts()
-    return sum(batches) * prod(blocks[trunk_start - 1].output_shape) + len(batches) * sum(
-        block.parameters for block in blocks[:trunk_start]
-    )
+    cut_values = prod(blocks[trunk_start - 1].output_shape)
+    front_parameters = sum(block.parameters for block in blocks[:trunk_start])
+    return sum(batches) * cut_values + len(batches) * front_parameters
 
 
 def traffic(
@@ -81,19 +83,18 @@ def traffic(
     if job.evaluation.where == "federated":
         return None
     trunk_start, _ = trunk_block_range(plan, spec.block_names)
-    bytes_per_value, steps = value_bytes(job), plan.round_steps
-    formula_bytes, paper_bytes = 0.0, 0.0
+    bytes_per_value = value_bytes(job)
+    steps = plan.round_steps
+    formula_bytes = 0.0
+    paper_bytes = 0.0
     # Most rounds are alike, so each kind is computed once.
     for (updates, examples), round_count in Counter((record.updates, record.examples) for record in records).items():
         front_count = max(1, updates)
         batches = [examples / steps / front_count] * front_count
         step_traffic = traffic_per_step(spec, plan, batches, bytes_per_value, job.regression)
         # If a round samples its fronts, they get the weights one by one, not by broadcast.
-        formula_bytes += (
-            round_count
-            * steps
-            * (step_traffic.total + (0.0 if job.participation is None else (front_count - 1) * step_traffic.broadcast))
-        )
+        extra_copy_bytes = 0.0 if job.participation is None else (front_count - 1) * step_traffic.broadcast
+        formula_bytes += round_count * steps * (step_traffic.total + extra_copy_bytes)
         paper_bytes += round_count * steps * bytes_per_value * paper_values_per_step(spec, trunk_start, batches)
     return TrafficEstimate(steps * len(records), formula_bytes, paper_bytes)
 
@@ -127,53 +128,41 @@ def _requirements_for_cut(job: JobFile, plan: Plan, spec: ModelSpec, slots: int,
     trunk_start, trunk_end = trunk_block_range(plan, spec.block_names)
     sample_size = None if job.participation is None else job.participation.sample_size(slots)
     slots = sample_size or slots
-    blocks, batch = spec.facts(), job.train.batch_size
-    front_flops, trunk_flops, tail_flops = (
-        sum(block.flops for block in part)
-        for part in (blocks[:trunk_start], blocks[trunk_start:trunk_end], blocks[trunk_end:])
-    )
-    front_parameters, trunk_parameters = (
-        sum(block.parameters for block in [*blocks[:trunk_start], *blocks[trunk_end:]]),
-        sum(block.parameters for block in blocks[trunk_start:trunk_end]),
-    )
+    blocks = spec.facts()
+    batch = job.train.batch_size
+    front_flops = sum(block.flops for block in blocks[:trunk_start])
+    trunk_flops = sum(block.flops for block in blocks[trunk_start:trunk_end])
+    tail_flops = sum(block.flops for block in blocks[trunk_end:])
+    # The tail's weights travel with the front's.
+    front_parameters = sum(block.parameters for block in [*blocks[:trunk_start], *blocks[trunk_end:]])
+    trunk_parameters = sum(block.parameters for block in blocks[trunk_start:trunk_end])
     bytes_per_value = value_bytes(job)
     activation_bytes = batch * row_bytes(prod(blocks[trunk_start - 1].output_shape), plan.wire, bytes_per_value)
-    tail_bytes = (
-        batch * row_bytes(prod(blocks[trunk_end - 1].output_shape), plan.wire, bytes_per_value)
-        if plan.u_shaped
-        else 0.0
-    )
-    label_bytes = 0 if plan.u_shaped else batch * target_bytes(spec.classes, bytes_per_value if job.regression else 0)
-    total_rows, front_bytes, sync_frequency = (
-        batch * slots,
-        float(front_parameters * bytes_per_value),
-        1.0 / plan.sync_every,
-    )
+    if plan.u_shaped:
+        tail_bytes = batch * row_bytes(prod(blocks[trunk_end - 1].output_shape), plan.wire, bytes_per_value)
+        label_bytes = 0
+    else:
+        tail_bytes = 0.0
+        label_bytes = batch * target_bytes(spec.classes, bytes_per_value if job.regression else 0)
+    total_rows = batch * slots
+    front_bytes = float(front_parameters * bytes_per_value)
+    sync_frequency = 1.0 / plan.sync_every
+
     forward_phase = Phase("front", float(front_flops * batch), to="trunk", bytes=activation_bytes + label_bytes)
     # The trunk defers the gradient of its weights until it has answered the fronts. A user's own module, which has a
     # `factory`, computes it at once.
     deferred_flops = 0.0 if spec.factory else float(trunk_flops * total_rows)
     update_phase = Phase("trunk", deferred_flops + UPDATE_FLOPS * trunk_parameters)
-    gradient_phase, backward_phases = (
-        Phase("trunk", 0.0, 0.0, to="front", bytes=activation_bytes),
-        _backward_phases(plan, front_flops * batch, front_parameters, front_bytes, slots, sync_frequency),
-    )
-    backward_phases = (
-        backward_phases if sample_size is None else tuple(replace(phase, cast=False) for phase in backward_phases)
-    )
-    micro_batches = plan.micro_batches(
-        plan.quorum_size(slots), plan.quorum_size(slots) * (activation_bytes + label_bytes)
-    )
+    gradient_phase = Phase("trunk", flops=0.0, ops=0.0, to="front", bytes=activation_bytes)
+    backward_phases = _backward_phases(plan, front_flops * batch, front_parameters, front_bytes, slots, sync_frequency)
+    if sample_size is not None:
+        backward_phases = tuple(replace(phase, cast=False) for phase in backward_phases)
+    awaited_fronts = plan.quorum_size(slots)
+    micro_batches = plan.micro_batches(awaited_fronts, awaited_fronts * (activation_bytes + label_bytes))
     if plan.is_front_frozen:
-        cycle: tuple[Phase, ...] = (
-            forward_phase,
-            Phase(
-                "trunk",
-                TRAINING_STEP_COST * trunk_flops * total_rows
-                + UPDATE_FLOPS * (trunk_parameters + front_parameters * slots),
-                2,
-            ),
-        )
+        training_flops = TRAINING_STEP_COST * trunk_flops * total_rows
+        update_flops = UPDATE_FLOPS * (trunk_parameters + front_parameters * slots)
+        cycle: tuple[Phase, ...] = (forward_phase, Phase("trunk", training_flops + update_flops, ops=2))
     elif plan.u_shaped:
         cycle = (
             forward_phase,
@@ -193,20 +182,27 @@ def _requirements_for_cut(job: JobFile, plan: Plan, spec: ModelSpec, slots: int,
             ),
             *backward_phases,
         )
+
     # If the fronts are averaged in every step, the trunk's last update of a round comes before its checkpoint, and
     # overlaps nothing.
     syncs_every_step = not plan.is_front_frozen and not plan.takes_local_steps
-    # A step ends with the last gradients at the cut, and the fronts' backward pass after them.
-    final_phases = (
-        (replace(gradient_phase, often=1.0 / micro_batches), backward_phases[0])
-        if plan.takes_local_steps or micro_batches > 1
-        else ()
-    )
-    total_parameters, optimiser_copies = (
-        front_parameters + trunk_parameters,
-        2 if job.train.optimizer != "sgd" else 1 if job.train.momentum else 0,
-    )
-    # The trunk's update runs `beside` the fronts' next forward pass, and already during the phases in `head_start`.
+    round_end_updates = (update_phase,) if syncs_every_step else ()
+    # All its other updates run `beside` the fronts' next forward pass.
+    overlapped_updates: tuple[Phase, ...] = ()
+    if not plan.is_front_frozen:
+        overlapped_updates = (replace(update_phase, often=1.0 - len(round_end_updates) / plan.round_steps),)
+    # They already run during the phases that end a step: the last gradients at the cut, the fronts' backward pass after
+    # them, and the sending of the fronts' new weights.
+    head_start: tuple[Phase, ...] = ()
+    if plan.takes_local_steps or micro_batches > 1:
+        head_start = (replace(gradient_phase, often=1.0 / micro_batches), backward_phases[0])
+    if not plan.takes_local_steps:
+        head_start += (replace(backward_phases[-1], flops=0.0, ops=0.0),)
+
+    front_activations = 2 * batch * (activation_count(spec, 0, trunk_start) + activation_count(spec, trunk_end))
+    activation_copies = 2 if plan.is_front_frozen else 3
+    trunk_activations = activation_copies * total_rows * activation_count(spec, trunk_start - 1, trunk_end)
+    total_parameters = front_parameters + trunk_parameters
     return Requirements(
         title=f"cut after {spec.block_names[trunk_start - 1]}",
         settings={"cut": trunk_start},
@@ -216,35 +212,25 @@ def _requirements_for_cut(job: JobFile, plan: Plan, spec: ModelSpec, slots: int,
         overlaps=plan.is_front_frozen,
         chosen=sample_size,
         waits_for=1.0 - plan.straggler_rate,
-        beside=()
-        if plan.is_front_frozen
-        else (replace(update_phase, often=1.0 - syncs_every_step / plan.round_steps),),
-        head_start=final_phases
-        if plan.takes_local_steps
-        else (
-            *final_phases,
-            replace(backward_phases[-1], flops=0.0, ops=0.0),
-        ),
+        beside=overlapped_updates,
+        head_start=head_start,
         round=(
-            *((update_phase,) if syncs_every_step else ()),
+            *round_end_updates,
             *evaluation_phases(job, spec, "trunk", test_examples),
-            Phase("trunk", 0.0, 0.0, saves=1),
+            Phase("trunk", flops=0.0, ops=0.0, saves=1),
         ),
         memory={
-            "front": worker_memory_bytes(
-                job,
-                front_parameters,
-                2 * batch * (activation_count(spec, 0, trunk_start) + activation_count(spec, trunk_end)),
-                4,
-            ),
-            "trunk": worker_memory_bytes(
-                job,
-                total_parameters,
-                (2 if plan.is_front_frozen else 3) * total_rows * activation_count(spec, trunk_start - 1, trunk_end),
-                4 + optimiser_copies,
-            ),
+            "front": worker_memory_bytes(job, front_parameters, front_activations, copies=4),
+            "trunk": worker_memory_bytes(job, total_parameters, trunk_activations, copies=4 + _optimiser_copies(job)),
         },
     )
+
+
+def _optimiser_copies(job: JobFile) -> int:
+    """Return the size of the optimiser's state, in copies of the parameters."""
+    if job.train.optimizer != "sgd":
+        return 2
+    return 1 if job.train.momentum else 0
 
 
 def _backward_phases(
@@ -258,7 +244,7 @@ def _backward_phases(
         )
     return (
         Phase("front", BACKWARD_PASS_COST * flops + UPDATE_FLOPS * front_parameters),
-        Phase("front", 0.0, 0.0, to="trunk", bytes=front_bytes, often=sync_frequency),
+        Phase("front", flops=0.0, ops=0.0, to="trunk", bytes=front_bytes, often=sync_frequency),
         Phase(
             "trunk",
             UPDATE_FLOPS * front_parameters * slots,

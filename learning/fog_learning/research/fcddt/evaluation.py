@@ -68,12 +68,11 @@ class TrunkEvaluation(Struct):
                 self.awaited_fronts[peer.task] = peer.slot
                 self.failures.pop(peer.slot, None)
                 return [Send(peer.task, self.request, latest=True)]
-            case Left(peer, False):
+            case Left(peer, False):  # no new instance of the task is about to join
                 self.awaited_fronts.pop(peer.task, None)
-            case Delivered(sender, HeldOutActivations(trunk_instance, attempt, batch, rows)) if (
-                trunk_instance,
-                attempt,
-            ) == evaluation_key and sender in self.awaited_fronts:
+            case Delivered(sender, HeldOutActivations(trunk_instance, attempt, batch, rows)) if self._is_awaited(
+                sender, trunk_instance, attempt
+            ):
                 return [
                     RunOp(
                         "trunk_evaluate",
@@ -81,30 +80,32 @@ class TrunkEvaluation(Struct):
                         (EVALUATION_TAG, *evaluation_key, sender, batch),
                     )
                 ]
-            case OpCompleted(("held", trunk_instance, attempt, str(front), int(batch)), refs) if (
-                trunk_instance,
-                attempt,
-            ) == evaluation_key and front in self.awaited_fronts:
+            case OpCompleted(("held", trunk_instance, attempt, str(front), int(batch)), refs) if self._is_awaited(
+                front, trunk_instance, attempt
+            ):
                 return [Send(front, HeldOutOutputs(*evaluation_key, batch, refs["features"]), once=True)]
-            case OpFailed(("held", trunk_instance, attempt, str(front), _), reason) if (
-                trunk_instance,
-                attempt,
-            ) == evaluation_key and front in self.awaited_fronts:
+            case OpFailed(("held", trunk_instance, attempt, str(front), _), reason) if self._is_awaited(
+                front, trunk_instance, attempt
+            ):
                 self.failures[self.awaited_fronts.pop(front)] = reason
-            case Delivered(sender, FrontEvaluationResult(trunk_instance, attempt, metrics, reason)) if (
-                trunk_instance,
-                attempt,
-            ) == evaluation_key and sender in self.awaited_fronts:
+            case Delivered(sender, FrontEvaluationResult(trunk_instance, attempt, metrics, reason)) if self._is_awaited(
+                sender, trunk_instance, attempt
+            ):
                 if reason:
                     self.failures[self.awaited_fronts.pop(sender)] = reason
                 else:
                     self.metrics_by_slot[self.awaited_fronts.pop(sender)] = metrics
         return []
 
+    def _is_awaited(self, front: str, trunk_instance: object, attempt: object) -> bool:
+        """Whether an event belongs to this evaluation, and concerns a front that has not finished it."""
+        is_this_evaluation = (trunk_instance, attempt) == (self.request.trunk_instance, self.request.attempt)
+        return is_this_evaluation and front in self.awaited_fronts
+
     def is_over(self, plan: Plan) -> bool:
-        return bool(self.failures and not self.awaited_fronts) or len(self.metrics_by_slot) >= plan.quorum_size(
-            len(self.metrics_by_slot) + len(self.awaited_fronts)
-        )
+        if self.failures and not self.awaited_fronts:
+            return True
+        return len(self.metrics_by_slot) >= plan.quorum_size(len(self.metrics_by_slot) + len(self.awaited_fronts))
 
     def waiting(self, plan: Plan) -> Waiting:
         return Waiting(
@@ -131,29 +132,22 @@ class FrontEvaluation(Struct):
 
     def evaluation_op(self, refs: dict[str, Ref]) -> RunOp:
         """Return the op that returns the activations of the next batch or, after the last batch, the metrics."""
-        tag, params = (
-            (EVALUATION_TAG, self.request.trunk_instance, self.request.attempt, self.batch),
-            {"slot": self.slot, "batch": self.batch},
-        )
-        return RunOp(
-            "front_evaluate", {"local": self.request.front_weights, **refs}, tag, {**params}, {"outputs": OUTPUTS}
-        )
+        tag = (EVALUATION_TAG, self.request.trunk_instance, self.request.attempt, self.batch)
+        inputs = {"local": self.request.front_weights, **refs}
+        return RunOp("front_evaluate", inputs, tag, {"slot": self.slot, "batch": self.batch}, {"outputs": OUTPUTS})
 
     def step(self, event: Event) -> list[Command]:
         evaluation_key = (self.request.trunk_instance, self.request.attempt)
         match event:
             case OpCompleted(tag, refs) if tag == (EVALUATION_TAG, *evaluation_key, self.batch) and "rows" in refs:
-                self.outputs, self.awaits_outputs = OUTPUTS, True
+                self.outputs = OUTPUTS
+                self.awaits_outputs = True
                 return [Send(self.trunk_task, HeldOutActivations(*evaluation_key, self.batch, refs["rows"]), once=True)]
             case Delivered(_, HeldOutOutputs(trunk_instance, attempt, batch, features)) if (
-                trunk_instance,
-                attempt,
-                batch,
-            ) == (
-                *evaluation_key,
-                self.batch,
-            ) and self.awaits_outputs:
-                self.batch, self.awaits_outputs = self.batch + 1, False
+                (trunk_instance, attempt) == evaluation_key and batch == self.batch and self.awaits_outputs
+            ):
+                self.batch += 1
+                self.awaits_outputs = False
                 return [self.evaluation_op({"features": features, "outputs": OUTPUTS})]
             case OpCompleted(tag, _, metrics) if tag == (EVALUATION_TAG, *evaluation_key, self.batch):
                 self.outputs = None

@@ -46,7 +46,10 @@ from fog_learning.research.fcddt.messages import (
     TrunkOutputs,
 )
 
-FRONT_WEIGHTS, OPT, GRAPH, TAIL_GRADIENTS = (Handle(name) for name in ("local", "opt", "graph", "tail"))
+FRONT_WEIGHTS = Handle("local")
+OPT = Handle("opt")
+GRAPH = Handle("graph")
+TAIL_GRADIENTS = Handle("tail")
 
 
 class Front(Machine):
@@ -95,8 +98,8 @@ class Front(Machine):
         match event:
             case Started() | Restored():
                 self.waiting_since = now
-            case Delivered(sender, FrontEvaluationRequest() as call):
-                return self._start_evaluation(sender, call)
+            case Delivered(sender, FrontEvaluationRequest() as request):
+                return self._start_evaluation(sender, request)
             case Delivered(_, HeldOutOutputs()):
                 return self.evaluation.step(event) if self.evaluation else []
             case OpCompleted(tag) | OpFailed(tag) if tag[0] == EVALUATION_TAG:
@@ -111,14 +114,14 @@ class Front(Machine):
             ):
                 assert self.front_weights is not None
                 # With `own`, the op scales the gradients to the mean over this node's rows instead of all `total` rows.
-                values = {**self._op_params(step_number), "total": total_rows, "own": int(self.plan.takes_local_steps)}
+                params = {**self._op_params(step_number), "total": total_rows, "own": int(self.plan.takes_local_steps)}
                 self._set_waiting("", now, "head")
                 return [
                     RunOp(
                         "front_head",
                         {"local": self.front_weights, "features": features},
                         ("head", *self._step_key()),
-                        values,
+                        params,
                         {"tail": TAIL_GRADIENTS},
                     )
                 ]
@@ -126,84 +129,45 @@ class Front(Machine):
                 self._is_current_step(trunk_instance, step_number, attempt)
             ):
                 return self._on_cut_gradient(cut_gradient, next_step, now)
-            case OpCompleted(("forward", trunk_instance, step_number, attempt), refs, values) if (
+            case OpCompleted(("forward", trunk_instance, step_number, attempt), refs, metrics) if (
                 trunk_instance == self.trunk_instance and self._is_requested_step(int(step_number), int(attempt))
             ):
                 self.graph = GRAPH if "graph" in refs else None
-                self.batch_examples = int(values["examples"])
+                self.batch_examples = int(metrics["examples"])
                 self._set_waiting("gradient of the cut" if not self.plan.is_front_frozen else "step", now)
-                return [
-                    Send(
-                        self.trunk_task,
-                        FrontActivations(
-                            self.trunk_instance,
-                            int(step_number),
-                            int(attempt),
-                            self.slot,
-                            refs["rows"],
-                            self.batch_examples,
-                        ),
-                        once=True,
-                    )
-                ]
-            case OpCompleted(("head", *step_key), refs, values) if step_key == [*self._step_key()]:
+                activations = FrontActivations(
+                    self.trunk_instance, int(step_number), int(attempt), self.slot, refs["rows"], self.batch_examples
+                )
+                # With `once`, the tensors are sent without being hashed or stored.
+                return [Send(self.trunk_task, activations, once=True)]
+            case OpCompleted(("head", *step_key), refs, metrics) if step_key == [*self._step_key()]:
                 self.tail_gradients = TAIL_GRADIENTS
                 self._set_waiting("gradient of the cut", now)
-                return [
-                    Send(
-                        self.trunk_task,
-                        TailGradient(self.trunk_instance, *self.current_step, self.slot, refs["heads"], values["loss"]),
-                        once=True,
-                    )
-                ]
+                tail_gradient = TailGradient(*self._step_key(), self.slot, refs["heads"], metrics["loss"])
+                return [Send(self.trunk_task, tail_gradient, once=True)]
             case OpCompleted(("backward", *step_key), refs) if step_key == [*self._step_key()]:
                 self.graph = self.tail_gradients = None
                 self._set_waiting("step", now)
-                return [
-                    Send(
-                        self.trunk_task,
-                        FrontUpdate(
-                            self.trunk_instance, *self.current_step, self.slot, refs["gradient"], self.batch_examples
-                        ),
-                        once=True,
-                    )
-                ]
+                update = FrontUpdate(*self._step_key(), self.slot, refs["gradient"], self.batch_examples)
+                return [Send(self.trunk_task, update, once=True)]
             case OpCompleted(("step", trunk_instance, step_number, attempt), refs) if (
                 trunk_instance == self.trunk_instance and self.front_weights == FRONT_WEIGHTS
             ):
-                self.front_weights, self.opt = refs["local"], refs["opt"]
+                self.front_weights = refs["local"]
+                self.opt = refs["opt"]
                 if (step_number, attempt) != self.current_step or not self.plan.is_sync(int(step_number)):
                     return []
                 self._set_waiting("step", now)
-                return [
-                    Send(
-                        self.trunk_task,
-                        FrontUpdate(
-                            self.trunk_instance,
-                            *self.current_step,
-                            self.slot,
-                            self.front_weights,
-                            self.examples_since_sync,
-                        ),
-                        once=True,
-                    )
-                ]
+                update = FrontUpdate(*self._step_key(), self.slot, self.front_weights, self.examples_since_sync)
+                return [Send(self.trunk_task, update, once=True)]
             case OpFailed((op_kind, trunk_instance, step_number, attempt), reason) if (
                 trunk_instance == self.trunk_instance and self._is_requested_step(int(step_number), int(attempt))
             ):
                 self._set_waiting("step", now)
-                return [
-                    Send(
-                        self.trunk_task,
-                        FrontStepFailed(
-                            self.trunk_instance,
-                            int(step_number),
-                            int(attempt),
-                            self.slot,
-                            f"{op_kind} failed: {reason}",
-                        ),
-                    )
-                ]
+                failure = FrontStepFailed(
+                    self.trunk_instance, int(step_number), int(attempt), self.slot, f"{op_kind} failed: {reason}"
+                )
+                return [Send(self.trunk_task, failure)]
         return []
 
     def waiting(self, now: float) -> Waiting | None:
@@ -211,10 +175,20 @@ class Front(Machine):
 
     def progress(self) -> int:
         """Return the round that the current step belongs to."""
-        return 1 + max(0, self.current_step[0] - 1) // self.plan.round_steps
+        return 1 + max(0, self._step_number - 1) // self.plan.round_steps
+
+    @property
+    def _step_number(self) -> int:
+        return self.current_step[0]
+
+    @property
+    def _attempt(self) -> int:
+        return self.current_step[1]
 
     def _set_waiting(self, waiting_for: str, now: float, running_op: str = "") -> None:
-        self.waiting_for, self.waiting_since, self.running_op = waiting_for, now, running_op
+        self.waiting_for = waiting_for
+        self.waiting_since = now
+        self.running_op = running_op
 
     def _op_params(self, step_number: int) -> dict[str, float | int | str]:
         return {"slot": self.slot, "step": step_number}
@@ -226,18 +200,16 @@ class Front(Machine):
         return (trunk_instance, step_number, attempt) == self._step_key()
 
     def _is_requested_step(self, step_number: int, attempt: int) -> bool:
-        return attempt == self.current_step[1] and self.current_step[0] <= step_number <= self.until_step
+        return attempt == self._attempt and self._step_number <= step_number <= self.until_step
 
     def _track_trunk(self, trunk_instance: str) -> None:
         """Drop all work for the old trunk instance if a message comes from another one."""
         if trunk_instance != self.trunk_instance:
-            self.trunk_instance, self.weights_from_step, self.current_step, self.until_step, self.last_started_step = (
-                trunk_instance,
-                (0, 0),
-                (0, 0),
-                0,
-                0,
-            )
+            self.trunk_instance = trunk_instance
+            self.weights_from_step = (0, 0)
+            self.current_step = (0, 0)
+            self.until_step = 0
+            self.last_started_step = 0
             self.front_weights = self.opt = self.graph = self.tail_gradients = None
 
     def _start_evaluation(self, sender: str, request: FrontEvaluationRequest) -> list[Command]:
@@ -252,37 +224,40 @@ class Front(Machine):
 
     def _on_step_call(self, sender: str, call: StepCall, now: float) -> list[Command]:
         self._track_trunk(call.trunk_instance)
-        if (call.attempt, call.step_number) <= (self.weights_from_step[1], self.weights_from_step[0]):
+        requested_step = (call.step_number, call.attempt)
+        if not _is_newer(requested_step, self.weights_from_step):
             return []
-        self.trunk_task, self.weights_from_step, self.front_weights, self.opt, self.examples_since_sync = (
-            sender,
-            (call.step_number, call.attempt),
-            call.front_weights,
-            None,
-            0,
-        )
-        return self._advance_to_step((call.step_number, call.attempt), call.until_step, now)
+        self.trunk_task = sender
+        self.weights_from_step = requested_step
+        self.front_weights = call.front_weights
+        self.opt = None
+        self.examples_since_sync = 0
+        return self._advance_to_step(requested_step, call.until_step, now)
 
     def _advance_to_step(self, requested_step: tuple[int, int], until_step: int, now: float) -> list[Command]:
-        """Go on with a newer step, or begin the same one again."""
+        """Go on with a newer (step number, attempt), or begin the same one again."""
         cancellations: list[Command] = []
-        if (requested_step[1], requested_step[0]) > (self.current_step[1], self.current_step[0]):
-            if not self.plan.is_front_frozen or requested_step[1] != self.current_step[1]:
-                cancellations = [
-                    Cancel((self.running_op, self.trunk_instance, step_number, self.current_step[1]))
-                    for step_number in range(self.current_step[0], self.until_step + 1)
-                    if self.running_op
-                ]
-                self.last_started_step, self.graph, self.tail_gradients = requested_step[0] - 1, None, None
+        if _is_newer(requested_step, self.current_step):
+            requested_number, requested_attempt = requested_step
+            old_number, old_attempt = self.current_step
+            if not self.plan.is_front_frozen or requested_attempt != old_attempt:
+                if self.running_op:
+                    cancellations = [
+                        Cancel((self.running_op, self.trunk_instance, step_number, old_attempt))
+                        for step_number in range(old_number, self.until_step + 1)
+                    ]
+                self.last_started_step = requested_number - 1
+                self.graph = self.tail_gradients = None
             else:  # the trunk closed these steps without this node, whose activations would come too late
                 cancellations = [
-                    Cancel(("forward", self.trunk_instance, step_number, requested_step[1]))
-                    for step_number in range(self.current_step[0], min(requested_step[0], self.until_step + 1))
+                    Cancel(("forward", self.trunk_instance, step_number, requested_attempt))
+                    for step_number in range(old_number, min(requested_number, self.until_step + 1))
                 ]
-            self.current_step, self.until_step = requested_step, until_step
+            self.current_step = requested_step
+            self.until_step = until_step
         if self.front_weights is None:  # ContinueSteps overtook its StepCall
             return cancellations
-        first_step = max(self.current_step[0], self.last_started_step + 1)
+        first_step = max(self._step_number, self.last_started_step + 1)
         self.last_started_step = max(self.last_started_step, self.until_step)
         if first_step <= self.until_step:
             self._set_waiting("", now, "forward")
@@ -297,7 +272,7 @@ class Front(Machine):
         return RunOp(
             "front_forward",
             {"local": self.front_weights},
-            ("forward", self.trunk_instance, step_number, self.current_step[1]),
+            ("forward", self.trunk_instance, step_number, self._attempt),
             self._op_params(step_number),
             into,
         )
@@ -305,13 +280,14 @@ class Front(Machine):
     def _on_cut_gradient(self, cut_gradient: Ref | None, next_step: int, now: float) -> list[Command]:
         """Finish the backward pass, and begin `next_step` unless it is 0. A late front gets no gradient."""
         if cut_gradient is None:
-            return self._advance_to_step((next_step, self.current_step[1]), next_step, now) if next_step else []
+            return self._begin_next_step(next_step, now)
         if self.graph is None or self.front_weights is None:
             return []  # a repeated message
         refs: dict[str, Ref] = {"graph": self.graph, "cut": cut_gradient}
         if self.tail_gradients is not None:
             refs["tail"] = self.tail_gradients
-        step_key, params = self._step_key(), self._op_params(self.current_step[0])
+        step_key = self._step_key()
+        params = self._op_params(self._step_number)
         self.graph = self.tail_gradients = None
         self._set_waiting("", now, "" if self.plan.takes_local_steps else "backward")
         if not self.plan.takes_local_steps:
@@ -320,9 +296,20 @@ class Front(Machine):
         if self.opt is not None:
             refs["opt"] = self.opt
         self.examples_since_sync += self.batch_examples
-        self.front_weights, self.opt = FRONT_WEIGHTS, OPT  # the following ops find the stepped values under these names
+        # The following ops find the stepped values under these names.
+        self.front_weights = FRONT_WEIGHTS
+        self.opt = OPT
         step_op = RunOp("front_step", refs, ("step", *step_key), params, {"local": FRONT_WEIGHTS, "opt": OPT})
-        return [
-            step_op,
-            *(self._advance_to_step((next_step, self.current_step[1]), next_step, now) if next_step else []),
-        ]
+        return [step_op, *self._begin_next_step(next_step, now)]
+
+    def _begin_next_step(self, next_step: int, now: float) -> list[Command]:
+        if not next_step:  # the front must wait for a StepCall
+            return []
+        return self._advance_to_step((next_step, self._attempt), next_step, now)
+
+
+def _is_newer(step: tuple[int, int], other: tuple[int, int]) -> bool:
+    """Compare two (step number, attempt) pairs. A later attempt is newer, whatever its step number."""
+    number, attempt = step
+    other_number, other_attempt = other
+    return (attempt, number) > (other_attempt, other_number)

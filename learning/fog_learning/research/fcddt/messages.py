@@ -77,9 +77,9 @@ class Plan(Struct, frozen=True, forbid_unknown_fields=True):
 
     def micro_batches(self, fronts: int, size_bytes: float) -> int:
         """Return into how many micro-batches the trunk divides a step whose activations total `size_bytes`."""
-        return (
-            max(1, min(fronts, MAX_MICRO_BATCHES, int(size_bytes // MIN_MICRO_BATCH_BYTES))) if self.is_pipelined else 1
-        )
+        if not self.is_pipelined:
+            return 1
+        return max(1, min(fronts, MAX_MICRO_BATCHES, int(size_bytes // MIN_MICRO_BATCH_BYTES)))
 
     def is_sync(self, step: int) -> bool:
         """Whether the nodes' fronts are averaged after this step."""
@@ -92,7 +92,8 @@ class Plan(Struct, frozen=True, forbid_unknown_fields=True):
 
 def trunk_block_range(plan: Plan, blocks: tuple[str, ...]) -> tuple[int, int]:
     """Return the first block of the trunk and the first block after it. Raise ConfigError for an impossible cut."""
-    names, trunk_end = ", ".join(blocks), len(blocks) - (plan.tail if plan.u_shaped else 0)
+    names = ", ".join(blocks)
+    trunk_end = len(blocks) - (plan.tail if plan.u_shaped else 0)
     if len(blocks) < 2:
         raise ConfigError(
             f"method.cut: the model has one block with weights ({names}), and a cut needs two; "

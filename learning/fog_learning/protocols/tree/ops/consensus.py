@@ -40,11 +40,9 @@ def pair(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Argum
     n = float(params["n"])
     if not 0 < n < 2**53:
         raise OpError(f"weights of {n:g} examples cannot be averaged")
-    weights = (
-        apply_gain(backend, inputs["weights"], inputs["before"], float(params["gain"]))
-        if "before" in inputs
-        else inputs["weights"]
-    )
+    weights = inputs["weights"]
+    if "before" in inputs:
+        weights = apply_gain(backend, weights, inputs["before"], float(params["gain"]))
     value = Arrays({name: np.asarray(np.multiply(tensor, n, dtype=np.float64)) for name, tensor in weights.items()})
     return {"value": value, "sent": _to_wire_dtype(backend, value)}, {}
 
@@ -56,34 +54,37 @@ def mix(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Argume
     of `sent`, nothing changes, and the metric `bad` is i + 1. With the param `clip`, each difference from{i}/m{i} -
     sent/m is clipped to that length, and the metric kept{i} is the fraction of it that was used.
     """
-    value, sent = inputs["value"], inputs["sent"]
-    weighted_shares = [
-        (float(params[f"w{i}"]), inputs[f"from{i}"])
-        for i in range(sum(1 for name in inputs if name.startswith("from")))
-    ]
-    for i, (_, other) in enumerate(weighted_shares):
+    value = inputs["value"]
+    sent = inputs["sent"]
+    neighbour_count = sum(1 for name in inputs if name.startswith("from"))
+    weighted_neighbours = [(float(params[f"w{i}"]), inputs[f"from{i}"]) for i in range(neighbour_count)]
+    for i, (_, other) in enumerate(weighted_neighbours):
         try:
             require_matching_tensors(other, sent)
         except OpError:
             return {"value": value, "sent": sent}, {"bad": i + 1.0}
-    value, clip_factors = value.own(), {}  # `own` copies the arrays unless they are writable
+    value = value.own()  # `own` copies the arrays unless they are writable
+    clip_factors = {}
     if clip := float(params.get("clip", 0.0)):
         clip_factors = {
             f"kept{i}": _clip_factor(backend, other, float(params[f"m{i}"]), sent, float(params["m"]), clip)
-            for i, (_, other) in enumerate(weighted_shares)
+            for i, (_, other) in enumerate(weighted_neighbours)
         }
-        weighted_shares = [(w * clip_factors[f"kept{i}"], other) for i, (w, other) in enumerate(weighted_shares)]
+        weighted_neighbours = [
+            (link_weight * clip_factors[f"kept{i}"], other)
+            for i, (link_weight, other) in enumerate(weighted_neighbours)
+        ]
     squared_change = 0.0
     for name, tensor in value.items():
         own_sent = to_float64(sent[name])
         added = np.zeros(tensor.shape)
         difference = np.empty(tensor.shape)
-        for w, other in weighted_shares:
+        for link_weight, other in weighted_neighbours:
             np.subtract(other[name], own_sent, out=difference)
             # An untrained tensor, such as an attention mask, may hold infinity, and inf - inf is NaN.
             if name in backend.untrained_tensors:
                 difference[other[name] == sent[name]] = 0.0
-            difference *= w
+            difference *= link_weight
             added += difference
         np.add(tensor, added, out=tensor)
         squared_change += _squared_norm(added)
@@ -109,17 +110,17 @@ def settle(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arg
 
     If the param `of` is above 1, return only slice number `part` of that many, as one flat tensor named `slice`.
     """
-    m = float(params["m"])
+    mass = float(params["m"])
     slice_index = int(params.get("part", 0))
     slice_count = int(params.get("of", 1))
     value: Arrays = inputs["value"]
     if slice_count == 1:
-        return {
-            "weights": Arrays({name: cast_to(tensor / m, backend.dtype_of(name)) for name, tensor in value.items()})
-        }, {}
+        weights = Arrays({name: cast_to(tensor / mass, backend.dtype_of(name)) for name, tensor in value.items()})
+        return {"weights": weights}, {}
     flat = _flatten(value)
-    slice_values = flat[slice_index * len(flat) // slice_count : (slice_index + 1) * len(flat) // slice_count]
-    return {"weights": Arrays({"slice": cast_to(slice_values / m, backend.dtype_of(""))})}, {}
+    start = slice_index * len(flat) // slice_count
+    end = (slice_index + 1) * len(flat) // slice_count
+    return {"weights": Arrays({"slice": cast_to(flat[start:end] / mass, backend.dtype_of(""))})}, {}
 
 
 def join(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
@@ -133,11 +134,11 @@ def join(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Argum
     """
     template = inputs["like"].only(parse_block_names(params.get("without")), inside=False)
     flat = np.concatenate([inputs[f"slice{i}"]["slice"] for i in range(len(inputs) - 1)])
-    if len(flat) != sum(tensor.size for tensor in template.values()):
-        raise OpError(
-            f"the slices hold {len(flat)} values, the model {sum(tensor.size for tensor in template.values())}"
-        )
-    weights, offset = Arrays(dict.fromkeys(template, flat)), 0
+    value_count = sum(tensor.size for tensor in template.values())
+    if len(flat) != value_count:
+        raise OpError(f"the slices hold {len(flat)} values, the model {value_count}")
+    weights = Arrays(dict.fromkeys(template, flat))  # placeholders, so that the names keep the template's order
+    offset = 0
     for name in sorted(template):
         tensor = template[name]
         weights[name] = cast_to(flat[offset : offset + tensor.size], tensor.dtype).reshape(tensor.shape)
@@ -160,19 +161,15 @@ def sketch(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arg
     size = int(params["size"])
     untrained = backend.untrained_tensors
     value = inputs["value"].only(parse_block_names(params.get("without")), inside=False)
-    flat = _flatten(
-        {
-            name: tensor
-            for name, tensor in value.items()
-            if name not in untrained and not name.startswith(TRACKING_PREFIX)
-        }
-    )
-    if len(flat) <= size:
-        return {"sketch": Arrays({"sketch": flat})}, {"exact": 1.0}
-    y, block_width = flat, size // SKETCH_BLOCKS
-    rng = np.random.default_rng(
-        int.from_bytes(blake2b(str(params.get("seed", 0)).encode(), digest_size=16).digest(), "big")
-    )
+    trained = {
+        name: tensor for name, tensor in value.items() if name not in untrained and not name.startswith(TRACKING_PREFIX)
+    }
+    y = _flatten(trained)
+    if len(y) <= size:
+        return {"sketch": Arrays({"sketch": y})}, {"exact": 1.0}
+    block_width = size // SKETCH_BLOCKS
+    seed_hash = blake2b(str(params.get("seed", 0)).encode(), digest_size=16).digest()
+    rng = np.random.default_rng(int.from_bytes(seed_hash, "big"))
     sums = np.empty((SKETCH_BLOCKS, block_width))
     for block in sums:
         bucket_and_sign = rng.integers(0, 2 * block_width, len(y), dtype=np.int32)  # the lowest bit is the sign
@@ -196,7 +193,7 @@ def spread(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arg
     base_count = int(params.get("base", 0))
     sketches = [to_float64(inputs[name]["sketch"]) for name in names]
     masses = [float(params[f"m{i}"]) for i in range(len(inputs) - base_count)]
-    if len({len(row) for row in sketches}) > 1:
+    if len({len(member_sketch) for member_sketch in sketches}) > 1:
         raise OpError("the members' sketches have different lengths; do the nodes have different models?")
 
     def mean(members: Sequence[int]) -> Array:
@@ -213,14 +210,10 @@ def spread(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arg
         sqrt(_squared_norm(sketches[i] / masses[i] - means[component])) * margin
         for i, component in enumerate(components)
     ]
-    base_metrics = (
-        {
-            "step": sqrt(_squared_norm(overall_mean - sketches[-1])),
-            **{f"error{i}": error for i, error in enumerate(errors)},
-        }
-        if base_count
-        else {}
-    )
+    base_metrics: dict[str, float] = {}
+    if base_count:
+        base_metrics["step"] = sqrt(_squared_norm(overall_mean - sketches[-1]))
+        base_metrics |= {f"error{i}": error for i, error in enumerate(errors)}
     return {}, {"error": max(errors), "norm": sqrt(_squared_norm(overall_mean)), **base_metrics}
 
 
@@ -231,7 +224,8 @@ def apply_gain(backend: ArrayBackend, weights: Arrays, weights_before: Arrays, g
     positive. The tensors of gradient tracking (a decentralised optimiser, whose state travels with the model) have no
     earlier value, and are simply multiplied by the gain.
     """
-    untrained, result = backend.untrained_tensors, Arrays()
+    untrained = backend.untrained_tensors
+    result = Arrays()
     for name, tensor in weights.items():
         if name.startswith(TRACKING_PREFIX):
             result[name] = to_float64(tensor) * gain
@@ -240,9 +234,10 @@ def apply_gain(backend: ArrayBackend, weights: Arrays, weights_before: Arrays, g
             new = to_float64(tensor)
             tensor_gain = min(1.0, gain) if name in untrained else gain
             # The two forms are equal, but the first is exact at a gain of 0 and the second at 1.
-            result[name] = (
-                old + tensor_gain * (new - old) if tensor_gain < 0.5 else new + (tensor_gain - 1.0) * (new - old)
-            )
+            if tensor_gain < 0.5:
+                result[name] = old + tensor_gain * (new - old)
+            else:
+                result[name] = new + (tensor_gain - 1.0) * (new - old)
             if name in untrained:  # it may hold infinity, and inf - inf is NaN
                 result[name] = np.where(old == new, new, result[name])
     return result

@@ -36,20 +36,15 @@ def public_pair(backend: ArrayBackend, task: str, inputs: dict[str, Any], params
     `value` is before + gain·(weights - before), from the models before and after local training. Without the input
     `public`, the public copy starts at zero.
     """
-    weights, before = inputs["weights"], inputs["before"]
+    weights = inputs["weights"]
+    before = inputs["before"]
     layout = VectorLayout(before, backend.untrained_tensors)
-    value = Arrays(
-        {
-            name: np.asarray(tensor)
-            for name, tensor in apply_gain(backend, weights, before, float(params["gain"])).items()
-        }
-    )
+    scaled_weights = apply_gain(backend, weights, before, float(params["gain"]))
+    value = Arrays({name: np.asarray(tensor) for name, tensor in scaled_weights.items()})
     public = layout.flatten(inputs["public"]) if "public" in inputs else np.zeros_like(layout.flatten(before))
     changed_buffers = [name for name in layout.buffer_names if has_changed(weights[name], before[name])]
-    return {
-        "value": value,
-        **_encode_public_change(layout, value, public, changed_buffers, str(params["scheme"]), int(params["seed"])),
-    }, {}
+    encoded = _encode_public_change(layout, value, public, changed_buffers, str(params["scheme"]), int(params["seed"]))
+    return {"value": value, **encoded}, {}
 
 
 def public_mix(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
@@ -63,11 +58,13 @@ def public_mix(backend: ArrayBackend, task: str, inputs: dict[str, Any], params:
     layout = VectorLayout(inputs["public"], backend.untrained_tensors)
     allowed_schemes = [Scheme.parse(str(params["scheme"]))]
     own_change, own_buffers = layout.unpack(inputs["sent"])
-    disagreement = (
-        inputs["pull"][DISAGREEMENT_KEY].astype(np.float64) if "pull" in inputs else np.zeros(len(own_change))
-    )
+    if "pull" in inputs:
+        disagreement = inputs["pull"][DISAGREEMENT_KEY].astype(np.float64)
+    else:
+        disagreement = np.zeros(len(own_change))
     buffer_steps = {name: np.zeros(tensor.shape) for name, tensor in own_buffers.items()}
-    for index in range(sum(name.startswith("from") for name in inputs)):
+    neighbour_count = sum(1 for name in inputs if name.startswith("from"))
+    for index in range(neighbour_count):
         try:
             change, buffers = layout.unpack(inputs[f"from{index}"], allowed_schemes)
         except OpError:
@@ -80,9 +77,8 @@ def public_mix(backend: ArrayBackend, task: str, inputs: dict[str, Any], params:
                 buffers[name] == own_buffers[name], 0.0, to_float64(buffers[name]) - to_float64(own_buffers[name])
             )
     value = inputs["value"].own()  # `own` copies the arrays unless they are writable
-    weight_steps = VectorLayout({name: value[name] for name in layout.trained_names}, ()).unflatten(
-        float(params["step"]) * disagreement, {}
-    )
+    trained_layout = VectorLayout({name: value[name] for name in layout.trained_names}, ())
+    weight_steps = trained_layout.unflatten(float(params["step"]) * disagreement, {})
     for name, tensor in {**weight_steps, **buffer_steps}.items():
         value[name] += tensor
     outputs = {
@@ -102,6 +98,7 @@ def _encode_public_change(
     layout: VectorLayout, value: Arrays, public: Array, buffers: Iterable[str], scheme: str, seed: int
 ) -> dict[str, Arrays]:
     """Return the outputs `sent` and `public` for a new value. Raise OpError if the value is not finite."""
-    code = layout.pack(layout.flatten(value) - public, Scheme.parse(scheme), seed)
-    sent = Arrays({**{name: cast_to(value[name], layout.template[name].dtype) for name in buffers}, **code})
-    return {"sent": sent, "public": layout.unflatten(public + layout.unpack(code)[0], {})}
+    encoded_change = layout.pack(layout.flatten(value) - public, Scheme.parse(scheme), seed)
+    sent = Arrays({**{name: cast_to(value[name], layout.template[name].dtype) for name in buffers}, **encoded_change})
+    # The public copy moves by the decoded change, exactly as the neighbours see it.
+    return {"sent": sent, "public": layout.unflatten(public + layout.unpack(encoded_change)[0], {})}

@@ -51,33 +51,37 @@ def add_outputs(backend: OutputBackend, task: str, inputs: dict[str, Any], param
     outputs may be any finite numbers. A malformed update raises OpError and leaves the sum unchanged. The sum counts
     its updates under EXAMPLE_COUNT_KEY.
     """
-    slot, outputs, total = int(params["slot"]), _read_update_outputs(backend, inputs["add"], params), inputs.get("sum")
-    total = (
-        Arrays({OUTPUTS: np.zeros(outputs.shape), EXAMPLE_COUNT_KEY: np.zeros(()), SLOTS: np.zeros(0, np.uint8)})
-        if total is None
-        else total.own()
-    )
+    slot = int(params["slot"])
+    outputs = _read_update_outputs(backend, inputs["add"], params)
+    total = inputs.get("sum")
+    if total is None:
+        total = Arrays(
+            {OUTPUTS: np.zeros(outputs.shape), EXAMPLE_COUNT_KEY: np.zeros(()), SLOTS: np.zeros(0, np.uint8)}
+        )
+    else:
+        total = total.own()  # `own` copies the arrays unless they are writable
     add_multiple(total[OUTPUTS], outputs, 1.0)
     total[EXAMPLE_COUNT_KEY] += 1.0
-    slots = np.pad(total[SLOTS], (0, max(0, slot // 8 + 1 - len(total[SLOTS]))))
-    slots[slot // 8] |= 1 << slot % 8
-    return {"sum": Arrays({**total, SLOTS: slots})}, {}
+    byte_index, bit_index = divmod(slot, 8)
+    slot_bitmap = np.pad(total[SLOTS], (0, max(0, byte_index + 1 - len(total[SLOTS]))))
+    slot_bitmap[byte_index] |= 1 << bit_index
+    return {"sum": Arrays({**total, SLOTS: slot_bitmap})}, {}
 
 
 def _read_update_outputs(backend: OutputBackend, update: Mapping[str, Array], params: Arguments) -> Array:
-    rows, regression = int(params["rows"]), "regression" in params
+    rows = int(params["rows"])
+    regression = "regression" in params
     if set(update) != {OUTPUTS}:
         raise OpError(f"it holds other tensors than {OUTPUTS!r}")
     outputs = validate_outputs(
         update[OUTPUTS], (rows or backend.outputs, backend.outputs), backend.dtype_of(OUTPUTS), regression
     )
-    if (
-        not regression
-        and not (
-            (abs((sums := to_float64(outputs).sum(1)) - 1.0) <= SUM_TOLERANCE) | ((sums == 0.0) & (not rows))
-        ).all()
-    ):
-        raise OpError("a row of its outputs does not add up to 1")
+    if not regression:
+        sums = to_float64(outputs).sum(1)
+        is_distribution = abs(sums - 1.0) <= SUM_TOLERANCE
+        is_missing_label = (sums == 0.0) & (not rows)
+        if not (is_distribution | is_missing_label).all():
+            raise OpError("a row of its outputs does not add up to 1")
     return outputs
 
 
@@ -89,7 +93,9 @@ def next_consensus(backend: OutputBackend, task: str, inputs: dict[str, Any], pa
     softmax over the mean (DS-FL, distillation-based semi-supervised federated learning, Itahara et al. 2021), or 0 for
     the plain mean (FedMD, Li and Wang 2019).
     """
-    total, temperature, metrics = inputs.get("sum"), float(params["temperature"]), dict[str, float]()
+    total = inputs.get("sum")
+    temperature = float(params["temperature"])
+    metrics: dict[str, float] = {}
     if "rule" in params:
         total, metrics = _combine_robustly(backend, task, inputs, params)
     if total is None:
@@ -103,11 +109,8 @@ def next_consensus(backend: OutputBackend, task: str, inputs: dict[str, Any], pa
     else:  # the sum is sent, and each node derives its targets from it with `mean_of_other_nodes`
         tensors = {OUTPUTS: total[OUTPUTS], SLOTS: total[SLOTS].copy()}
     consensus_round = np.array(int(inputs["before"][CONSENSUS_ROUND]) + 1, np.int64)
-    return {
-        "weights": Arrays(
-            {CONSENSUS_ROUND: consensus_round, **tensors, OUTPUTS: tensors[OUTPUTS].astype(backend.dtype_of(OUTPUTS))}
-        )
-    }, metrics
+    tensors[OUTPUTS] = tensors[OUTPUTS].astype(backend.dtype_of(OUTPUTS))
+    return {"weights": Arrays({CONSENSUS_ROUND: consensus_round, **tensors})}, metrics
 
 
 def _combine_robustly(
@@ -123,15 +126,11 @@ def _combine_robustly(
         with suppress(OpError):
             valid_updates[name] = Arrays({OUTPUTS: to_float64(_read_update_outputs(backend, inputs[name], params))})
     # The input `like` tells `combine` the shape that an update must have.
-    combined, metrics = combine(
-        backend,
-        task,
-        {"like": Arrays({OUTPUTS: np.zeros((int(params["rows"]), backend.outputs))}), **valid_updates},
-        params,
-    )
+    template = Arrays({OUTPUTS: np.zeros((int(params["rows"]), backend.outputs))})
+    combined, metrics = combine(backend, task, {"like": template, **valid_updates}, params)
     outputs = combined["weights"][OUTPUTS]
     if "regression" not in params:
-        outputs = np.where(outputs.any(1, keepdims=True), outputs, 1.0)
+        outputs = np.where(outputs.any(1, keepdims=True), outputs, 1.0)  # a row of zeros becomes uniform
         outputs /= outputs.sum(1, keepdims=True)
     return Arrays({OUTPUTS: outputs, EXAMPLE_COUNT_KEY: np.ones(())}), {"median": metrics["median"]}
 
@@ -166,9 +165,7 @@ def mean_of_other_nodes(consensus: Mapping[str, Array], slot: int, local_update:
     node has no such update or has lost it. The result is float64 (labels, classes).
     """
     is_counted = SLOTS in consensus and Slots.in_bits(slot, consensus[SLOTS].tobytes())
-    sum_of_others = np.maximum(
-        to_float64(consensus[OUTPUTS]) - (to_float64(local_update) if is_counted and local_update is not None else 0.0),
-        0.0,
-    )
+    own_contribution = to_float64(local_update) if is_counted and local_update is not None else 0.0
+    sum_of_others = np.maximum(to_float64(consensus[OUTPUTS]) - own_contribution, 0.0)
     node_counts = sum_of_others.sum(1, keepdims=True)  # each distribution adds 1
     return np.where(node_counts > 0.5, sum_of_others / np.maximum(node_counts, 0.5), 0.0)

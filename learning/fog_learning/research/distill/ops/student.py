@@ -50,25 +50,25 @@ def digest(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Ar
     `digest_steps` steps on the round's `rows` public examples. If `rows` is 0, the consensus is per label and the model
     stays as it is.
     """
-    slot, rows, consensus = backend.slot_of(task, params), int(params["rows"]), as_arrays(inputs["weights"])
-    module, consensus_round = backend.models.training_module(), consensus_round_of(consensus)
-    backend.models.load(
-        module,
-        {
-            name: tensor
-            for name, tensor in (inputs.get("own") or {}).items()
-            if name not in (LAST_UPDATE, LAST_UPDATE_ROUND)
-        },
-    )
-    if rows and consensus_round:
-        row_indices = public_row_indices(backend, consensus_round, rows)
+    slot = backend.slot_of(task, params)
+    public_row_count = int(params["rows"])
+    consensus = as_arrays(inputs["weights"])
+    module = backend.models.training_module()
+    consensus_round = consensus_round_of(consensus)
+    state = inputs.get("own") or {}
+    model_tensors = {name: tensor for name, tensor in state.items() if name not in (LAST_UPDATE, LAST_UPDATE_ROUND)}
+    backend.models.load(module, model_tensors)
+    if public_row_count and consensus_round:
+        row_indices = public_row_indices(backend, consensus_round, public_row_count)
         _check_consensus(backend, consensus, len(row_indices))
-        x, targets = backend.rows.public().scaled_batch(row_indices)[0], inputs["weights"][OUTPUTS]
-        batch_size, steps = min(backend.job.train.batch_size, len(x)), int(params["digest_steps"])
+        x = backend.rows.public().scaled_batch(row_indices)[0]
+        targets = inputs["weights"][OUTPUTS]
+        batch_size = min(backend.job.train.batch_size, len(x))
+        steps = int(params["digest_steps"])
         rng = stream("digest", backend.job.seed, slot, consensus_round)
-        order = np.concatenate([rng.permutation(len(x)) for _ in range(-(-steps * batch_size // len(x)))])[
-            : steps * batch_size
-        ]
+        example_count = steps * batch_size
+        epochs = -(-example_count // len(x))  # rounded up
+        order = np.concatenate([rng.permutation(len(x)) for _ in range(epochs)])[:example_count]
         backend.models.seed_module_rng("digest", slot, consensus_round)
         batches = (
             (x[batch_indices].to(backend.device), targets[batch_indices].to(backend.device))
@@ -87,22 +87,25 @@ def revisit(backend: TensorBackend, task: str, inputs: dict[str, Any], params: A
     `rows` means the same as in `digest`. If it is 0, the loss adds `gamma` times the cross entropy against the other
     nodes' mean output for a row's label. The input `own` then supplies this node's part of the consensus.
     """
-    slot, rows, steps = backend.slot_of(task, params), int(params["rows"]), int(params["steps"])
-    consensus, classes, batch_size = (
-        as_arrays(inputs["weights"]),
-        backend.models.spec.classes,
-        evaluation_batch_size(backend),
-    )
-    module, consensus_round, targets = backend.models.training_module(), consensus_round_of(consensus), None
+    slot = backend.slot_of(task, params)
+    public_row_count = int(params["rows"])
+    steps = int(params["steps"])
+    consensus = as_arrays(inputs["weights"])
+    classes = backend.models.spec.classes
+    batch_size = evaluation_batch_size(backend)
+    module = backend.models.training_module()
+    consensus_round = consensus_round_of(consensus)
+    targets = None
     backend.models.load(module, inputs["model"])
-    if consensus_round and not rows and (gamma := float(params["gamma"])):
+    has_label_consensus = consensus_round and not public_row_count
+    gamma = float(params["gamma"]) if has_label_consensus else 0.0
+    if gamma:
         _check_consensus(backend, consensus, classes)
         previous_state = as_arrays(inputs.get("own") or {})
-        others_outputs = mean_of_other_nodes(
-            consensus,
-            slot,
-            previous_state[LAST_UPDATE] if previous_state.get(LAST_UPDATE_ROUND) == consensus_round else None,
-        )
+        has_update_for_round = previous_state.get(LAST_UPDATE_ROUND) == consensus_round
+        own_update = previous_state[LAST_UPDATE] if has_update_for_round else None
+        others_outputs = mean_of_other_nodes(consensus, slot, own_update)
+        # The soft target for each label. The cross entropy against it is the sum of the two terms of the loss.
         targets = torch.from_numpy(np.eye(classes) + gamma * others_outputs).to(backend.device, backend.dtype)
     first_step = (int(params["round"]) - 1) * steps
     backend.models.seed_module_rng("module", slot, first_step)
@@ -112,12 +115,13 @@ def revisit(backend: TensorBackend, task: str, inputs: dict[str, Any], params: A
     loss = run_optimizer_steps(
         backend, module, ((x, y if targets is None else targets[y]) for x, y in batches), backend.job.train.lr
     )
-    state, examples = backend.models.weights_of(module), backend.rows.train(slot)
-    if rows:
+    state = backend.models.weights_of(module)
+    examples = backend.rows.train(slot)
+    if public_row_count:
         predictions = _predict_in_batches(
             module,
             backend.rows.public(),
-            public_row_indices(backend, consensus_round + 1, rows),
+            public_row_indices(backend, consensus_round + 1, public_row_count),
             batch_size,
             backend.job.regression,
         )
@@ -131,7 +135,7 @@ def revisit(backend: TensorBackend, task: str, inputs: dict[str, Any], params: A
         )
     update = Weights({OUTPUTS: outputs.to("cpu", backend.dtype)})
     round_to_grid(as_arrays(update))  # to multiples of 2^-32, so that the server's sum is exact in any order
-    if not rows:
+    if not public_row_count:
         state |= {LAST_UPDATE: update[OUTPUTS], LAST_UPDATE_ROUND: torch.tensor(consensus_round + 1)}
     return {"weights": update, "own": state}, {"examples": float(len(examples)), "loss": loss, "steps": float(steps)}
 
@@ -139,18 +143,15 @@ def revisit(backend: TensorBackend, task: str, inputs: dict[str, Any], params: A
 def try_revisit(backend: TensorBackend, slot: int) -> None:
     """Dry-run one step, and check that the state can be encoded for a checkpoint."""
     inputs = {"model": backend.models.initial_weights(), "weights": Weights({CONSENSUS_ROUND: torch.tensor(0)})}
-    backend.encode(
-        revisit(
-            backend, "", inputs, {"slot": slot, "round": 1, "steps": 1, "rows": 2 if backend.job.data.public else 0}
-        )[0]["own"]
-    )
+    public_row_count = 2 if backend.job.data.public else 0
+    outputs, _ = revisit(backend, "", inputs, {"slot": slot, "round": 1, "steps": 1, "rows": public_row_count})
+    backend.encode(outputs["own"])
 
 
 def public_row_indices(backend: TensorBackend, consensus_round: int, rows: int) -> Tensor:
     """Return the int64 indices of a round's public examples, which are the same on every node."""
-    return torch.from_numpy(
-        stream("public rows", backend.job.seed, consensus_round).permutation(len(backend.rows.public()))[:rows]
-    )
+    rng = stream("public rows", backend.job.seed, consensus_round)
+    return torch.from_numpy(rng.permutation(len(backend.rows.public()))[:rows])
 
 
 def _check_consensus(backend: TensorBackend, consensus: dict[str, Any], rows: int) -> None:

@@ -46,27 +46,33 @@ def record_flight(
     settings: UavSettings, agents: int, policy: ActingPolicy, seed: int, joint: bool = False
 ) -> FlightRecord:
     """Play and record the episode with this seed. With `joint`, the policy is that of one agent that acts for all."""
-    field = UavField(settings, agents)
-    field.reset([seed])
-    steps, charges = (
-        [FlightStep(_to_points(field.positions[0]), (True,) * agents, (False,) * len(field.centres))],
-        field.charges[0],
+    environment = UavField(settings, agents)
+    environment.reset([seed])
+    initial_state = FlightStep(
+        _to_points(environment.positions[0]),
+        airborne=(True,) * agents,
+        busy_clusters=(False,) * len(environment.centres),
     )
-    for step, _ in enumerate(iterate_steps(JointAgent(field) if joint else field, policy, [seed])):
-        requesting_users, served_users = (
-            tuple(users.nonzero()[0].tolist()) for users in (field.requests[0], field.serving[0].any(0))
-        )
+    steps = [initial_state]
+    charges_before_step = environment.charges[0]
+    for step, _ in enumerate(iterate_steps(JointAgent(environment) if joint else environment, policy, [seed])):
+        requesting_users = _true_indices(environment.requests[0])
+        served_users = _true_indices(environment.serving[0].any(0))
         steps.append(
             FlightStep(
-                _to_points(field.positions[0]),
-                tuple((charges > 0).tolist()),
-                tuple(field.busy[step].tolist()),
+                _to_points(environment.positions[0]),
+                tuple((charges_before_step > 0).tolist()),
+                tuple(environment.busy[step].tolist()),
                 requesting_users,
                 served_users,
             )
         )
-        charges = field.charges[0]
-    return FlightRecord(settings, _to_points(field.centres), _to_points(field.users), tuple(steps))
+        charges_before_step = environment.charges[0]
+    return FlightRecord(settings, _to_points(environment.centres), _to_points(environment.users), tuple(steps))
+
+
+def _true_indices(flags: Array) -> tuple[int, ...]:
+    return tuple(flags.nonzero()[0].tolist())
 
 
 def _to_points(array: Array) -> tuple[Point, ...]:

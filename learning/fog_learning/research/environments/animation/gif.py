@@ -38,12 +38,15 @@ _SUPERSAMPLING: Final = 2
 
 def render_flight_gif(flight: FlightRecord, title: str) -> bytes:
     """Return the contents of the GIF file."""
-    shapes, steps = build_scene(flight, title), len(flight.steps) - 1
+    shapes = build_scene(flight, title)
+    steps = len(flight.steps) - 1
     frames_per_step = max(1, min(4, TARGET_FRAME_COUNT // steps))
     first_frame, *later_frames = (
         _draw_frame(shapes, frame / frames_per_step) for frame in range(steps * frames_per_step + 1)
     )
-    durations_ms = [round(1000 * STEP_S / frames_per_step)] * len(later_frames) + [round(1000 * STEP_S * PAUSE_STEPS)]
+    frame_ms = round(1000 * STEP_S / frames_per_step)
+    pause_ms = round(1000 * STEP_S * PAUSE_STEPS)
+    durations_ms = [frame_ms] * len(later_frames) + [pause_ms]
     content = BytesIO()
     first_frame.save(content, "GIF", save_all=True, append_images=later_frames, duration=durations_ms, loop=0)
     return content.getvalue()
@@ -52,7 +55,8 @@ def render_flight_gif(flight: FlightRecord, title: str) -> bytes:
 def _draw_frame(shapes: Sequence[SceneShape], time_in_steps: float) -> Any:
     """Draw the scene at a time that may lie between two steps."""
     image = Image.new("RGB", (WIDTH * _SUPERSAMPLING, HEIGHT * _SUPERSAMPLING), BACKGROUND_COLOUR)
-    draw, step = ImageDraw.Draw(image, "RGBA"), int(time_in_steps + 0.5)
+    draw = ImageDraw.Draw(image, "RGBA")
+    step = int(time_in_steps + 0.5)
     for shape in shapes:
         match shape:
             case Sprite():
@@ -65,11 +69,9 @@ def _draw_frame(shapes: Sequence[SceneShape], time_in_steps: float) -> Any:
                         ]
                         draw.ellipse(_scale_up(box), (*ImageColor.getrgb(colour), round(255 * disc.opacity)))
             case Stroke():
-                points = (
-                    [*shape.points[: int(time_in_steps) + 1], _interpolate(shape.points, time_in_steps)]
-                    if shape.grows
-                    else shape.points
-                )
+                points: Sequence[Point] = shape.points
+                if shape.grows:
+                    points = [*shape.points[: int(time_in_steps) + 1], _interpolate(shape.points, time_in_steps)]
                 draw.line(_scale_up(points), shape.colour, round(shape.width * _SUPERSAMPLING))
             case Caption():
                 draw.text(
@@ -88,10 +90,12 @@ def _value_at(track: Sequence[str], step: int) -> str:
 
 
 def _interpolate(positions: Sequence[Point], time_in_steps: float) -> Point:
-    (x, y), (next_x, next_y) = (
-        positions[min(int(time_in_steps) + step_offset, len(positions) - 1)] for step_offset in (0, 1)
-    )
-    return x + (next_x - x) * (time_in_steps % 1), y + (next_y - y) * (time_in_steps % 1)
+    step = int(time_in_steps)
+    last_step = len(positions) - 1
+    x, y = positions[min(step, last_step)]
+    next_x, next_y = positions[min(step + 1, last_step)]
+    fraction = time_in_steps % 1
+    return x + (next_x - x) * fraction, y + (next_y - y) * fraction
 
 
 def _scale_up(points: Sequence[Point]) -> list[Point]:

@@ -14,7 +14,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from fog_learning.research.environments.animation.flight import FlightRecord, Point
+from fog_learning.research.environments.animation.flight import FlightRecord, FlightStep, Point
 
 WIDTH: Final = 480
 HEIGHT: Final = 556
@@ -27,14 +27,12 @@ TEXT_COLOUR: Final = "#24292f"
 TRANSPARENT: Final = "transparent"
 """The colour of a disc that is not drawn."""
 _HEADER_HEIGHT: Final = 52
-_IDLE_COLOUR, _SERVED_COLOUR, _MISSED_COLOUR, _BUSY_COLOUR, _QUIET_COLOUR, _GRID_COLOUR = (
-    "#b6bcc4",
-    "#009e73",
-    "#d5300f",
-    "#ffe9a8",
-    "#f1f3f5",
-    "#e3e6ea",
-)
+_IDLE_COLOUR: Final = "#b6bcc4"
+_SERVED_COLOUR: Final = "#009e73"
+_MISSED_COLOUR: Final = "#d5300f"
+_BUSY_COLOUR: Final = "#ffe9a8"
+_QUIET_COLOUR: Final = "#f1f3f5"
+_GRID_COLOUR: Final = "#e3e6ea"
 _UAV_COLOURS: Final = ("#0072b2", "#8e44ad", "#b8690a", "#c2458f", "#3d4b5c", "#2aa5c9")
 
 
@@ -77,7 +75,8 @@ SceneShape = Sprite | Stroke | Caption
 
 def build_scene(flight: FlightRecord, title: str) -> list[SceneShape]:
     """Return the shapes, from back to front."""
-    settings, steps = flight.settings, flight.steps
+    settings = flight.settings
+    steps = flight.steps
     last_cell = settings.side - 1
     margin = max(last_cell / 16, min(settings.radius, last_cell / 4))
     cell_pixels = WIDTH / (last_cell + 2 * margin)
@@ -89,7 +88,8 @@ def build_scene(flight: FlightRecord, title: str) -> list[SceneShape]:
     for cluster, centre in enumerate(flight.centres):
         cluster_colours = tuple(_BUSY_COLOUR if step.busy_clusters[cluster] else _QUIET_COLOUR for step in steps)
         shapes.append(Sprite((to_pixels(centre),), (Disc(settings.spread * cell_pixels + 7, cluster_colours),)))
-    for line in sorted({*range(0, last_cell, 1 + last_cell // 25), last_cell}):
+    cells_between_lines = 1 + last_cell // 25
+    for line in sorted({*range(0, last_cell, cells_between_lines), last_cell}):
         shapes += [
             Stroke((to_pixels((line, 0)), to_pixels((line, last_cell))), _GRID_COLOUR, 1),
             Stroke((to_pixels((0, line)), to_pixels((last_cell, line))), _GRID_COLOUR, 1),
@@ -98,34 +98,34 @@ def build_scene(flight: FlightRecord, title: str) -> list[SceneShape]:
         shapes.append(Sprite((to_pixels(settings.base),), (Disc(15, (TEXT_COLOUR,)), Disc(12.5, (BACKGROUND_COLOUR,)))))
     uav_sprites: list[SceneShape] = []
     for uav in range(len(steps[0].uavs)):
-        colour, path = _UAV_COLOURS[uav % len(_UAV_COLOURS)], tuple(to_pixels(step.uavs[uav]) for step in steps)
-        coverage_colours, body_colours = (
-            tuple(colour if step.airborne[uav] else grounded_colour for step in steps)
-            for grounded_colour in (TRANSPARENT, _IDLE_COLOUR)
-        )
+        colour = _UAV_COLOURS[uav % len(_UAV_COLOURS)]
+        path = tuple(to_pixels(step.uavs[uav]) for step in steps)
+        coverage_colours = tuple(colour if step.airborne[uav] else TRANSPARENT for step in steps)
+        body_colours = tuple(colour if step.airborne[uav] else _IDLE_COLOUR for step in steps)
         shapes += [
-            Sprite(path, (Disc(settings.radius * cell_pixels, coverage_colours, 0.14),)),
+            Sprite(path, (Disc(settings.radius * cell_pixels, coverage_colours, opacity=0.14),)),
             Stroke(path, colour, 2, grows=True),
         ]
-        rotors = (Disc(4.5, body_colours, 0.6, (x, y)) for x in (-7, 7) for y in (-7, 7))
+        rotors = (Disc(4.5, body_colours, opacity=0.6, offset=(x, y)) for x in (-7, 7) for y in (-7, 7))
         uav_sprites.append(Sprite(path, (*rotors, Disc(6, body_colours), Disc(2, (BACKGROUND_COLOUR,)))))
     for user, position in enumerate(flight.users):
-        user_colours = tuple(
-            _SERVED_COLOUR
-            if user in step.served_users
-            else _MISSED_COLOUR
-            if user in step.requesting_users
-            else _IDLE_COLOUR
-            for step in steps
-        )
+        user_colours = tuple(_user_colour(user, step) for step in steps)
         shapes.append(Sprite((to_pixels(position),), (Disc(3.5, user_colours),)))
     return [
         *shapes,
         *uav_sprites,
-        Caption((16, 24), (title,), 16),
+        Caption((16, 24), (title,), size=16),
         Caption((16, 44), _progress_captions(flight)),
         *_legend(),
     ]
+
+
+def _user_colour(user: int, step: FlightStep) -> str:
+    if user in step.served_users:
+        return _SERVED_COLOUR
+    if user in step.requesting_users:
+        return _MISSED_COLOUR
+    return _IDLE_COLOUR
 
 
 def _progress_captions(flight: FlightRecord) -> tuple[str, ...]:
@@ -148,7 +148,7 @@ def _legend() -> list[SceneShape]:
         (92, Disc(3.5, (_MISSED_COLOUR,)), "missed"),
         (166, Disc(3.5, (_IDLE_COLOUR,)), "no request"),
         (266, Disc(8, (_BUSY_COLOUR,)), "busy cluster"),
-        (376, Disc(8, (_UAV_COLOURS[0],), 0.14), "coverage"),
+        (376, Disc(8, (_UAV_COLOURS[0],), opacity=0.14), "coverage"),
     )
     return [
         shape

@@ -32,7 +32,8 @@ from fog_learning.research.environments.animation.scene import (
 
 def render_flight_svg(flight: FlightRecord, title: str) -> str:
     """Return the text of the SVG file."""
-    opening_tag = f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" width="{WIDTH}" height="{HEIGHT}" font-family="sans-serif">'
+    size = f'viewBox="0 0 {WIDTH} {HEIGHT}" width="{WIDTH}" height="{HEIGHT}"'
+    opening_tag = f'<svg xmlns="http://www.w3.org/2000/svg" {size} font-family="sans-serif">'
     background = f'<title>{escape(title)}</title><rect width="{WIDTH}" height="{HEIGHT}" fill="{BACKGROUND_COLOUR}"/>'
     return "\n".join([opening_tag, background, *map(_shape_element, build_scene(flight, title)), "</svg>\n"])
 
@@ -45,7 +46,8 @@ def _shape_element(shape: SceneShape) -> str:
             return f'<g transform="translate({positions[-1]})">{movement}{"".join(map(_disc_element, shape.discs))}</g>'
         case Stroke():
             points = " ".join(f"{_format_number(x)},{_format_number(y)}" for x, y in shape.points)
-            line = f'<polyline points="{points}" fill="none" stroke="{shape.colour}" stroke-width="{shape.width}" stroke-linejoin="round"'
+            style = f'fill="none" stroke="{shape.colour}" stroke-width="{shape.width}" stroke-linejoin="round"'
+            line = f'<polyline points="{points}" {style}'
             if not shape.grows:
                 return f"{line}/>"
             # The line is drawn as one long dash, whose offset shrinks so that more of it appears with each step.
@@ -53,11 +55,12 @@ def _shape_element(shape: SceneShape) -> str:
             dash_animation = _animation_element(
                 "stroke-dashoffset", [_format_number(lengths[-1] - length) for length in lengths], interpolate=True
             )
-            return f'{line} stroke-dasharray="{_format_number(lengths[-1])} {_format_number(lengths[-1] + WIDTH)}">{dash_animation}</polyline>'
+            dash_and_gap = f"{_format_number(lengths[-1])} {_format_number(lengths[-1] + WIDTH)}"
+            return f'{line} stroke-dasharray="{dash_and_gap}">{dash_animation}</polyline>'
         case Caption():
             texts = []
             for text in dict.fromkeys(shape.texts):
-                opacities = ["1" if each == text else "0" for each in shape.texts]
+                opacities = ["1" if step_text == text else "0" for step_text in shape.texts]
                 texts.append(
                     f'<text opacity="{opacities[-1]}">{escape(text)}{_animation_element("opacity", opacities)}</text>'
                 )
@@ -70,7 +73,8 @@ def _shape_element(shape: SceneShape) -> str:
 def _disc_element(disc: Disc) -> str:
     centre = f' cx="{disc.offset[0]}" cy="{disc.offset[1]}"' if any(disc.offset) else ""
     opacity = f' opacity="{disc.opacity}"' if disc.opacity < 1 else ""
-    return f'<circle r="{_format_number(disc.radius)}"{centre} fill="{disc.colours[-1]}"{opacity}>{_animation_element("fill", disc.colours)}</circle>'
+    animation = _animation_element("fill", disc.colours)
+    return f'<circle r="{_format_number(disc.radius)}"{centre} fill="{disc.colours[-1]}"{opacity}>{animation}</circle>'
 
 
 def _animation_element(attribute: str, track: Sequence[str], interpolate: bool = False) -> str:
@@ -82,7 +86,8 @@ def _animation_element(attribute: str, track: Sequence[str], interpolate: bool =
         return ""
     steps = len(track) - 1 + PAUSE_STEPS
     if interpolate:
-        value_attributes = f'values="{";".join([*track, *[track[-1]] * PAUSE_STEPS])}"'
+        pause = [track[-1]] * PAUSE_STEPS
+        value_attributes = f'values="{";".join([*track, *pause])}"'
     else:
         changes = [step for step, value in enumerate(track) if not step or value != track[step - 1]]
         times = ";".join(f"{max(step - 0.5, 0) / steps:.4g}" for step in changes)
@@ -90,7 +95,8 @@ def _animation_element(attribute: str, track: Sequence[str], interpolate: bool =
             f'calcMode="discrete" values="{";".join(track[step] for step in changes)}" keyTimes="{times}"'
         )
     element = 'animateTransform type="translate"' if attribute == "transform" else "animate"
-    return f'<{element} attributeName="{attribute}" {value_attributes} dur="{steps * STEP_S:g}s" repeatCount="indefinite"/>'
+    timing = f'dur="{steps * STEP_S:g}s" repeatCount="indefinite"'
+    return f'<{element} attributeName="{attribute}" {value_attributes} {timing}/>'
 
 
 def _format_number(number: float) -> str:
