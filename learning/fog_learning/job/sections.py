@@ -126,8 +126,8 @@ class SharedData(Struct, frozen=True, forbid_unknown_fields=True):
     """Each node shares a part of its rows for all others to train on (Zhao et al. 2018)."""
 
     part: Annotated[float, Meta(gt=0, le=1)] = 0.05
-    """The fraction of each node's training examples that is shared, with the classes in the same proportions as on that
-    node.
+    """The fraction of each node's training examples that is shared. The sample has as equal a number of each class as
+    the node's data allow.
     """
     to: Literal["all", "lacking"] = "all"
     """With `all`, every node receives all shared examples. With `lacking`, a node receives only the classes of which it
