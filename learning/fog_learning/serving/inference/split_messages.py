@@ -115,7 +115,7 @@ class RowOutcomes(Struct, frozen=True, array_like=True, gc=False):
         return parts
 
     def __repr__(self) -> str:
-        return f"RowEnds({len(self.statuses)}, open={self.pending_count})"
+        return f"RowOutcomes({len(self.statuses)}, open={self.pending_count})"
 
 
 class ForwardedRows(FrequentMessage, frozen=True, tag="Onward", gc=False):
