@@ -1,4 +1,4 @@
-"""Packs and unpacks the archive in which a user's project is shipped to the nodes.
+"""Packs and unpacks the archive in which a user's project (the code that a job runs) is shipped to the nodes.
 
 It is a zip file without compression, dates or permissions, so that the same files always give the same digest.
 """

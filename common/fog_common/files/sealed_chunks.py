@@ -1,7 +1,8 @@
-"""Seals (encrypts) and opens the chunks of a file that is sent to one recipient.
+"""Seals (encrypts and signs) and opens the chunks of a file that is sent to one recipient.
 
-An agent does not decrypt chunks itself. It appends them to a *spool* file, which a child process decrypts into the
-partial file (ADR 38).
+A download grows chunk by chunk in a *partial file*, which is named after the digest of the complete file. A node's
+agent does not decrypt chunks itself. It appends them, still sealed, to a *spool* file, which a child process decrypts
+into the partial file (ADR 38). "Piece", in messages and in the signed purpose of an envelope, means chunk.
 """
 
 from __future__ import annotations
@@ -105,7 +106,7 @@ def _unseal_spooled_chunks(store: FileStore, digest: str, opener: ChunkOpener) -
             offset, length = _SPOOL_HEADER.unpack(store.read(name, position, _SPOOL_HEADER.size))
             position += _SPOOL_HEADER.size + length
             if position > size_bytes or offset > partial_end:
-                break
+                break  # the chunk was only partly written, or would leave a gap in the partial file
             new_bytes = memoryview(opener(digest, offset, store.read(name, position - length, length)))
             new_bytes = new_bytes[partial_end - offset :]  # skip what the partial file already has
             pending += new_bytes

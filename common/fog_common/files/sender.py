@@ -1,8 +1,9 @@
 """Serves stored files to any number of receivers within bounded memory. This module does no I/O.
 
-Each receiver has one chunk in flight at a time. Chunks get shorter as the memory budget fills up, so that nobody waits
-in a queue, and slow or silent receivers block nobody else. The sender has no retry timer. A receiver that lacks frames
-asks again.
+A receiver downloads a file by sending one query for each chunk, and the chunk travels in frames (MQTT payloads). Each
+receiver has one chunk in flight at a time. Chunks get shorter as the memory budget fills up, so that nobody waits in a
+queue, and slow or silent receivers block nobody else. The sender has no retry timer. A receiver that lacks frames asks
+again.
 """
 
 from __future__ import annotations
@@ -42,6 +43,7 @@ class ChunkSender:
         self.in_flight_bytes = 0
         self._chunks: dict[Hashable, OutgoingChunk] = {}
         self._incarnation = 0
+        """Rises with each chunk, so that a receiver can tell its frames from those of earlier transfers."""
 
     def on_frame(
         self,
@@ -68,7 +70,7 @@ class ChunkSender:
         message, chunk = chunks.decode(payload), self._chunks.get(receiver)
         if isinstance(message, ChunkRefusal):
             raise WireError("an answer to no query", "not_allowed")
-        if message is None:
+        if message is None:  # not a query, but a frame of the current chunk's transfer
             if chunk is None:
                 return []
             chunk.on_frame(now, payload)

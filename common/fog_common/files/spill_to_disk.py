@@ -1,6 +1,8 @@
-"""Provides the storage into which a live process receives large blobs, either in memory or on disk.
+"""Provides the storage, in memory or on disk, into which a process receives large blobs such as encoded models.
 
-The files have no name, so a crash leaves nothing behind (ADR 65).
+The choice depends on the blob's *purpose*: it is consumed at once ("use"), waits among the updates of many senders
+until they are aggregated ("wait"), or will be written to the disk anyway ("store"). The files have no name, so a crash
+leaves nothing behind (ADR 65).
 """
 
 from __future__ import annotations
@@ -27,6 +29,7 @@ WORKING_COPIES: Final = 3
 REFUSAL_EXPIRY_S: Final = 120.0
 """A sender that is still waiting offers its message again within this time."""
 SYNC_BYTES: Final = 32 << 20
+"""With `sync_writes`, a file is synced each time this many more bytes have arrived."""
 
 
 def spare_disk_bytes(folder: Path) -> int:
@@ -76,6 +79,7 @@ class SpillFolder:
 
     @property
     def problem(self) -> str | None:
+        """A warning for the user while a recently refused message still does not fit, or else None."""
         refused_at, size_bytes, purpose = self._last_refusal
         if time.monotonic() > refused_at + REFUSAL_EXPIRY_S or self._fits(size_bytes, purpose):
             return None
@@ -137,7 +141,7 @@ class SpillFolder:
 
 
 class _SpillSink:
-    """The `BlobSink` for one incoming blob. If its file fails, it continues in memory."""
+    """Takes the bytes of one incoming blob, in any order. If its file fails, it continues in memory."""
 
     def __init__(self, space: SpillFolder, size_bytes: int, purpose: BlobPurpose, file: IO[bytes] | None) -> None:
         self._space, self._size, self._purpose, self.file = space, size_bytes, purpose, file

@@ -1,6 +1,7 @@
 """The interface to a store of files that are named by their BLAKE3 digest, and an implementation in memory.
 
-The coordinator, the agent and fogctl all use it. `folder.py` has the implementation on disk.
+The coordinator, the agent and the command-line tool fogctl all use it, for example for models. `folder.py` has the
+implementation on disk.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from fog_common.errors import FogError
 from fog_common.wire.serving.deployment import StoredFile
 
 MIN_FREE_BYTES: Final = 32_000_000
-"""The disk space that is left free for the journal, checkpoints and logs."""
+"""The disk space that is left free for the coordinator's journal, checkpoints and logs."""
 DISK_FULL: Final = "the disk is full"
 
 

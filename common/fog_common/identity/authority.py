@@ -1,4 +1,8 @@
-"""The fleet's certificate authority (CA)."""
+"""The certificate authority (CA) of a fleet, that is of a coordinator with its nodes.
+
+A certificate gives its holder's name as the common name, and the holder's kind (node, operator, broker and so on) as
+the organisational unit.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ from fog_common.identity.interfaces import HolderKind
 from fog_common.identity.keys import PrivateKey, decode_public_key, generate_key, read_certificate, read_key
 
 VALID_FROM: Final = datetime(2000, 1, 1, tzinfo=timezone.utc)
-"""Every certificate is valid from this date, so that a board whose clock is behind still accepts it."""
+"""Every certificate is valid from this date, so that a node whose clock is behind still accepts it."""
 NEVER_EXPIRES: Final = datetime(9999, 12, 31, 23, 59, 59, tzinfo=timezone.utc)
 """The expiry date of the CA's certificate, which means "never" (RFC 5280, section 4.1.2.5)."""
 
@@ -59,9 +63,8 @@ class CertificateAuthority:
         `hosts` lists the names and addresses of a broker, which is the only kind of holder that may be a TLS server.
         """
         key_usage = ExtendedKeyUsageOID.SERVER_AUTH if kind == "broker" else ExtendedKeyUsageOID.CLIENT_AUTH
-        valid_until = max(
-            datetime.fromtimestamp(expires_at, timezone.utc), VALID_FROM
-        )  # a clock that was never set gives an expired certificate
+        # If this machine's clock was never set, the expiry lies before VALID_FROM. The certificate is then expired.
+        valid_until = max(datetime.fromtimestamp(expires_at, timezone.utc), VALID_FROM)
         builder = _certificate_builder(
             _x509_name(name, kind), self.ca.subject, decode_public_key(public_key), valid_until
         )

@@ -1,4 +1,8 @@
-"""Checks a user's certificates, for `fogctl doctor` and `fog-agent check`."""
+"""Checks the certificates in a configuration, for the diagnostic commands `fogctl doctor` and `fog-agent check`.
+
+There may be two: one for TLS with the MQTT broker, and an identity certificate by which nodes, operators and the
+coordinator recognise each other. `user` is the name under which this process logs in at the broker.
+"""
 
 from __future__ import annotations
 
@@ -37,9 +41,8 @@ def check_certificates(user: str, broker: BrokerConfig, identity: IdentityConfig
     if broker.tls_cert:
         certificate = read_certificate(broker.tls_cert, "broker.tls_cert")
         names = [str(name.value) for name in certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)]
-        issued_by_fleet = (
-            identity is not None and broker.tls_ca == identity.ca
-        )  # a hosted broker may have names of its own
+        # Check the name only if the fleet's own CA issued it. A third-party broker may name its clients differently.
+        issued_by_fleet = identity is not None and broker.tls_ca == identity.ca
         expiry_times.append(
             _check_certificate(
                 "broker.tls_cert",

@@ -6,7 +6,7 @@ from msgspec import Struct
 
 
 class IdentityConfig(Struct, frozen=True, forbid_unknown_fields=True):
-    """PEM files by which members of a fleet know each other, whichever broker is between them. Relative paths are beside the configuration."""
+    """The PEM files by which the coordinator, nodes and operators recognise each other, whichever broker they use."""
 
     ca: str
     """A PEM file with the certificate of the fleet's CA. Relative paths in this section start at the folder

@@ -1,6 +1,7 @@
 """The enrolment token with which a node joins a fleet, and the one-time credentials derived from its secret.
 
-`fogctl enroll` prints the token as one line of text. This module is pure.
+A fleet is a coordinator with its nodes. `fogctl enroll` prints the token as one line of text. With it, the new node
+logs in at the MQTT broker as a one-time user, and asks the coordinator for a certificate. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ class OneTimeKey:
 
     @property
     def user(self) -> str:
-        """The name that appears in topics."""
+        """The name that appears in MQTT topics."""
         return USER_PREFIX + self._derive(b"user").hex()[:16]
 
     @property
@@ -49,6 +50,7 @@ class OneTimeKey:
         return self._derive(b"password").hex()
 
     def compute_mac(self, statement: bytes) -> bytes:
+        """Authenticate a message of the enrolment. "marks" is the fixed label of the MAC key."""
         return hmac.digest(self._derive(b"marks"), statement, "sha256")
 
     def is_valid_mac(self, statement: bytes, mac: bytes) -> bool:

@@ -1,6 +1,8 @@
-"""Encrypts and signs bytes from one certificate holder to another.
+"""Encrypts and signs bytes from one certificate holder, such as the coordinator or a node, to another.
 
-Nobody in between can read an envelope, alter it or replay it for another purpose. This module is pure.
+The result is a *sealed envelope*: the sender's certificate, its signature and the wrapped (encrypted) content. Nobody
+in between, not even the broker, can read an envelope, alter it or replay it for another purpose. This module does no
+I/O.
 """
 
 from __future__ import annotations
@@ -23,7 +25,8 @@ def seal_envelope(
 ) -> SealedEnvelope:
     """Encrypt `content` for the recipient and sign it.
 
-    The recipient must give the same `purpose` to open it. Each envelope has a fresh key, so no nonce can repeat.
+    `purpose` says what the content is for, such as ("reply", session, request id), and the recipient must give the same
+    to open it. Each envelope has a fresh key, so no nonce can repeat.
     """
     context = msgspec.msgpack.encode((keys.local_holder.public_key, *purpose))
     wrapped = keys.wrap(content, recipient, context)

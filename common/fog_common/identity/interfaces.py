@@ -1,6 +1,7 @@
-"""The interfaces through which pure code uses certificates and keys.
+"""The interfaces through which code uses certificates and keys without importing a cryptography library.
 
-`keyring.py` implements `IdentityKeys`, and `authority.py` implements `Issuer`.
+Each member of a fleet (a coordinator with its nodes, brokers and clients) holds a certificate from the fleet's
+certificate authority (CA). `keyring.py` implements `IdentityKeys`, and `authority.py` implements `Issuer`.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from msgspec import Struct
 from fog_common.crypto.cipher import Primitives
 
 HolderKind = Literal["coordinator", "broker", "bridge", "node", "operator", "device"]
+"""A bridge links two brokers, an operator manages the fleet, and a device only sends requests to served models."""
 
 
 class CertificateHolder(Struct, frozen=True):
@@ -32,7 +34,9 @@ class IdentityKeys(Protocol):
     """What a member of the fleet can do with its private key and the certificate of the fleet's CA."""
 
     @property
-    def local_holder(self) -> CertificateHolder: ...
+    def local_holder(self) -> CertificateHolder:
+        """This member, as its own certificate describes it."""
+        ...
 
     @property
     def certificate(self) -> bytes:
@@ -41,7 +45,7 @@ class IdentityKeys(Protocol):
 
     @property
     def primitives(self) -> Primitives:
-        """The ciphers for keys that were unwrapped."""
+        """The symmetric ciphers, for use with a key that `unwrap` has returned."""
         ...
 
     def verify_certificate(self, certificate: bytes) -> CertificateHolder:
@@ -53,7 +57,7 @@ class IdentityKeys(Protocol):
         ...
 
     def sign(self, statement: bytes) -> bytes:
-        """Sign a statement. It must begin with a prefix that no other kind of statement uses."""
+        """Sign a statement (any bytes). It must begin with a prefix that no other kind of statement uses."""
         ...
 
     def is_valid_signature(self, statement: bytes, signature: bytes, signer: CertificateHolder) -> bool: ...

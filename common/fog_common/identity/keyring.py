@@ -1,4 +1,8 @@
-"""The keys of one member of a fleet, with which it signs, verifies, and wraps (encrypts) secrets."""
+"""The keys with which a node, an operator or the coordinator signs, verifies, and wraps (encrypts) secrets.
+
+All of them are members of one *fleet*, and hold a certificate from its certificate authority (CA). A certificate gives
+its holder's name as the common name, and the holder's kind, such as "node", as the organisational unit.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +31,7 @@ from fog_common.identity.keys import (
 from fog_common.identity.pem_files import read_certificate_der
 
 POINT_BYTES: Final = 33
+"""The length of a public key, which is a compressed point of the curve P-256."""
 _SIGNATURE_ALGORITHM: Final = ec.ECDSA(hashes.SHA256())
 _ZERO_NONCE: Final = bytes(12)
 """A constant nonce is safe, because each wrapping key is used only once."""
@@ -67,7 +72,7 @@ def verified_holder_kind(certificate: bytes, ca_key: bytes) -> str:
 
 
 def sign_statement(key: PrivateKey, statement: bytes) -> bytes:
-    """Sign a statement. It must begin with a prefix that no other kind of statement uses."""
+    """Sign a statement (any bytes). It must begin with a prefix that no other kind of statement uses."""
     return key.sign(statement, _SIGNATURE_ALGORITHM)
 
 

@@ -1,4 +1,7 @@
-"""Locates and reads an identity's PEM files, as far as the agent's daemon can without importing `cryptography`."""
+"""Locates and reads the PEM files with certificates and keys that a configuration names.
+
+It avoids importing `cryptography`, so that the daemon on each node can use it and stay small.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """Converts between noise and ε, by Rényi differential privacy (RDP) over the orders 2 to 256.
 
 The RDP of a Poisson-sampled Gaussian step follows Mironov, Talwar and Zhang 2019. Its conversion to (ε, δ) follows
-Canonne, Kamath and Steinke 2020, Proposition 12. This module is pure, and light enough for the agent's daemon.
+Canonne, Kamath and Steinke 2020, Proposition 12. This module imports no numerical library, so that the daemon on each
+node can use it.
 """
 
 from __future__ import annotations
@@ -25,9 +26,10 @@ class Charge(NamedTuple):
 
 @lru_cache(maxsize=4096)
 def step_rdp(sigma: float, sample_rate: float, order: int) -> float:
-    """Return the RDP of one step at this order."""
+    """Return the RDP of one step at this order. `sigma` is the noise multiplier."""
     if sample_rate >= 1.0:
         return order / (2 * sigma**2)
+    # The logarithms of the terms of a binomial sum, which are added up by log-sum-exp.
     terms = [
         lgamma(order + 1)
         - lgamma(k + 1)
@@ -52,7 +54,8 @@ def compute_epsilon(charges: Iterable[Charge], delta: float) -> float:
     for order in ORDERS:
         rdp = fsum(count * step_rdp(sigma, sample_rate, order) for (sigma, sample_rate), count in steps.items())
         lower_bound = rdp + log1p(-1 / order) - log(order) / (order - 1)
-        if lower_bound > best:  # it only grows with the order
+        # The ε of this order is `lower_bound` plus a positive term for δ. The bound only grows with the order.
+        if lower_bound > best:
             break
         best = min(best, lower_bound - log(delta) / (order - 1))
     return max(0.0, best)
@@ -65,9 +68,8 @@ def noise_multiplier(
     """Return the smallest σ, to six digits, that keeps `steps` steps and `other_charges` within the target (ε, δ)."""
     low, high = 1e-3, 1e9
     while high > low * (1 + 1e-6):
-        middle = (
-            sqrt(low * high) if high < 1e9 else min(4 * low, sqrt(low * high))
-        )  # approach from below, where ε needs few orders and is cheap to compute
+        # Bisect on a log scale. Approach from below, where ε needs few orders and is cheap to compute.
+        middle = sqrt(low * high) if high < 1e9 else min(4 * low, sqrt(low * high))
         low, high = (
             (low, middle)
             if compute_epsilon([Charge(middle, sample_rate, steps), *other_charges], delta) <= target_epsilon

@@ -1,4 +1,4 @@
-"""The limits on ε and δ that a job or a node may set."""
+"""The limits on ε and δ, the parameters of differential privacy, that a job or a node may set."""
 
 from __future__ import annotations
 

@@ -1,11 +1,15 @@
-"""Bounds the privacy that several jobs have spent together, without access to their nodes' ledgers.
+"""Bounds the differential privacy that several training jobs have spent together, without their nodes' records.
 
-All that is known of a job is its limit (ε, δ) and the noise settings that its nodes use. Each node keeps the job within
-that limit, which caps the number of steps for each setting and so gives a Rényi (RDP) curve. Any mix of settings lies
-below the largest of these curves.
+This is needed for a model's *lineage*: the model and the earlier models from which it was trained further. A
+`LineageAccount` holds the totals of the lineage's jobs.
+
+All that is known of a job is its limit (ε, δ) and the noise settings (noise multiplier `sigma` and sampling rate) that
+its nodes use. Each node keeps the job within that limit, which caps the number of steps for each setting. That gives a
+curve of Rényi differential privacy (RDP), with one value for each order. Any mix of settings lies below the largest of
+these curves.
 
 The curves of jobs add up, whichever nodes and data sets they used. A job whose noise is unknown adds its ε and δ
-directly. This module is pure.
+directly, to the account's `other_epsilon` and `other_delta`.
 """
 
 from __future__ import annotations
@@ -37,16 +41,20 @@ def max_rdp(sigma: float, sample_rate: float, epsilon: float, delta: float) -> t
         return None
     steps = 0.0
     for order in ORDERS:
-        if steps * (rdp := step_rdp(sigma, sample_rate, order)) > epsilon + 0.01:  # it only grows with the order
-            break
+        if steps * (rdp := step_rdp(sigma, sample_rate, order)) > epsilon + 0.01:
+            break  # RDP only grows with the order, so no higher order allows more steps
         steps = max(steps, (epsilon - _rdp_to_epsilon_offset(order, delta)) / rdp)
-    if steps < 0.999:
+    if steps < 0.999:  # not even one step fits, allowing for rounding
         return None
     return tuple(min(steps * step_rdp(sigma, sample_rate, order), MAX_SAFE_INTEGER) for order in LINEAGE_ORDERS)
 
 
 def combine_accounts(*accounts: LineageAccount) -> LineageAccount:
-    """Add up one or more accounts."""
+    """Add up one or more accounts.
+
+    `units` says what the jobs protect: single rows or whole nodes. `unprotected` names ancestors that were trained
+    without a guarantee, and `public` names initial weights that are assumed to have seen no protected data.
+    """
     return LineageAccount(
         jobs=min(sum(account.jobs for account in accounts), MAX_SAFE_INTEGER),
         units=tuple(sorted({unit for account in accounts for unit in account.units})),

@@ -1,7 +1,8 @@
-"""A node's record of the privacy that has been spent on each of its data sets.
+"""A node's record of the differential privacy (ε) that jobs have spent on each of its data sets.
 
-A ledger is the file `ledgers/DATA.jsonl` in the state folder, outside the folders of all jobs. Its first line names the
-format, and each further line is a `LedgerEntry`. Entries are never removed.
+A ledger is the file `ledgers/DATA.jsonl` in the node's state folder, where DATA names the data set. It lies outside the
+folders of all jobs, so that the node's budget for a data set holds across jobs. Its first line names the format, and
+each further line is a `LedgerEntry`. Entries are never removed.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ class LedgerEntry(Struct, frozen=True, omit_defaults=True):
     round: NonNegativeInt
     """The round of a training, or 0 for an evaluation."""
     unit: Unit
+    """What the noise protects: each single "row", or all data of the "node"."""
     sigma: Annotated[float, Meta(ge=1e-3, le=1e9)]
     rate: Annotated[float, Meta(gt=0, le=1)]
     steps: Annotated[int, Meta(ge=1, le=MAX_SAFE_INTEGER)]
@@ -59,7 +61,7 @@ class LedgerStore(Protocol):
     """The ledgers of one node, by data set."""
 
     def locked(self) -> AbstractContextManager[object]:
-        """Return a context in which other workers cannot add entries."""
+        """Return a context in which the workers of other jobs cannot add entries."""
         ...
 
     def read(self, dataset: str) -> list[LedgerEntry] | None:
@@ -79,6 +81,8 @@ def missing_ledger_message(dataset: str) -> str:
 
 
 class MemoryLedgerStore:
+    """A `LedgerStore` that keeps nothing on disk."""
+
     def __init__(self) -> None:
         self.entries: dict[str, list[LedgerEntry]] = {}
 

@@ -1,7 +1,11 @@
-"""The effects that a host asks its shell to perform, and the messages that hosts exchange.
+"""The effects (requests for I/O) that a host returns, and the messages that hosts exchange.
 
-The host does no I/O. Its shell, which is the live worker or the simulator, does it on the host's behalf. The `tag=` and
-`name=` strings are the names on the wire.
+A *host* runs the tasks of one job on one node, such as the server or a trainer. It does no I/O. Its *shell*, which is
+the worker process or the simulator, does that on its behalf. The *root* is the task whose checkpoints make a round
+final, such as the server of FedAvg. A checkpoint's *label* is its round or step number. Tensors appear only as refs: a
+`Blob` names encoded bytes by their digest, and a `Handle` names a value in this process.
+
+The `tag=` and `name=` strings are the names on the wire.
 """
 
 from __future__ import annotations
@@ -42,17 +46,21 @@ class Compute(Struct, frozen=True):
     """
 
     serial: int
-    """Unique among all ops of a host. The tag is not, because it may be used again after a `Cancel`."""
+    """Unique among all ops of a host. `tag` is not, because the task may use it again after a `Cancel`."""
     task: str
     epoch: int
     tag: Tag
+    """The task's own identifier for this run of the op, which comes back to it with the outcome."""
     op: str
     refs: dict[str, Ref]
+    """The inputs, by name."""
     params: dict[str, float | int | str] = field(name="numbers")
     into: dict[str, Handle]
+    """The handles that receive outputs, by the output's name."""
     argument: Any = None
+    """A message that the op takes as a further input (see `RunOpOnMessage`)."""
     concurrent: bool = field(default=False, name="aside")
-    """This field and `argument` are those of `RunOpOnMessage`."""
+    """Whether the op may run in parallel with ordinary ops."""
 
 
 class WithdrawCompute(Struct, frozen=True):
@@ -76,7 +84,8 @@ class Persist(Struct, frozen=True):
 class SubscribeBroadcasts(Struct, frozen=True):
     """Subscribe to exactly these broadcasts of the job.
 
-    Each is a pair of the receiving role and the publishing node. An empty node name stands for any node.
+    Each is a pair of the receiving role (a kind of task, such as trainer) and the publishing node. An empty node name
+    stands for any node.
     """
 
     broadcasts: tuple[tuple[str, str], ...]
@@ -102,7 +111,7 @@ Effect = PublishFrame | Compute | WithdrawCompute | Persist | SubscribeBroadcast
 
 
 class Replica(Struct, frozen=True, tag="Replica", omit_defaults=True):
-    """A checkpoint, sent to its replica holder or in answer to a `Fetch`.
+    """A checkpoint, sent to the node that keeps a copy of it or in answer to a `Fetch`.
 
     `more` means that the sender has newer checkpoints of the task.
     """
@@ -153,13 +162,15 @@ class Result(Struct, frozen=True, tag="Result"):
     metrics: Metrics = field(name="numbers")
     refs: Annotated[dict[ShortStr, Blob], Meta(max_length=MAX_ITEMS)]
     history: Annotated[tuple[RoundRecord, ...], Meta(max_length=1 << 20)] = ()
-    """The closed rounds that the coordinator has not acknowledged."""
+    """The completed rounds that the coordinator has not acknowledged."""
     reason: Text = field(default="", name="why")
     """Why the job failed. It is empty if the job succeeded."""
     personalised_models: (
         Annotated[dict[SlotNumber, Blob | MissingModelReason], Meta(max_length=MAX_FLEET_ITEMS)] | UnsetType
     ) = field(default=UNSET, name="own")
-    """For each slot, its personalised model, which also travels with the message, or the reason why it is missing."""
+    """For each slot (one node's numbered part of the training data), its personalised model, which also travels with
+    the message, or the reason why it is missing.
+    """
 
 
 HostMessage = Replica | Fetch | Missing | SafeLabelNotice

@@ -1,4 +1,4 @@
-"""The contract between a task's state machine and the host that runs it.
+"""The contract between a task's state machine and the host, the part of a job's worker process that runs it.
 
 A task is one instance of a role in a job, such as the server or a trainer. Its logic is a pure state machine, which
 receives events and returns commands:
@@ -18,7 +18,8 @@ Terms:
 - A *label* is the round or step number of a checkpoint.
 - A checkpoint of the root is *safe* once its replica is on another node's disk, or at once if no replica is kept.
 - The *spool* is a task's durable queue of sent messages that may have to be sent again.
-- The *placement table* is the coordinator's assignment of tasks to nodes. Its version number is the *view*.
+- The *placement table* is the coordinator's assignment of tasks to nodes. Its version number is the *view*, and each of
+  its rows is a `Peer`, which describes one task. A task is *live* while its worker is ready.
 
 The host (`fog_common.runtime.host.host`) guarantees the following:
 
@@ -38,7 +39,8 @@ The host (`fog_common.runtime.host.host`) guarantees the following:
 - A ref stays valid while it is reachable from the state, a retained checkpoint (see
   `checkpoints.index.labels_to_keep`), a spooled or unacknowledged message, or a pending op.
 
-The `tag=` and `name=` strings below are stored names, which is why some differ from the names in the code.
+The `tag=` and `name=` strings below are stored names, which is why some differ from the names in the code. "ADR n"
+refers to a design record in docs/design/adr.
 """
 
 from __future__ import annotations
@@ -102,8 +104,8 @@ class Handle(Struct, frozen=True, tag="handle", array_like=True, gc=False):
         """Whether the value is never encoded or sent, which a name that starts with `~` declares.
 
         A transient value may be any object except a dict. A checkpoint keeps only its name, so an op gets None for it
-        after a crash, a move or a rollback. Until then the value lives on, whether or not the state refers to it (ADR
-        50).
+        after a crash, a move or a rollback. Until then the value lives on, whether or not the state refers to it
+        (ADR 50).
         """
         return self.name.startswith("~")
 
@@ -115,7 +117,7 @@ Ref = Blob | Handle
 
 
 class RowMessage(Struct, frozen=True):
-    """Base class of messages that carry raw rows of a node's data.
+    """Base class of messages that carry raw rows (training examples) of a node's data.
 
     Hosts pass them on only if the nodes consent (see `fog_common.wire.data.consent`).
     """
@@ -131,6 +133,7 @@ class ForwardedRowMessage(RowMessage, frozen=True):
 
 
 Tag = tuple[Text | Integer, ...]
+"""A machine's own identifier for one run of an op, such as ("train", 3)."""
 Metrics = Annotated[dict[ShortStr, AnyFloat], Meta(max_length=MAX_ITEMS)]
 OpParams = Annotated[dict[ShortStr, AnyFloat | Integer | Text], Meta(max_length=MAX_ITEMS)]
 
@@ -229,7 +232,7 @@ class TreeChanged(Struct, frozen=True, tag="Regrouped"):
 class Nearby(Struct, frozen=True, tag="Nearby"):
     """Lists the tasks that this node can reach directly at the moment.
 
-    Only mobile nodes get this event, and only in a method with `contacts`.
+    Only mobile nodes get this event, and only in a method whose tasks with data talk to each other (`Method.contacts`).
     """
 
     seconds: dict[str, float]
@@ -496,7 +499,7 @@ class Machine(Struct, kw_only=True):
     def kept_models(self) -> dict[int, Ref]:
         """Return the models of earlier rounds that belong to the job's result, by round. Pure.
 
-        Only the root is asked. By default the models come from the state's `round_log`.
+        Only the root is asked. By default the models come from the state's `round_log`, its record of the rounds.
         """
         models: dict[int, Ref] = getattr(self._round_log(), "kept", {})
         return models
@@ -507,10 +510,10 @@ class Machine(Struct, kw_only=True):
         Only tasks with data are asked.
 
         Args:
-            shared: The weights of the job's result, if the method derives personalised models from them.
+            shared: The global model that is the job's result, if the method derives personalised models from them.
 
         Returns:
-            A ref to the full model or to the blocks that replace shared ones, or an op that produces the model as its
+            A ref to the full model or to the layers that replace global ones, or an op that produces the model as its
                 output `own` or `weights`. None if the task has no model yet.
         """
         return None
@@ -564,6 +567,7 @@ class Machine(Struct, kw_only=True):
         return getattr(self, "round_log", None) or getattr(self, "ledger", None)
 
 
+# Plug-ins may still call or override these methods under their deprecated names.
 keep_old_members(
     Machine,
     {

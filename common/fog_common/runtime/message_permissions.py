@@ -8,8 +8,11 @@ The sender of a message is the user that the broker authenticated. What a messag
 it agrees with that. Tests check the rows against the unions of message types, and against what the coordinator and the
 agent do with a message from each kind of sender.
 
-In the rows, a job's "table" is its placement of tasks on nodes, its "root" is the task whose checkpoints make a round
-final, and a "verb" is the command of an API request. To "seal" means to protect cryptographically.
+In the rows, a job's "table" is its placement of tasks (its server, trainers and so on) on nodes, and its "root" is the
+task whose checkpoints make a round final. Such a checkpoint is "safe" once another node, its "replica holder", has a
+copy. A "blob" is an encoded tensor that travels with a message, and a "piece" is a chunk. A node's "facts" describe its
+hardware and links, and "figures" are statistics. A "verb" is the command of an API request. To "seal" means to protect
+cryptographically, and to "mark" means to authenticate with a MAC.
 """
 
 from __future__ import annotations
@@ -39,7 +42,9 @@ from fog_common.wire.files.chunks import ChunkQuery, ChunkRefusal
 from fog_common.wire.security.enrolment import EnrolAnswer, EnrolRequest, Renewal
 
 Party = Literal["node", "coordinator", "operator", "host"]
-"""Who sends or receives. "node" is a node's agent, and "host" is the worker process of one job on a node."""
+"""Who sends or receives. "node" is a node's agent, "operator" is a user who manages nodes and jobs, and "host" is the
+worker process of one job on a node.
+"""
 
 
 class MessageRule(NamedTuple):

@@ -1,11 +1,13 @@
 """Collects the nodes' personalised models at the end of a job (ADR 44). Does no I/O.
 
-When the machine of the root task (the server) returns `Finish`, its host holds the command back and passes the task's
-events to a `ModelCollector`. On each node with data, a `ModelProvider` answers on behalf of the machine. None of this
-is checkpointed: a root that is restored finishes again, and so asks again.
+Each task of a job, such as the server or a trainer, is a state machine that receives events and returns commands to its
+*host*, the runtime on its node. When the machine of the *root* task (the server) returns `Finish`, its host holds the
+command back and passes the task's events to a `ModelCollector`. On each node with data, a `ModelProvider` answers on
+behalf of the machine. None of this is checkpointed: a root that is restored finishes again, and so asks again.
 
-A slot is one node's numbered share of the training data. In op names, op inputs and wire tags, "own" means
-personalised, and "shared" is the global model.
+A slot is one node's numbered part of the training data. Models appear only as refs, such as a `Blob` (encoded bytes
+named by their digest), and are computed by ops, the tensor computations that a machine requests by name. In op names,
+op inputs and wire tags, "own" means personalised, and "shared" is the global model.
 """
 
 from __future__ import annotations
@@ -45,6 +47,9 @@ RESTART_GRACE_S: Final = 10.0
 KEEP_MODEL_OP: Final = "keep_own_model"
 """The built-in op that lays the personalised weights over the shared ones and writes the model to the node's disk."""
 _OP_TAG: Final = "own model"
+"""Marks the ops of the collection. Their tags are (_OP_TAG, stage, request number), where the stage is "made" for the
+op that computes the model and "kept" for the one that writes it to the disk.
+"""
 
 
 class CollectionPolicy(Struct, frozen=True):
@@ -55,13 +60,15 @@ class CollectionPolicy(Struct, frozen=True):
     """
 
     role: str
-    """The role of the tasks that have the models."""
+    """The kind of the tasks that have the models, such as "trainer"."""
     derived_from_shared: bool
     """Whether a task derives its model from the weights of the job's result."""
     overlays_shared: bool
     """Whether the result's weights are a model, which supplies the tensors that a personalised model lacks."""
     stays_on_node: bool
+    """Whether each node writes its model to its disk instead of sending it."""
     wait_s: float
+    """How long the root waits for the answers."""
     max_total_bytes: int
     """The limit on the size of all collected models together."""
     withheld: bool = False
@@ -85,7 +92,8 @@ class PersonalisedModelReply(CollectionMessage, frozen=True, tag="OwnModel"):
     """A task's model, or the reason why it sends none. Only the first answer of a slot counts."""
 
     model: Ref | Literal["stays", "untrained", "failed", "lacks_shared"]
-    """With "lacks_shared", the node keeps its model, and asks the root to repeat the request with the shared weights.
+    """With "stays", the model was written to the node's disk. With "lacks_shared", the task asks the root to repeat the
+    request with the shared weights.
     """
 
 
@@ -143,7 +151,7 @@ class ModelCollector(Struct):
             case Joined(peer) if peer.task in self.pending_slots:
                 self.offline_tasks.discard(peer.task)
                 commands.append(Send(peer.task, self._build_request(peer.task), latest=True))
-            case Left(peer, False) if peer.task in self.pending_slots:
+            case Left(peer, False) if peer.task in self.pending_slots:  # False: no new instance has replaced it
                 self.offline_tasks.add(peer.task)
                 self.left_at = now
             case Delivered(sender, PersonalisedModelReply("lacks_shared")) if (
@@ -196,7 +204,8 @@ class ModelCollector(Struct):
     def _add_model(self, slot: int, model: Ref | MissingModelReason) -> None:
         """Record a slot's answer.
 
-        If the models exceed the size limit, the largest are dropped first, so that no node can push out the others'.
+        A model is "unfit" if it should have stayed on its node, or is not a blob named by its hash. If the models
+        exceed the size limit, the largest are dropped first, so that no node can push out the others'.
         """
         if isinstance(model, str):
             self.models[slot] = model

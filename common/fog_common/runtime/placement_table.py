@@ -1,9 +1,13 @@
-"""One node's view of where the tasks of a job run and which nodes hold the replicas of their checkpoints.
+"""What one node knows of where a job's tasks run, and of which nodes hold the replicas of their checkpoints.
 
-The coordinator sends each node a `Placement`, whose version number is the *view*. The *root* is the task whose
-checkpoints make a round final. An *incarnation* numbers the successive worker processes of a job on a node. An *ingress
-peer* is a client that has no task but may send requests to tasks. `Placement.buddies` maps each task to its replica
-holder.
+A task is one instance of a role such as server or trainer, and a `Peer` is its row in the table. The coordinator sends
+each node a `Placement`, whose version number is the *view*. It is used by the *host*, the part of the job's worker
+process that runs the node's tasks. An *incarnation* numbers the successive worker processes of a job on a node, and a
+task is *live* while its worker is ready.
+
+The *root* is the task whose checkpoints make a round final, and they are *safe* once they have been replicated.
+`Placement.buddies` maps each task to the node that holds its replicas. An *ingress peer* is a client that has no task
+but may send requests to tasks. Each of its processes may have a *session*, named `USER~SESSION`.
 """
 
 from __future__ import annotations
@@ -80,13 +84,13 @@ class PlacementTable:
         return node in self._peer_by_node
 
     def tier_of(self, node: str) -> str:
-        """Return the tier of a node that has a task, and `cloud` for any other node."""
+        """Return the tier (`thing`, `edge`, `fog` or `cloud`) of a node with a task, and `cloud` for any other."""
         return self._peer_by_node[node].tier if node in self._peer_by_node else "cloud"
 
     def is_silent(self, task: Peer) -> bool:
         """Whether the table lists a task of this node as not live, but has not moved it.
 
-        The task keeps running, and may become live again unchanged.
+        The task keeps running, and may become live again unchanged. `since` is the view in which it was placed.
         """
         peer = self.peers.get(task.task)
         return peer is not None and not peer.live and (peer.node, peer.since) == (self._me.node, task.since)
@@ -173,12 +177,13 @@ class PlacementTable:
         return role in self.placement.ingress[user]
 
     def address(self, peer: Peer) -> Address:
+        """Return the address of a task's host. `kind`, the last level of its inbox topic, is the job's."""
         return Address(peer.node, peer.site, peer.tier, self._me.kind)
 
     def address_of(self, node: str) -> Address | None:
         """Return the address of a node's host, or of a session of an ingress peer.
 
-        Return None if the table does not name it or gives no site for it.
+        Return None if the table does not name it or gives no site (local network) for it.
         """
         if (peer := self._peer_by_node.get(node)) is not None:
             return self.address(peer) if peer.site else None

@@ -1,7 +1,7 @@
-"""Finds and replaces the refs in a machine's state, a command or a message.
+"""Finds and replaces the refs in nested data: the state of a task's state machine, a command or a message.
 
 A ref stands for a value such as a model's weights. It is either a `Blob` (bytes named by their digest) or a `Handle` (a
-value in this process).
+value in this process). The runtime needs this to checkpoint, send and garbage-collect the values.
 """
 
 from __future__ import annotations

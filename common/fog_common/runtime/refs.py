@@ -1,6 +1,7 @@
 """Stores the values and bytes that the refs of one process point to.
 
-State machines refer to tensors only by refs. A `Handle` names a live value of one task, and a `Blob` names encoded
+A job's tasks, such as its server and its trainers, are state machines that refer to tensors only by refs, and leave the
+work on them to ops (named tensor computations). A `Handle` names a live value of one task, and a `Blob` names encoded
 bytes by their digest. A transient handle names a value that is never encoded, checkpointed or sent. Garbage collection
 drops whatever no task refers to any more.
 """
@@ -18,7 +19,7 @@ from fog_common.transfer.frames import is_hash
 
 
 class Codec(Protocol):
-    """Converts between values and bytes. The backend that runs the ops (tensor computations) chooses the codec."""
+    """Converts between values and bytes. The backend that runs the ops chooses the codec."""
 
     def encode(self, value: Any) -> bytes | bytearray | memoryview: ...
 
@@ -29,7 +30,7 @@ class Codec(Protocol):
 class CompletingCodec(Protocol):
     """A codec whose weights are not exactly the model that the job must deliver.
 
-    They may lack a frozen base that all nodes have, or carry extra arrays of an aggregation strategy.
+    They may lack frozen layers that all nodes have, or carry extra arrays of an aggregation strategy.
     """
 
     def complete(self, content: bytes | bytearray | memoryview) -> bytearray | memoryview | None:
@@ -114,7 +115,7 @@ def refuse_transient(refs: Iterable[Ref], task: str) -> None:
 
 
 class RefStore:
-    """Resolves the refs of one host, and encodes values as blobs on demand.
+    """Resolves the refs of one host (the runtime of one job on one node), and encodes values as blobs on demand.
 
     Each handle belongs to one task. The threads that run ops call `store`, and the host's thread calls everything else.
     """
@@ -122,6 +123,7 @@ class RefStore:
     def __init__(self, codec: Codec, blobs: BlobTable, one_time_prefix: str) -> None:
         self.blobs = blobs
         self._codec = codec
+        # These three are keyed by (task, handle name).
         self._values: dict[tuple[str, str], Any] = {}
         self._encoded: dict[tuple[str, str], Blob] = {}
         self._transient: dict[tuple[str, str], tuple[int, Any]] = {}  # holds (epoch of the task, value)
@@ -178,7 +180,7 @@ class RefStore:
     def blob(self, task: str, ref: Ref, once: bool = False) -> Blob:
         """Return the ref as a blob, reusing an earlier encoding if there is one.
 
-        With `once`, the bytes will be sent only once, so they are named by a counter instead of being hashed.
+        With `once`, the bytes will be sent only once, so they are named by `~` and a counter instead of being hashed.
 
         Raises:
             OpError: The handle is transient or has no value yet.
@@ -225,7 +227,7 @@ class RefStore:
         return blob
 
     def page_out(self, blob: Blob, busy: Container[tuple[str, str]]) -> None:
-        """Free the memory of a blob that is on the disk, and of the read-only values that it encodes.
+        """Free the memory of a blob that is on the disk, and of the read-only (`frozen`) values that it encodes.
 
         `busy` holds the (task, handle name) pairs that running ops may write to. Their values are left alone.
         """
@@ -247,7 +249,7 @@ class RefStore:
         Args:
             handles: The (task, handle name) pairs whose values, and their encodings, are still needed.
             digests: The further blobs that are still needed.
-            peer_count: The number of tasks in the placement table. More tasks make a collection slower, so the next one
+            peer_count: The number of the job's tasks known here. More tasks make a collection slower, so the next one
                 waits for more new entries.
         """
         # Iterate over a copy, because op threads may store values meanwhile.

@@ -1,6 +1,8 @@
-"""The additional events and commands of a state machine that serves a model (ADR 32).
+"""The additional events and commands of a task that serves a model for inference (ADR 32).
 
-A serving machine takes no checkpoints. The `tag=` and `name=` strings are the names in the encoded form.
+A task is a state machine, which receives events and returns commands. The *host*, which runs it inside the job's worker
+process, delivers the former and performs the latter. A serving task takes no checkpoints. The `tag=` and `name=`
+strings are the names in the encoded form.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ from fog_common.wire.serving.deployment import Deployment, Signature
 
 
 class Deployed(Struct, frozen=True, tag="Deployed"):
-    """Event that tells the task what to serve. It follows `Started`, and comes again with every change."""
+    """Event that says which model versions to serve. It follows `Started`, and comes again with every change."""
 
     deployment: Deployment
 
@@ -24,7 +26,7 @@ class RequestReceived(Struct, frozen=True, tag="Requested", gc=False):
     request_id: int = field(name="ticket")
     message: Any
     user: str = ""
-    """The device that sent the request. It is empty for an HTTP client."""
+    """The device (an MQTT client) that sent the request. It is empty for an HTTP client."""
 
 
 class ShuttingDown(Struct, frozen=True, tag="Dismissed"):
@@ -32,7 +34,7 @@ class ShuttingDown(Struct, frozen=True, tag="Dismissed"):
 
 
 class Respond(Struct, frozen=True, tag="Respond", gc=False):
-    """Command that answers a `RequestReceived`. The host passes it on to the worker as an effect.
+    """Command that answers a `RequestReceived`. The host passes it on to the worker, which sends the reply.
 
     `message` is None if no task could reply.
     """
@@ -51,7 +53,7 @@ class ServedVersions(Struct, frozen=True, tag="Offering"):
     default_version: int = field(default=0, name="answering")
     """The version for requests that name none, or 0 if the task is not ready."""
     signatures: dict[int, Signature] = {}
-    """The signature of each loaded version."""
+    """The signature (inputs and outputs) of each loaded version."""
     max_request_bytes: int = field(default=0, name="request_bytes")
     """The limit on the size of a request's tensors."""
     loading_finished: bool = field(default=False, name="settled")

@@ -1,4 +1,4 @@
-"""What a task stores: its checkpoints, the messages and closed rounds in them, and its log.
+"""What a job's task stores: its checkpoints, the sent messages and completed rounds in them, and its log.
 
 Read `record.py` first.
 """

@@ -1,6 +1,8 @@
 """The records of closed (completed) rounds that the coordinator has not yet acknowledged. Does no I/O.
 
-The job's root task, such as the server of FedAvg, keeps this part of the job's history in its checkpoints.
+The job's root task, such as the server of FedAvg, keeps this part of the job's history in its checkpoints. A
+checkpoint consists of a small record and of *blobs*, immutable bytes that are named by their digest. It is replicated
+to another node, its replica holder.
 
 Guarantees:
 
@@ -51,7 +53,7 @@ MAX_REPORT_BYTES: Final = 16 * 1024
 
 
 class _Row(Struct, frozen=True, array_like=True):
-    """A `RoundRecord` without the names of its metrics (`RoundRecord.numbers`), which rows share."""
+    """One packed round: a `RoundRecord` without the names of its metrics (`RoundRecord.numbers`), which rows share."""
 
     round: NonNegativeInt
     closed_at: NonNegativeFloat
@@ -61,7 +63,9 @@ class _Row(Struct, frozen=True, array_like=True):
     """The index of the row's metric names in `_Rows.names`."""
     values: Annotated[tuple[AnyFloat, ...], Meta(max_length=MAX_ITEMS)]
     slots: Annotated[bytes, Meta(max_length=MAX_FLEET_ITEMS)] = b""
+    """A bitmap of the slots (the nodes' numbered parts of the training data) that went into the round's model."""
     unchosen: Annotated[bytes, Meta(max_length=MAX_FLEET_ITEMS)] = b""
+    """A bitmap of the slots that client sampling left out, or whose updates were deferred to a later round."""
 
 
 class _Rows(Struct, frozen=True, array_like=True):
@@ -70,13 +74,13 @@ class _Rows(Struct, frozen=True, array_like=True):
 
 
 class _RowsWithOrders(_Rows, frozen=True):
-    """Rows with each round's order of arrival. Synchronous rounds have none, so their pages omit the field."""
+    """Rows with the order in which each round's updates arrived. Pages of synchronous rounds omit the field."""
 
     orders: Annotated[tuple[ArrivalOrder, ...], Meta(max_length=1 << 20)] = ()
 
 
 class _RowsWithPairs(_RowsWithOrders, frozen=True):
-    """Rows with each round's `RoundRecord.pairs`. This form is used only if some round has any."""
+    """Rows with the value that a method reports for each pair of slots. It is used only if some round has any."""
 
     pairs: Annotated[tuple[PackedPairs, ...], Meta(max_length=1 << 20)] = ()
 
@@ -165,7 +169,10 @@ class ClosedRounds:
         return tuple(page.blob for page in self._pages)
 
     def next_report(self, safe_round: int) -> tuple[tuple[RoundRecord, ...], bool]:
-        """Return the oldest unacknowledged rounds up to `safe_round`, and whether more are left for another report."""
+        """Return the oldest unacknowledged rounds up to `safe_round`, and whether more are left for another report.
+
+        `safe_round` is the round of the root's newest replicated checkpoint.
+        """
         records: list[RoundRecord] = []
         size = 0
         parts: list[_Page | list[RoundRecord]] = [*self._pages, self._recent]
@@ -199,7 +206,7 @@ class ClosedRounds:
             return None
         try:
             return _unpack_records(bytes(content))
-        except WireError:  # written by a host that ran the root earlier
+        except WireError:  # written by a node that ran the root earlier
             return []
 
 

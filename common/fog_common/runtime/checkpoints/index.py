@@ -1,8 +1,9 @@
 """An in-memory index of the checkpoints on this node's disk, and the rule for which of them are retained.
 
-The index covers the checkpoints of local tasks and the replicas of tasks on other nodes. A checkpoint is identified by
-its task and its *label*, which is a round or step number. In a *lockstep* method, all tasks must resume from the same
-label, so they retain more checkpoints.
+The index covers the checkpoints of a job's local tasks (its server, trainers and so on) and the replicas of tasks on
+other nodes. A checkpoint is identified by its task and its *label*, which is a round or step number. Its tensors are
+stored as blobs, named by their digest. The *root* is the task whose checkpoints make a round final. In a *lockstep*
+learning method, all tasks must resume from the same label, so they retain more checkpoints.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ def labels_to_keep(labels: Iterable[int], written_label: int, root_safe_label: i
 class CheckpointIndex:
     """The retained checkpoint records of every task, as chosen by `labels_to_keep`.
 
-    The checkpoint store fills the index at start-up, oldest first, and the host keeps it up to date.
+    The checkpoint store fills the index at start-up, oldest first, and the runtime keeps it up to date.
     """
 
     def __init__(self) -> None:
@@ -87,6 +88,7 @@ class CheckpointIndex:
         return tuple(sorted(self._records.get(task, {})))
 
     def replicas(self) -> Iterator[tuple[str, tuple[int, ...]]]:
+        """Yield each task of another node that has replicas here, with their labels."""
         for task in sorted(self._replica_tasks):
             yield task, self.labels(task)
 

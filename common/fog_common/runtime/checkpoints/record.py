@@ -1,9 +1,13 @@
 """The checkpoint record that a `SaveCheckpoint` command makes durable, and its encoding.
 
-A record holds the state of a task's machine, the commands that followed the `SaveCheckpoint` in the same step, and the
-task's spool (sent messages that may have to be sent again). Tensors are stored beside it as blobs, which it names by
-their hashes. The *root* is the task whose checkpoints make a round final, and a checkpoint of it is *safe* once it has
-been replicated, or at once if no replica is kept.
+A task is one instance of a role in a job, such as the server or a trainer. Its logic is a state machine, which returns
+commands to the *host*, the runtime on its node. A record holds the machine's state, the commands that followed the
+`SaveCheckpoint` in the same step, and the task's *spool* (sent messages that may have to be sent again).
+
+The state refers to tensors by refs. They are stored beside the record as *blobs*, which it names by their hashes. Only
+a *transient handle*, a ref to a value that lives in one process, is stored without its value. The *root* is the task
+whose checkpoints make a round final, and a checkpoint of it is *safe* once it has been replicated to another node, or
+at once if no replica is kept.
 """
 
 from __future__ import annotations
@@ -60,7 +64,7 @@ class Program(Struct, frozen=True):
     broadcasts_to: dict[str, tuple[str, ...]] | None = None
     """For each role, the roles to which its tasks may broadcast. None allows every pair."""
     lockstep: bool = False
-    """Whether all tasks must resume from checkpoints with the same label. See `Method`."""
+    """Whether all tasks must resume from checkpoints with the same label (round or step number)."""
     serves: bool = False
     """Whether the job serves a model. Its tasks have no rounds or checkpoints, so a message that was sent under an
     older placement is still valid.
@@ -72,7 +76,7 @@ class Program(Struct, frozen=True):
     aggregating_roles: frozenset[str] = frozenset()
     """The roles that receive an update from each of many tasks."""
     checkpoints_calls: bool = False
-    """Whether every model that the root sends out is also part of one of its checkpoints."""
+    """Whether every model that the root sends in a call (the message that opens a round) is also in a checkpoint."""
     max_replica_bytes: int = 0
     """A higher limit on the replicas held for one other node. It is set on nodes that have the memory for models too
     large for the default limit.
@@ -99,9 +103,9 @@ class CheckpointRecord(Struct, frozen=True, omit_defaults=True):
 
     `machine`, `pending_commands` and `spool` are msgpack encodings of typed structs, whose refs are blobs or transient
     handles. `label` is the round or step number. It is -1 if a rollback took the task back to its start, which needs no
-    state. `job_now` and `wake_at` (the pending timer) are job times in seconds. `rounds` is what
-    `ClosedRounds.to_checkpoint` returned for a root task. `blobs` includes the pages, which are the blobs that hold
-    older rounds and older spooled messages (`spool_pages`).
+    state. `job_now` and `wake_at` (the pending timer) are job times in seconds. For a root task, `rounds`
+    encodes the completed rounds that the coordinator has not acknowledged. `blobs` includes the pages, which are the
+    blobs that hold older rounds and older spooled messages (`spool_pages`).
 
     The `name=` strings are the field names on the disk.
     """

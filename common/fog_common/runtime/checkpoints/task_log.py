@@ -1,4 +1,7 @@
-"""A task's log: numbered entries on its node's disk, kept apart from its checkpoints (ADR 50)."""
+"""Numbered entries that a job's task, such as a trainer, keeps on its node's disk apart from checkpoints (ADR 50).
+
+This is storage for binary data that must survive a crash, and not a log of text for people.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,8 @@ from typing import Protocol
 class TaskLog(Protocol):
     """Durable storage for the ops (tensor computations) of one task on one node.
 
-    The log is never replicated, and a rollback does not change it. It is deleted with the job's other files.
+    The log is never replicated, and does not change when the task rolls back to an older checkpoint. It is deleted with
+    the job's other files.
     """
 
     def entry_numbers(self) -> list[int]:

@@ -1,7 +1,12 @@
-"""Lets raw data rows travel between nodes only if the job and all nodes involved consent.
+"""Lets raw data rows (training examples) travel between nodes only if the job and all nodes involved consent.
 
-Both the sending and the receiving host check. The rules themselves are in `fog_common.wire.data.consent`. A slot is a
-numbered share of the training data, which one node holds.
+Both the sending and the receiving node check. The job says how far rows may go (`SharingScope`). Each node has *terms*
+(`RowTerms`): allow lists for sending and receiving, and the right to see other nodes' rows (`sees`). The rules
+themselves are in `fog_common.wire.data.consent`.
+
+A *slot* is one node's numbered part of the training data, and a row's *owner* is the slot that it came from. The
+placement table is the coordinator's list of the job's tasks (server, trainers and so on). It gives each one's node,
+slot and site (local network), and each node's terms.
 """
 
 from __future__ import annotations
@@ -67,7 +72,8 @@ class RowPermissions:
     def _is_allowed(self, owner: SharingNode, receiver: SharingNode) -> bool:
         """Whether nodes of the class `owner` may send rows to other nodes of the class `receiver`.
 
-        If both are the same named node, the answer is whether it may send rows to any other class.
+        If both are the same named node, the answer is whether it may send rows to any other class. An unnamed
+        receiver is called "*" here, since `row_refusal` would take two blank names for the same node.
         """
         if owner.node and owner == receiver:
             return any(self._is_allowed(owner, other) for other in self._slots_by_class if other != owner)
@@ -106,7 +112,7 @@ class RowConsentGate:
         return None
 
     def row_permissions(self, table: PlacementTable) -> RowPermissions:
-        """Return the permissions between slots under this table. The job's ops use them too."""
+        """Return the permissions between slots under this table. The job's training code uses them too."""
         if self._cached is None or self._cached[0] is not table:
             sharers = {peer.slot: self._sharer(table, peer.node) for peer in table.placement.tasks if peer.slot >= 0}
             self._cached = table, RowPermissions(self._sharing, sharers)

@@ -1,12 +1,13 @@
-"""Sessions that let several processes of one ingress peer call tasks at the same time. Does no I/O.
+"""Sessions that let several processes of one client send requests to a job's tasks at the same time. Does no I/O.
 
-An ingress peer is a client that has no task in the job, but that the placement table allows to send requests. All its
-sessions share its one entry in the table.
+Such a client, an *ingress peer*, runs no task of the job, but the placement table (the coordinator's list of who takes
+part in the job) allows it to send requests. All its sessions share its one entry in the table. Messages travel in
+frames (MQTT payloads), which the *endpoint*, the reliable transport, reassembles and acknowledges.
 
-A session prefixes each frame with its id and the number of its current call. The host knows it as the peer
-`USER~SESSION`, where the user is the one that the broker authenticated, and replies to that user's inbox of the kind
-`bulk~SESSION`. A session has one call at a time: a new call, or a further reply, discards what is left of the previous
-one. A client whose session was closed here sends its request again.
+A *call* is one request with its reply. A session prefixes each frame with its id and the number of its current call.
+This node knows it as the peer `USER~SESSION`, where the user is the one that the broker authenticated, and replies to
+that user's inbox topic `bulk~SESSION`. A session has one call at a time: a new call, or a further reply, discards what
+is left of the previous one. A client whose session was closed here sends its request again.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ def add_session_header(session: str, call: int, frame: bytes | bytearray) -> byt
 
     Args:
         session: The session's id, in 12 hex digits.
-        call: The number of the call, which rises. It is also the incarnation of the call's transfer endpoint.
+        call: The number of the call, which rises. It also tells the call's endpoint apart from earlier ones.
         frame: The frame to wrap.
     """
     return SESSION_HEADER.pack(MAGIC, bytes.fromhex(session), call) + frame
@@ -62,7 +63,8 @@ class IngressSessions:
     def on_frame(self, now: float, table: PlacementTable, route: Route, payload: bytes) -> str | None:
         """Pass a frame to the endpoint, under the session's name if it belongs to a session.
 
-        Return the reason if the frame was dropped, and None otherwise.
+        Return the reason if the frame was dropped, and None otherwise. Besides the endpoint's reasons, these are
+        "stranger" (a forged name), "overtaken" (a newer call has begun) and "full" (the limits are exceeded).
         """
         # Refuse a broker user whose name imitates a session.
         if SESSION_SEPARATOR in route.sender and table.is_ingress(route.sender):

@@ -1,8 +1,12 @@
-"""Tracks the messages that a host has sent until they are acknowledged.
+"""Tracks the messages that a host, the runtime of one job on one node, has sent until they are acknowledged.
 
-The transfer endpoint moves the bytes. This module remembers which command each message came from, so that the message
-can be superseded, cancelled, retried or timed. "The table" is the coordinator's placement of tasks on nodes, and a blob
-is an encoded tensor that travels with a message.
+The host's tasks (its server, trainers and so on) send by returning a `Send` command, or a `Broadcast` to all tasks of a
+role. The *endpoint*, the reliable transport, moves the bytes. This module remembers which command each message came
+from, so that the message can be superseded, cancelled, retried or timed. With the flag `latest`, a message supersedes
+the earlier ones of its type to the same receiver. With `newest=n`, only the n newest are kept.
+
+"The table" is the coordinator's placement of tasks on nodes. A message refers to tensors by refs, and a *blob* is a ref
+to an encoded tensor that travels with the message.
 """
 
 from __future__ import annotations
@@ -82,7 +86,7 @@ class HostOutbox:
     def __init__(self, endpoint: Endpoint, codec: MethodCodec) -> None:
         self.ack_timer = AckTimer()
         self.ideal_bytes = 0
-        """The bytes of all tensors sent, counted once for each `Send` or `Broadcast`."""
+        """The bytes of all tensors sent, counted once for each `Send` or `Broadcast` and without overhead."""
         self.ideal_broadcast_bytes = 0
         """The part of `ideal_bytes` that broadcasts carried."""
         self.send_errors: dict[str, str] = {}
@@ -121,7 +125,7 @@ class HostOutbox:
     def broadcast(self, now: float, task: str, broadcast: Broadcast, scope: str, members: dict[str, Address]) -> None:
         """Publish a task's message once for all `members`, which maps nodes to addresses.
 
-        `scope` is a site, or `all` if the message must reach other sites.
+        `scope` is a site (a local network), or `all` if the message must reach other sites.
         """
         key = self._register(task, broadcast, broadcast.latest, broadcast.role)
         self._unacked_members[key] = set(members)
@@ -164,6 +168,7 @@ class HostOutbox:
             self._sent[key] = (sender, command)
         blob_metas = tuple(BlobMeta(blob.digest, blob.size) for blob in blobs)
         self.ack_timer.record_sent(now, key, sum(meta.size for meta in blob_metas))
+        # `use` is the category in the traffic statistics, where "copies" means replicas of checkpoints.
         content = MessageContent(
             sender=sender, to=to, body=body, blobs=blob_metas, use="copies" if to == HOST_ADDRESSEE else "result"
         )
@@ -198,7 +203,7 @@ class HostOutbox:
         """Encode a message and count its bytes. If `deferred`, another task brings the blobs and counts them."""
         blobs = {ref.digest: ref for ref in refs_in(message) if isinstance(ref, Blob)}
         size = 0 if deferred else sum(blob.size for blob in blobs.values())
-        is_result = isinstance(message, CollectionMessage)
+        is_result = isinstance(message, CollectionMessage)  # it collects personalised models at the end of the job
         inline_bytes = 0
         if isinstance(message, InlineTensorMessage):
             inline_bytes = sum(len(field) for field in astuple(message) if type(field) is bytes)
@@ -207,6 +212,7 @@ class HostOutbox:
         if not isinstance(message, FrequentMessage):  # its delayed acknowledgement says nothing about the link
             self.ack_timer.record_sent(now, key, size)
         blob_metas = tuple(BlobMeta(blob.digest, blob.size) for blob in blobs.values())
+        # The traffic statistics count a full model for a task that has joined or fallen behind as "joiners".
         is_catch_up = isinstance(message, CatchUpMessage) and message.is_catch_up
         return MessageContent(
             sender,
@@ -294,7 +300,10 @@ class HostOutbox:
         return any(sender == task for sender, _ in self._sent.values())
 
     def count_spooled_in_flight(self, task: str, to: str) -> int:
-        """Count the task's unacknowledged messages to that receiver that come from its spool (see `Send.keep`)."""
+        """Count the task's unacknowledged messages to that receiver that come from its spool.
+
+        The spool is the task's durable queue for resending, which holds the messages that were sent with `keep`.
+        """
         return sum(
             sender == task and isinstance(sent, Send) and sent.to == to and sent.keep is not None
             for sender, sent in self._sent.values()

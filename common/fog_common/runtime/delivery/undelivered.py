@@ -1,8 +1,11 @@
-"""Buffers messages to silent tasks. Does no I/O.
+"""Buffers the messages to those tasks of a job, such as trainers, that have fallen silent. Does no I/O.
 
 A task is *silent* if the coordinator has declared its node dead but has not moved the task. The node may return with
 the task unchanged, and the task then gets the buffered messages. A new instance of the task needs none of them, because
 the `Joined` event tells the other tasks to repeat what it needs.
+
+A `Peer` is a task's entry in the coordinator's placement table. Its `incarnation` numbers the worker process that runs
+the task, and `since` is the version of the table in which the task was placed.
 """
 
 from __future__ import annotations
@@ -34,9 +37,10 @@ class UndeliveredMessages:
                 self.add(sender, send)
 
     def add(self, sender: str, send: Send) -> None:
-        """Buffer a message to a silent task, honouring its `latest` and `newest`.
+        """Buffer a message to a silent task.
 
-        A message with `keep` is not buffered, because the sender's spool (its durable resend queue) already holds it.
+        With `latest`, it replaces the sender's earlier `latest` messages of its type. With `newest=n`, only the n
+        newest of its type stay. One with `keep` is not buffered, because the sender's durable resend queue holds it.
         """
         waiting = self._waiting[send.to][1]
         if send.latest:
@@ -78,7 +82,7 @@ class UndeliveredMessages:
             waiting[:] = [(name, send) for name, send in waiting if name != sender]
 
     def sent_by(self, sender: str) -> list[Send]:
-        """Return the buffered messages from `sender`, whose blobs must not be garbage-collected."""
+        """Return the buffered messages from `sender`, whose tensors must not be garbage-collected."""
         return [send for _, waiting in self._waiting.values() for name, send in waiting if name == sender]
 
 

@@ -1,7 +1,14 @@
 """Performs a task's commands in order, and holds back its messages until the checkpoint before them is durable.
 
+A task, such as a job's server or a trainer, is a state machine that returns commands (see
+`fog_common.runtime.machine`). This module is part of the *host*, which runs a job's tasks on one node and leaves all
+I/O to its *shell*, the worker process or the simulator. A machine works on tensors by requesting ops (named
+computations), and holds them as refs: a `Blob` names encoded bytes, and a `Handle` a value in this process. A
+*transient* handle is never stored or sent.
+
 The *root* is the task whose checkpoints make a round final. A *label* is a checkpoint's round or step number. A task's
-*spool* holds the sent messages that may have to be sent again. `fog_common.runtime.machine` describes the commands.
+*spool* holds the messages that it has sent with `keep`, which may have to be sent again. Its *replica holder* is the
+node that keeps a copy of its checkpoints, according to the coordinator's placement table.
 """
 
 from __future__ import annotations
@@ -244,6 +251,7 @@ class CheckpointBarrier:
             )
         task.checkpoint_label = record.label
         if not task.pending_writes:
+            # Write a copy, because writes in progress are told apart by the identity of their records.
             self._begin_write(task, msgspec.structs.replace(record), is_rewrite=True)
 
     def persist(self, record: CheckpointRecord, replica: bool = False, is_rewrite: bool = False) -> None:
@@ -312,6 +320,7 @@ class CheckpointBarrier:
         """Handle the final refusal of a message by `node`."""
         self._host_state.outbox.ack_timer.forget(key)
         self._on_settled(now, key, node, accepted=False)
+        # NO_BASE means that the replica was sent as a delta against an older one that the holder cannot use.
         if reason == NO_BASE and self._host_state.replication.on_delta_refused(key):
             self._send_replicas(now)
         elif task := self._host_state.replication.on_refused(self._host_state.table, key, node):
@@ -361,5 +370,6 @@ class CheckpointBarrier:
         host_state.update_endpoint_header(now)
         for task in host_state.tasks.values():
             task.spool.drop_up_to(label)
+        # Nodes that have had no message for a while would not learn the label, so they get a notice.
         for address in host_state.quiet_nodes.take_due_nodes(host_state.table, host_state.outbox.messaged_nodes):
             host_state.outbox.send_to_host(now, address, SafeLabelNotice(host_state.table.root))

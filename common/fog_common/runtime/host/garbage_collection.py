@@ -1,7 +1,8 @@
-"""Frees the tensors that a host no longer needs, by marking those that it can still reach.
+"""Frees the tensors that a host (the runtime of one job on one node) no longer needs, by mark and sweep.
 
-Tensors are reached through refs. A `Handle` names a live value of one task, and a `Blob` names encoded bytes by their
-digest. Every place in the host that can hold a ref must be listed in `collect_garbage`.
+The job's tasks, such as its server and trainers, are state machines that reach tensors through refs. A `Handle` names a
+live value of one task, and a `Blob` names encoded bytes by their digest. Every place in the host that can hold a ref
+must be listed in `collect_garbage`.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ def page_out(host_state: HostState, record: CheckpointRecord) -> None:
     """Free the memory of a durable checkpoint's large blobs, which are read from the disk from now on."""
     for blob in record.blobs:
         if is_large(blob.size):
+            # Spare the values that running ops (tensor computations) write their outputs into.
             running_ops = [compute for task in host_state.tasks.values() for compute in task.running_ops.values()]
             busy = {(compute.task, handle.name) for compute in running_ops for handle in compute.into.values()}
             host_state.refs.page_out(blob, busy)
@@ -33,6 +35,7 @@ def collect_garbage(host_state: HostState) -> None:
         *host_state.recent_blobs.digests(),
     }
     for name, task in host_state.tasks.items():
+        # Pages are blobs with a task's older completed rounds, or older messages of its spool (resend queue).
         digests |= {page.digest for page in (*task.closed_rounds.pages, *task.spool.pages)}
         if task.deferred_checkpoint is not None:
             digests |= task.deferred_checkpoint.digests()
@@ -52,14 +55,18 @@ def collect_garbage(host_state: HostState) -> None:
                 handles.add((name, ref.name))
             else:
                 digests.add(ref.digest)
+    # Messages from local tasks to tasks that have not started yet.
     early_events = [event for events in host_state.early_events.values() for event in events]
     for ref in refs_in([event.message for event in early_events if isinstance(event, Delivered)]):
         if isinstance(ref, Blob):
             digests.add(ref.digest)
+    # Received messages that cannot be handled yet, and those whose checkpoint replica is being written.
     for message in [*host_state.parked, *host_state.replica_messages.values()]:
         digests |= {meta.digest for meta in message.content.blobs}
+    # Checkpoints that are being written, even if a rollback has undone them.
     for record in (*host_state.persisting, *host_state.undone_writes):
         digests |= record.digests()
+    # Blobs that the next replica from another node will probably refer to, so that it need not send them again.
     host_state.expected_replica_blobs = {
         task: expected_digests
         for task, expected_digests in host_state.expected_replica_blobs.items()

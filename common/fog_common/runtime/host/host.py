@@ -1,7 +1,13 @@
-"""The host, which runs the state machines of one job's tasks on one node.
+"""The host, which runs one job's tasks on one node.
 
-`fog_common.runtime.machine` describes what the host promises to a machine, and defines the terms root, label, safe,
-spool and view.
+A task is one instance of a role, such as the server or a trainer. It is a state machine that receives events and
+returns commands, and `fog_common.runtime.machine` describes what the host promises to it. A machine requests ops (named
+tensor computations), and holds tensors only as refs: blobs (encoded bytes) or handles (values in this process).
+
+The coordinator's placement table assigns tasks to nodes, and its version number is the *view*. The *root* is the task
+whose checkpoints make a round final. A checkpoint has a *label*, its round or step number, and is *safe* once it has
+been replicated to another node. Until the root has a safe checkpoint that covers an update, its sender keeps it in a
+*spool*. The *endpoint* is the reliable transport, which sends messages as frames (MQTT payloads).
 
 The host does no I/O. A *shell*, which is the live worker or the simulator, calls its `on_…` handlers with `now`, the
 shell's monotonic time in seconds. The shell then performs the effects from `take_effects()` in order, and reports their
@@ -227,7 +233,7 @@ class Host:
         if view == host_state.table.view:
             if desired.stored_rounds != host_state.acked_round:
                 self.on_history_seen(desired.stored_rounds)
-            # A restarted coordinator has a new encryption key, which the grant brings even within the same view.
+            # `grant` holds the job's encryption key, which a restarted coordinator renews even within the same view.
             if desired.grant is not None:
                 self.endpoint.on_table_changed(now)
             deployment_changed = self._serving.deploy(desired.deployment)
@@ -240,7 +246,7 @@ class Host:
         self._placement_handler.apply_placement(now, desired)
         self._serving.clean_up()
         self._serving.deploy(desired.deployment)
-        self._inbound.unpark(now)
+        self._inbound.unpark(now)  # handle the messages that were waiting for this table
         self.endpoint.on_table_changed(now)
         host_state.mark_report_changed(urgent=True)
         self._run_until_idle(now)
@@ -360,6 +366,7 @@ class Host:
         self._run_until_idle(now)
 
     def on_connected(self, now: float) -> None:
+        """Resume sending, and restart the timeouts of replicas and fetches, now that the broker is reachable."""
         self._host_state.event_log.record(now, "connected", "")
         self.endpoint.connected(now, self._host_state.table.likely_senders() if self._was_connected else ())
         self._was_connected = True
@@ -463,7 +470,7 @@ class Host:
         return self._host_state.root_safe_label
 
     def row_permissions(self) -> RowPermissions:
-        """Return between which slots raw data rows may move under the current table."""
+        """Return between which slots (the nodes' numbered parts of the training data) raw rows may move now."""
         return self._host_state.consent_gate.row_permissions(self._host_state.table)
 
     @property
@@ -479,7 +486,7 @@ class Host:
         return self._serving.served_versions
 
     def take_request_sample(self, max_requests: int) -> Any:
-        """See Machine.take_request_sample."""
+        """Return a sample of the requests served since the last call (see `Machine.take_request_sample`)."""
         return self._serving.take_request_sample(max_requests)
 
     @property
@@ -497,7 +504,7 @@ class Host:
         """Return a line for each violated invariant. Between two handlers the list must be empty."""
         return self._host_state.validate()
 
-    # -- the loop --------------------------------------------------------------------------
+    # -- event loop ------------------------------------------------------------------------
 
     def _run_until_idle(self, now: float) -> None:
         """Handle messages and events until none is left, then collect garbage if that is worthwhile."""

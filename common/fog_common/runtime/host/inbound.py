@@ -1,4 +1,7 @@
-"""Decides whether each incoming message is delivered, parked for later or refused.
+"""Decides whether each message that reaches a host is delivered, parked for later or refused.
+
+A *host* runs one job's tasks on one node, and a task is one instance of a role such as server or trainer. Messages
+arrive through the *endpoint*, the reliable transport, and carry their tensors as *blobs*, bytes named by their digest.
 
 The placement table says which node runs each task, and its version number is the *view*. An *incarnation* numbers the
 worker processes of a job on one node. The sender of a message is the node that the broker authenticated. Nothing in a
@@ -17,12 +20,14 @@ A message that needs a newer table, or whose receiver has not started yet, is *p
 - `malformed`: it cannot be decoded, or refers to blobs that did not come with it.
 - `no_consent`: it carries raw data rows that may not move here.
 
-Every header also carries the label of the root task's newest safe (replicated) checkpoint. That is trusted only from
-the root's node and from the nodes of this node's parent tasks (`PlacementTable.upstream_nodes`).
+Every header also carries the label (round or step number) of the newest safe, that is replicated, checkpoint of the
+*root*, the task whose checkpoints make a round final. That label is trusted only from the root's node and from the
+nodes of this node's parent tasks (`PlacementTable.upstream_nodes`).
 
 Messages between hosts carry checkpoints. A replica must come from the task's node, and this node must be its replica
-holder. A `Fetch` must come from the node that now has the task, and its answer from a node that was asked. A checkpoint
-is accepted only after it has been decoded and checked (see `_check_replica`).
+holder. A `Fetch`, the request for the checkpoint of a task that has moved, must come from the node that now has the
+task, and its answer from a node that was asked. A checkpoint is accepted only after it has been decoded and checked
+(see `_check_replica`).
 
 An *ingress peer* is a client without a task. It knows no view, so the view, incarnation and safe label in its messages
 are ignored. It may send, under its own name, to the roles that the table lists for it. Any other message from it is
@@ -77,6 +82,7 @@ class InboundRouter:
             return "store" if holds_replicas or self._host_state.fetches.awaits_node(node) else "use"
         if sender is None or sender.node != node:
             return "use"
+        # The model that the root sends out will also be part of its checkpoint, whose replica is stored here.
         if program.checkpoints_calls and sender.task == table.root and table.holds_replicas_of(sender.task):
             return "store"
         return "wait" if receiver is not None and receiver.role in program.aggregating_roles else "use"
@@ -90,6 +96,7 @@ class InboundRouter:
             else:
                 host_state.refuse(envelope, "not_placed")
             return
+        # `view_lag` is by how many views this node's table may be older than the sender's.
         if envelope.view - envelope.view_lag > table.view:
             self._park(envelope)
             return
@@ -178,6 +185,7 @@ class InboundRouter:
             if not host_state.fetches.is_answer(envelope, record.task):
                 pass  # an ordinary replica, which does not end a fetch
             elif host_state.program.lockstep and getattr(decode_host_message(envelope.content.body), "more", False):
+                # All tasks of a lockstep method resume from the same label, so fetch the sender's newer ones as well.
                 self._placement_handler.fetch_checkpoint(now, record.task, envelope.node, record.label)
             elif self._placement_handler.on_fetch_finished(now, record.task):
                 self.unpark(now)
@@ -248,6 +256,7 @@ class InboundRouter:
         return None
 
     def _receive_delta(self, now: float, envelope: ReceivedMessage, replica: Replica) -> None:
+        """Rebuild a replica that was sent as its difference from `base`, an older replica on this disk."""
         base = self._host_state.checkpoint_index.newest(replica.record.task, replica.base_label)
         try:
             record = None if base is None else apply_delta(replica, base)

@@ -1,9 +1,12 @@
 """Routes what a host's tasks send: messages, broadcasts and the job's result.
 
-Every handle (a value in this process) in a message is encoded as a blob here. "The table" is the coordinator's
-placement of tasks on nodes, and the *root* is the task whose checkpoints make a round final. A message with `keep` also
-goes into the sender's *spool*, from which it can be sent again until a safe (replicated) checkpoint of the root covers
-it.
+A *host* runs one job's tasks on one node. A task is one instance of a role such as server or trainer, and a `Peer` is
+its entry in "the table", the coordinator's placement of tasks on nodes. A message refers to tensors by refs. Every
+handle (a ref to a value in this process) is encoded as a blob (bytes that can travel) here.
+
+The *root* is the task whose checkpoints make a round final. A message with `keep`, a round or step number, also goes
+into the sender's *spool*. From there it can be sent again until the root has a safe (replicated) checkpoint with that
+number as its label.
 """
 
 from __future__ import annotations
@@ -100,6 +103,7 @@ class OutboundRouter:
             self._host_state.outbox.send(now, name, send, to)
 
     def _withhold_if_forbidden(self, now: float, name: str, send: Send, to: str) -> bool:
+        """Return whether the message has raw training rows that may not go to the node `to`, and record it if so."""
         host_state = self._host_state
         if reason := host_state.consent_gate.refusal_reason(host_state.table, send.message, host_state.me.node, to):
             host_state.count("withheld_rows_total")
@@ -280,6 +284,7 @@ class OutboundRouter:
 
 
 def _instance_id(peer: Peer) -> tuple[str, int, int]:
+    """Identify a task instance by its node, its worker process's number, and the table version that placed it."""
     return peer.node, peer.incarnation, peer.since
 
 

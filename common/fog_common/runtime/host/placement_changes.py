@@ -1,8 +1,13 @@
 """Applies the coordinator's placement tables to a host: starts, stops and restores tasks, and tells them of others.
 
-A table assigns tasks to nodes, and its version number is the *view*. An *instance* is a task on one worker process
-since one placement. A task is *silent* if the table lists it as not live but has not moved it. The *root* is the task
-whose checkpoints make a round final, and `fog_common.runtime.machine` defines label, safe and spool.
+A *host* runs one job's tasks on one node. A task is a state machine in a role such as server or trainer. A table
+assigns tasks to nodes, with one `Peer` for each task, and its version number is the *view*. An *instance* is a task on
+one worker process (numbered by `incarnation`) since one placement (the view `since`). A task is *silent* if the table
+lists it as not live but has not moved it.
+
+The *root* is the task whose checkpoints make a round final. A checkpoint has a *label*, its round or step number, and
+stores its tensors as blobs. It is *safe* once it has been replicated to another node. A task's *spool* holds the sent
+messages that no safe checkpoint of the root covers yet.
 
 `PlacementHandler.apply_placement` takes these steps, whose order matters:
 
@@ -12,8 +17,8 @@ whose checkpoints make a round final, and `fog_common.runtime.machine` defines l
 3. Drop the tasks that no longer belong here, and the messages with data rows whose owners have withdrawn their consent.
    This precedes step 4, or those messages would be offered under the new view.
 4. Stamp outgoing messages with the new view.
-5. Give the running tasks `TreeChanged` if the tree is new, then every `Left`, then every `Joined`. This precedes step
-   7, so that a message from a new instance never arrives before its `Joined`.
+5. Give the running tasks `TreeChanged` if the aggregation tree is new, then every `Left`, then every `Joined`. This
+   precedes step 7, so that a message from a new instance never arrives before its `Joined`.
 6. Start the tasks that are new here, from a local checkpoint, from another node's, or from scratch.
 7. Resend spooled messages to new instances, refused messages, and the messages that silent tasks missed.
 8. Replicate the newest checkpoints again if their replicas are neither confirmed nor arriving, or if the replica holder
@@ -201,7 +206,7 @@ class PlacementHandler:
         if task is None or task.stopping or task.finished or task.collector is not None:
             return
         self._barrier.flush(now)
-        # With deferred checkpoints the disk may be many rounds behind, so a pending write counts too.
+        # With a minimum interval between writes, the disk may be many rounds behind, so a pending write counts too.
         pending_writes = task.pending_writes if host_state.program.checkpoint_interval_s else []
         record = pending_writes[-1] if pending_writes else host_state.checkpoint_index.newest(root)
         record = record if record is not None and record.label >= 0 else None
@@ -311,7 +316,7 @@ class PlacementHandler:
         `previous` is the instance that has rolled back. It is None at the first start, and after a crash or a move.
         """
         host_state, name = self._host_state, peer.task
-        epoch = host_state.next_epoch()
+        epoch = host_state.next_epoch()  # numbers this instance, so that events for earlier ones are ignored
         host_state.checkpoint_index.drop_above(name, -1 if record is None else record.label)
         spool = Spool(host_state.refs.blobs)
         has_state = record is not None and record.label >= 0
@@ -347,6 +352,7 @@ class PlacementHandler:
             self._post_tree_changed(name)
             host_state.post_early_events(name)
             return
+        # Send the spooled messages again. The older ones are stored in pages, which are blobs beside the record.
         pages = [
             content for page in record.spool_pages if (content := host_state.refs.blobs.get(page.digest)) is not None
         ]

@@ -1,7 +1,12 @@
 """The state that the parts of a host share: its tasks, its placement table, queued events and pending effects.
 
-`fog_common.runtime.machine` defines the terms root, label, safe, spool and view. An *effect* is I/O that the host asks
-its shell (the worker or the simulator) to perform.
+A *host* runs one job's tasks on one node. A task, such as the server or a trainer, is a state machine that requests ops
+(named tensor computations) and holds tensors as refs, such as blobs (encoded bytes). An *effect* is I/O that the host
+asks the worker process or the simulator to perform. The *endpoint* is the reliable transport between nodes.
+
+The placement table assigns tasks to nodes, and its version number is the *view*. The *root* is the task whose
+checkpoints make a round final. A checkpoint has a *label*, its round or step number, and is *safe* once it has been
+replicated to another node. A task's *spool* holds the sent messages that no safe checkpoint of the root covers yet.
 """
 
 from __future__ import annotations
@@ -63,7 +68,7 @@ NOTICE_INTERVAL_CHECKPOINTS: Final = 8
 
 
 class QuietNodeTracker:
-    """Finds the downstream nodes that have had no message for a while.
+    """Finds the downstream nodes (those whose tasks have their parent here) that have had no message for a while.
 
     The root's safe label travels in the headers of ordinary messages, so these nodes need a separate notice.
     """
@@ -203,12 +208,15 @@ class HostState:
         self.me = me
         self.job = job
         self.incarnation = incarnation
+        """The number of this worker process among the job's successive workers on this node."""
         self.refs = refs
         self.endpoint = endpoint
         self.checkpoint_index = checkpoint_index
         self.build_machine = build_machine
         self.program = program
+        """The learning method's state machines, message types and options."""
         self.consent_gate = consent_gate
+        """Decides whether messages may carry raw training data."""
         self.codec = MethodCodec(program)
         self.outbox = HostOutbox(endpoint, self.codec)
         self.sessions = IngressSessions(endpoint, self.outbox)
@@ -259,8 +267,11 @@ class HostState:
         self.event_log = EventLog()
         self._effects: list[Effect] = []
         self._report_urgency: bool | None = None
+        """Whether the change of the worker's status report is urgent, or None if it has not changed."""
         self._last_epoch = 0
+        """Epochs number the task instances that this host starts, so that events for an earlier one are ignored."""
         self._last_serial = 0
+        """Serials number the ops that this host requests."""
 
     # -- events ----------------------------------------------------------------------------
 
@@ -314,7 +325,10 @@ class HostState:
 
     @property
     def lockstep_safe_label(self) -> int | None:
-        """The value for `CheckpointRecord.root_safe_label`, which only lockstep methods store."""
+        """The value for `CheckpointRecord.root_safe_label`, which only lockstep methods store.
+
+        In such a method, all tasks must resume from checkpoints with the same label.
+        """
         return self.root_safe_label if self.program.lockstep else None
 
     def undo_writes(self, task: RunningTask, above: int) -> None:
@@ -401,7 +415,7 @@ class HostState:
     # -- for debugging ---------------------------------------------------------------------
 
     def validate(self) -> list[str]:
-        """Return a line for each violated invariant."""
+        """Return a line for each violated invariant. In these lines, a "Save" is a checkpoint."""
         violations = []
         for name, task in self.tasks.items():
             pending_count = task.writes_begun - task.writes_done
