@@ -1,4 +1,7 @@
-"""The examples, dashboards, alert rules and docs that come with the package."""
+"""Finds the examples, dashboards, alert rules and docs that come with the package.
+
+`write_examples` copies all but the docs into a folder, for users who have installed foglearn without its repository.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,11 @@
-"""The operator's request-reply client for the coordinator.
+"""The request-reply client through which an operator (a user of the CLI fogctl or of the API) talks to the coordinator.
 
-Requests travel through the fleet's MQTT broker, and replies arrive on the user's inbox topic. Each request has an id
-and is resent until it is answered. Resending is safe: `job.submit` is deduplicated by its token, and all other requests
-are idempotent.
+Requests travel through the fleet's MQTT broker, which the code reaches through a `Bus`. Replies arrive in the user's
+inbox, the topics addressed to that user. Each client has a random session id, so that one user can run several at once.
+The last level of an inbox topic, its `kind`, names the type of traffic and the session, as in `reply~SESSION`.
+
+Each request has an id and is resent until it is answered. Resending is safe: `job.submit` is deduplicated by its
+idempotency token, and all other requests are idempotent.
 
 An echo is a message that the client publishes to its own inbox. If it comes back, the broker works.
 """
@@ -73,7 +76,7 @@ class SilenceDetector(Struct):
 
 
 class Signer:
-    """Signs the requests of one session with the operator's key, and decrypts and verifies the replies (ADR 38)."""
+    """Signs the requests of one session with the operator's key, and decrypts and verifies the replies."""
 
     def __init__(self, keys: IdentityKeys, session: str, insecure: bool) -> None:
         """Create a signer. With `insecure`, it also accepts unsigned replies."""
@@ -81,6 +84,7 @@ class Signer:
         self.coordinator: CertificateHolder | None = None
         """The coordinator's identity, which is learnt from its first signed reply."""
         self.timestamp = CoordinatorTimestamp()
+        """The timestamp from the coordinator's latest reply. A request repeats it to prove that it is no replay."""
 
     def sign_request(self, request: Request) -> Request:
         return sign_request(self.keys, self._session, request, self.timestamp)
@@ -89,7 +93,7 @@ class Signer:
         """Verify and decrypt a reply.
 
         Returns:
-            The reply, or None if the request has to be signed and sent again.
+            The reply, or None if the request's timestamp was too old, so that it has to be signed and sent again.
 
         Raises:
             Refused: The reply cannot be shown to come from the coordinator.
@@ -165,7 +169,10 @@ class Client:
         self.denied_subscriptions: tuple[str, ...] = ()
         """The subscriptions that the broker has refused."""
         self.on_bulk: Callable[[topics.Route, bytes], None] = lambda route, payload: None
-        """Receives the transfer frames for this session, while a request waits or `process_next_event` runs."""
+        """Receives the messages that nodes send directly to this session, such as answers to inference requests.
+
+        It is called while a request waits or `process_next_event` runs.
+        """
         self.on_file: Callable[[bytes], None] = lambda payload: None
         """Receives the coordinator's file transfer payloads, at the same times as `on_bulk`."""
         self.on_silence: Callable[[str], None] | None = None
@@ -309,7 +316,7 @@ class Client:
         self._silence_detector, self._silent_party = None, None
 
     def _encode_request(self, request: Request) -> list[bytes]:
-        """Encode a request. Each attempt is encoded separately, because its parts need fresh ids."""
+        """Encode a request as one or more MQTT payloads. Each attempt is encoded anew, to give them fresh ids."""
         try:
             return self._codec.encode(request)
         except TooLarge as error:
@@ -380,6 +387,7 @@ class Client:
 
     @property
     def bulk_kind(self) -> str:
+        """The last topic level of the messages that go to `on_bulk`."""
         return f"bulk~{self.session}"
 
     def _next_event(self, deadline: float) -> BusEvent | None:
@@ -396,6 +404,7 @@ class Client:
                 return event
 
     def _handle_event(self, event: BusEvent | None) -> Reply | None:
+        """Track the connection and pass payloads to the callbacks. Return the reply that the event holds, if any."""
         match event:
             case Connected(max_payload, refused):
                 self._codec.on_connected(max_payload)

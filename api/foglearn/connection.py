@@ -1,4 +1,9 @@
-"""The Python interface to a live fleet. Start with `connect`."""
+"""The Python interface to a live fleet, that is, a coordinator and its nodes. Start with `connect`.
+
+It offers what the CLI fogctl does: submitting jobs, serving models from the coordinator's model registry, and sending
+them samples. A job may bring its own training code, a Learner, whose folder (the project) is then shipped to the nodes.
+Each node belongs to a site (a local network) and has a tier, which is thing, edge, fog or cloud.
+"""
 
 from __future__ import annotations
 
@@ -40,14 +45,14 @@ _Seconds: Any = Annotated[float, Meta(gt=0, le=86_400)]
 
 
 class Fleet:
-    """An open connection to a fleet, from `connect` or `local_fleet`. Use it in a `with` block or call `close`, and
-    from one thread at a time.
+    """An open connection to a fleet, from `connect` or `local_fleet`.
 
-    Every method raises Unreachable if broker or coordinator does not answer in time, and Refused if your role does not
+    Use it in a `with` block or call `close`, and use it from one thread at a time. Every method raises Unreachable if
+    the broker or the coordinator does not answer in time, and Refused if your role (read, submit or admin) does not
     allow the request.
 
     Attributes:
-        models: The registry.
+        models: The coordinator's model registry.
         address: HOST:PORT of the broker.
     """
 
@@ -105,8 +110,9 @@ class Fleet:
         return Job(self._client, submitted.job, METHODS[spec["method"]["name"]].serves, project)
 
     def plan(self, job: JobSource, *, name: str | None = None, changes: Mapping[str, Any] | None = None) -> DryRun:
-        """Show where a job would run now and what a step would cost, without submitting it. The arguments are those of
-        `submit`.
+        """Show where a job would run now and what a training step would cost, without submitting it.
+
+        The arguments are those of `submit`.
 
         Raises:
             ConfigError: The job is wrong.
@@ -123,8 +129,9 @@ class Fleet:
         parallel: int = 1,
         fresh: bool = False,
     ) -> list[SweepRun]:
-        """Run `foglearn.sweep` as jobs of this fleet, `parallel` at a time, and wait for them. A second call reuses the
-        jobs of the first.
+        """Run a job on this fleet for each combination of the grid's values, `parallel` at a time, and wait for all.
+
+        The arguments are those of `foglearn.sweep`. A second call reuses the jobs of the first, unless `fresh` is set.
 
         Raises:
             ConfigError: An argument or one of the jobs is wrong.
@@ -180,7 +187,7 @@ class Fleet:
             nodes: Ask only these nodes.
             min_rows: A node with fewer rows gives no statistics. At least 10.
             format: Keys of `data.format` in a job file, such as `{"decimal": ","}`.
-            timeout: Seconds that a node gets to read its files, in each of the two rounds.
+            timeout: Seconds that a node gets for each of the two passes over its files.
 
         Returns:
             The fields of `fogctl data stats --json`. A node that gives no statistics is among the `findings`.
@@ -209,14 +216,14 @@ class Fleet:
         """Serve a model from the registry, and wait until the nodes answer. `Job.stop` ends the serving job.
 
         Args:
-            model: NAME:N, NAME:TAG, or NAME for its newest version.
+            model: NAME:N for version number N, NAME:TAG for a tagged version, or NAME for the newest.
             tier: The tiers whose nodes serve; by default thing and edge.
             site: Only nodes of these sites.
             nodes: The nodes by name, in place of `tier`.
             labels: Only nodes with all of these labels.
-            precision: float32, float16 or int8. A node exports the version first if it has to.
+            precision: float32, float16 or int8. If necessary, a node first converts the version to ONNX.
             name: The job's name; by default serve-NAME.
-            changes: Further keys of the serving job, such as `{"method.cut": "auto"}`.
+            changes: Further keys of the serving job, such as `{"method.cut": "auto"}` to split the model between nodes.
             timeout: Seconds after which to stop waiting; by default there is no limit.
 
         Returns:
@@ -242,10 +249,12 @@ class Fleet:
     def start_loop(
         self, loop: JobSource, *, key: str | os.PathLike[str] | None = None, unsigned: bool = False
     ) -> LoopStatus:
-        """Let the coordinator retrain a served model as labels arrive, or replace the file of its loop.
+        """Start a loop, in which the coordinator retrains a served model as labels arrive.
+
+        If the model has a loop already, its settings are replaced.
 
         Args:
-            loop: A loop file, or the same keys as a dict.
+            loop: A YAML file with the loop's settings, or the same keys as a dict.
             key: As in `submit`.
             unsigned: As in `submit`.
 
@@ -261,7 +270,7 @@ class Fleet:
         return submit_loop(self._client, read_loop(document_of(loop)), Path(key) if key else None, unsigned)
 
     def loops(self) -> dict[str, LoopStatus]:
-        """Return the loops with their last cycles, by the name of the model."""
+        """Return the loops by model name, each with its last cycles. A cycle is one retraining with its rollout."""
         return {loop.model: loop for loop in self._client.ask(ReadLoops()).loops}
 
     def stop_loop(self, model: str) -> LoopStatus:
@@ -279,7 +288,7 @@ class Fleet:
         Args:
             model: NAME for the version that is served, or NAME:N or NAME:TAG.
             rows: Raw, unscaled samples along the first axis: an array, a tensor or nested lists. A model of a table
-                also takes a DataFrame or a dict of its columns by name, with words, booleans, times, and None for a
+                also takes a DataFrame or a dict of its columns by name, with strings, booleans, times, and None for a
                 missing value. A model with several inputs takes a dict of them by name. One that was trained on image
                 files, or declares an image or a sound, takes a list of the files' paths or contents, and a text model a
                 list of texts.
@@ -362,8 +371,9 @@ def local_fleet(
     allow_models: Iterable[str] = (),
     broker: Literal["auto", "mosquitto", "embedded"] = "auto",
 ) -> Fleet:
-    """Start a fleet on this machine for trying things, and connect to it. Its processes end when it is closed, or with
-    your program.
+    """Start a fleet on this machine for trying things, and connect to it.
+
+    Its processes end when it is closed, or with your program.
 
     Args:
         nodes: The number of agents with data, 1 to 64, in addition to a broker, a coordinator and one cloud agent.

@@ -1,8 +1,9 @@
-"""Collects statistics of a data set from the nodes that have it.
+"""Collects statistics of a data set from the nodes that have it, for `Fleet.data_stats` and `fogctl data stats`.
 
-In the first round, each node returns a summary of its columns. The client derives common histogram bins from these
-summaries, and in the second round each node counts its values into those bins. The coordinator relays the requests and
-answers.
+In the first round, each node returns a summary of its columns. The client derives common histogram bins ("limits") from
+these summaries, and in the second round each node counts its values into those bins. The coordinator relays the
+requests and answers. If the user and the node have certificates, the answers and the bins are sealed, that is,
+encrypted end to end.
 """
 
 from __future__ import annotations
@@ -127,6 +128,7 @@ class _StatsCollector:
             time.sleep(POLL_S if pending else 0.0)
 
     def _request_for(self, node: str, limits: bytes | None) -> StatsRequest:
+        """Return the request for one node, with a new random id in `ticket`."""
         request, signer = replace(self._base_request, ticket=secrets.token_hex(12), limits=limits), self._client.signer
         if limits is None or signer is None or node not in self._sealing_nodes:
             return request
@@ -136,6 +138,10 @@ class _StatsCollector:
         )
 
     def _record_answer(self, node: str, request: StatsRequest, relayed: RelayedStats) -> None:
+        """Store the node's summary, which its answer has in `figures`, or else the reason why there is none.
+
+        `relayed.absent` is the coordinator's explanation of why the node will not answer.
+        """
         answer, prefix = relayed.answer, "no histograms: " if node in self.summaries else ""
         if answer is None:
             self.failures.append(

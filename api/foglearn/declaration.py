@@ -1,6 +1,7 @@
-"""The input format and class names that a user declares when pushing an ONNX file.
+"""The input format and class names that a user declares when pushing (uploading) an ONNX file to the model registry.
 
-They are written into the file's metadata, so that they stay with the model.
+`image` and `sound` say how an image or audio file becomes the model's input tensor, so that the served model can take
+such files. The declaration is written into the ONNX file's metadata, so that it stays with the model.
 """
 
 from __future__ import annotations
@@ -64,7 +65,10 @@ class Declaration(NamedTuple):
         return bytes(proto.SerializeToString(deterministic=True))
 
     def note_if_ignored(self, client: Client, pushed: ModelPushed) -> ModelPushed:
-        """Add a note to the reply if the coordinator is too old to understand the image or sound declaration."""
+        """Add a note to the reply if the coordinator is too old to understand the image or sound declaration.
+
+        This shows in the new version's exports (its ONNX files in the registry), none of which then has a declaration.
+        """
         if self.image is None and self.sound is None:
             return pushed
         if any(

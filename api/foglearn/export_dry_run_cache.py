@@ -1,6 +1,7 @@
-"""Remembers which Learners have passed the dry run of their export.
+"""Remembers which Learners (users' own training code) have passed the dry run of their export to ONNX.
 
-Repeated simulations of the same code can then skip that dry run.
+Before a simulated job trains, its model is exported once as a test, so that mistakes show early. Repeated simulations
+of the same code can skip that dry run.
 """
 
 from __future__ import annotations
@@ -25,13 +26,15 @@ class ExportDryRunCache:
     """The cache entry of one job's Learner.
 
     It is an empty marker file, named by a hash of the foglearn version, the interpreter, the job's `learner` section
-    and the project's files.
+    and the files of its project, the folder with the Learner's code.
     """
 
     def __init__(self, job: JobFile) -> None:
         self._marker: Path | None = None
         if job.learner is not UNSET and job.learner.project and is_enabled():
-            with contextlib.suppress(ConfigError):  # a folder that is too large to ship can still be simulated
+            with contextlib.suppress(
+                ConfigError
+            ):  # a folder that is too large to send to real nodes can still be simulated
                 cache_key = [
                     VERSION,
                     os.environ.get("FOGLEARN_PYTHON"),

@@ -1,6 +1,8 @@
-"""Submits export jobs, in which a node converts a model version to ONNX.
+"""Submits export jobs, in which a node converts a version of a model in the registry to ONNX, so that it can be served.
 
-A node has to do this when the export needs training data or torch.
+The coordinator makes simple float32 exports itself. A node has to do it when the export needs training data, torch or
+the user's own training code (a Learner). A version's `ref` is its name NAME:N, and its `card` describes the model. In a
+job's status, `line` is a one-line summary and `why` is the reason why the job ended.
 """
 
 from __future__ import annotations
@@ -68,6 +70,7 @@ def export_job(
     says that the caller will name a data set. Raises ConfigError if data is needed and none is known.
     """
     file = export_job_spec(version, precision, has_named_data)
+    # If each node scaled its inputs differently, `scales` is keyed by the nodes that trained the version.
     nodes = list(version.card.scales if version.card else ()) or _training_nodes(client, version)
     if choose_node and (
         online := sorted(
@@ -79,7 +82,10 @@ def export_job(
 
 
 def _training_nodes(client: Client, version: ModelVersion) -> list[str]:
-    """Return the nodes that trained a version. There are none if it was pushed, or if its job has been removed."""
+    """Return the nodes that trained a version, that is, those that held a slot (a numbered part of the training data).
+
+    There are none if a user uploaded the version, or if its job has been removed.
+    """
     try:
         status = brief_status(client, version.job) if version.job else None
     except ConfigError:

@@ -1,4 +1,9 @@
-"""Uploads files to the coordinator's store and downloads them. Both resume where an earlier attempt stopped."""
+"""Uploads files, such as models and code, to the coordinator's store and downloads them, over MQTT.
+
+A file is named by its digest (its BLAKE3 hash). The receiver asks for it in chunks, so a transfer resumes where an
+earlier attempt stopped. A frame is one MQTT payload of such a transfer. If the client has a signer (the user's key and
+certificate), the chunks are sealed, that is, encrypted for their receiver, who opens them.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +61,7 @@ def check_upload(file: Path, is_served: bool = False) -> None:
 def upload(client: Client, source: bytes | Path) -> StoredFile:
     """Upload a file, which the coordinator keeps for an hour unless a request refers to it.
 
-    The user needs the role `submit`.
+    The user needs the permission level `submit`.
 
     Raises:
         ConfigError: The file cannot be read or is too large.

@@ -1,6 +1,8 @@
-"""Turns a job's rounds into flat records, and reports progress as they arrive.
+"""Turns a job's rounds into flat records, and reports progress as they arrive, for users of the Python API.
 
-A round's metrics are in its field `numbers`, and a job's primary metrics are listed in `headline`.
+A round's metrics are in its field `numbers`, and a job's primary metrics are listed in `headline`. A round's `counted`
+says how complete its bytes and joules are, and is "pending" until all nodes have reported them. A status's `line` is a
+one-line summary.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ COST_FIELDS: Final = ("wall_s", "bytes", "joules", "round_bytes", "round_joules"
 def round_records(status: JobStatus, costs: bool = True) -> list[Record]:
     """Return one flat dict per round, with the keys of `fogctl job history --json`.
 
-    All dicts have the same keys, and a value that a round lacks is None.
+    All dicts have the same keys, and a value that a round lacks is None. `costs` adds the time, bytes and energy.
     """
     empty_metrics = dict.fromkeys(name for entry in status.history for name in entry.numbers)
     return [_round_record(entry, empty_metrics, costs) for entry in status.history]

@@ -1,6 +1,9 @@
-"""Sends inference requests through the broker to the nodes that serve a model.
+"""Sends a user's inference requests through the MQTT broker to the nodes that serve a model.
 
-The coordinator only supplies the route, which lists those nodes. Requests and answers do not pass through it.
+The coordinator only supplies the route, which lists those nodes (the targets) and the model's signature (its inputs and
+outputs). Requests and answers do not pass through it. They travel in frames, single MQTT payloads that an `Endpoint`
+acknowledges, resends and reassembles. If the serving job is sealed, that is, encrypted end to end, the route also has
+the key for the frames, encrypted for this user.
 """
 
 from __future__ import annotations
@@ -66,7 +69,9 @@ FATAL_REFUSALS: Final[dict[str, type[FogError]]] = {
 }
 """The refusals that a retry would not cure, and the error that each raises."""
 LIMITS: Final = TransferLimits(peer_bytes=2 * MAX_TENSOR_BYTES, unknown_sender_bytes=0, stall_s=0.5, stall_max_s=2.0)
+"""The buffer sizes and retry timeouts of an attempt's endpoint."""
 KEY_MISMATCH: Final = InferRefusal("not_ready", "its key for the job differs from the one that this fogctl was given")
+"""Stands in for the reply of a node whose frames are encrypted with a key that this client lacks."""
 
 _REPLY_DECODER: Final[msgspec.msgpack.Decoder[InferReply]] = msgspec.msgpack.Decoder(InferReply)
 _attempt_numbers = count(1)
@@ -85,7 +90,7 @@ class InferenceClient:
 
         Args:
             client: The connection to the fleet.
-            model: NAME, NAME:N or NAME:TAG. A bare name with `version` 0 means whichever version is being served.
+            model: NAME, NAME:NUMBER or NAME:TAG. A bare name with `version` 0 means whichever version is being served.
             version: The version's number, or 0 to go by `model`.
             node: The only node to ask. If it is empty, any node may answer.
 
@@ -100,7 +105,7 @@ class InferenceClient:
         self._attempts: dict[str, _Attempt] = {}
         self._failed_at: dict[str, float] = {}
         self._keys: dict[str, FrameKey] = {}
-        """The most recently unwrapped frame key, keyed by `InferenceTarget.key`."""
+        """The frame key that was last decrypted, under its name. A target's `key` is such a name, not the key."""
         deadline = client.now() + client.timeout_s
         while not (route := client.ask(self._route_request)).targets:
             if client.now() >= deadline:
@@ -112,7 +117,7 @@ class InferenceClient:
             client.process_next_event(client.now() + RETRY_DELAY_S)
         self.route: InferenceRoute = route
         self._version = route.version if ":" in self._route_request.model else 0
-        if self._version:  # a tag may move
+        if self._version:  # ask by number from now on, because a tag may move to another version
             self._route_request = OpenInference(f"{route.model}:{route.version}", node)
 
     @property
@@ -187,6 +192,7 @@ class InferenceClient:
                 else:
                     reason = f"{target.node} is silent"
                 if target.key and attempt.reply in (None, KEY_MISMATCH):
+                    # The job's key may have been replaced. That is not the node's fault, so start a new pass.
                     self._refresh_route(deadline)
                     if target.key not in self.route.keys:
                         del self._failed_at[target.node]
@@ -258,13 +264,17 @@ class InferenceClient:
             if route.targets:
                 self.route = route
 
-    def _on_frame(self, route: topics.Route, payload: bytes) -> None:
-        if (attempt := self._attempts.get(route.sender)) is not None:
-            attempt.on_frame(self._clock(), route, payload)
+    def _on_frame(self, parsed_topic: topics.Route, payload: bytes) -> None:
+        if (attempt := self._attempts.get(parsed_topic.sender)) is not None:
+            attempt.on_frame(self._clock(), parsed_topic, payload)
 
 
 class _Attempt:
-    """One request to one node. See fog_common.runtime.delivery.ingress_sessions for the node's side."""
+    """One request to one node, with an endpoint of its own.
+
+    Each frame starts with the client's session id and the attempt's number, so that the node can tell the user's
+    clients apart and drop older attempts. See fog_common.runtime.delivery.ingress_sessions for the node's side.
+    """
 
     def __init__(
         self,
@@ -317,14 +327,15 @@ class _Attempt:
         self._endpoint.on_timer(now)
         self._drain_endpoint()
 
-    def on_frame(self, now: float, route: topics.Route, payload: bytes) -> None:
-        if not (reason := self._endpoint.on_frame(now, route, payload)):
+    def on_frame(self, now: float, parsed_topic: topics.Route, payload: bytes) -> None:
+        if not (reason := self._endpoint.on_frame(now, parsed_topic, payload)):
             self.last_activity_at = self._last_frame_at = now
         elif reason == UNKNOWN_KEY:
             self.reply = self.reply or KEY_MISMATCH
         self._drain_endpoint()
 
     def _drain_endpoint(self) -> None:
+        """Publish the frames that the endpoint wants sent, and keep the first reply or refusal that it reports."""
         while outputs := self._endpoint.take_arrivals() or self._endpoint.take():
             for output in outputs:
                 match output:

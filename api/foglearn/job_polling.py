@@ -1,6 +1,7 @@
-"""Follows a job by polling the coordinator for its status.
+"""Follows a training or serving job by polling the coordinator for its status, for the CLI and the Python API.
 
-In a status, `line` is a one-line summary and `why` is the reason why the job ended.
+In a status, `line` is a one-line summary and `why` is the reason why the job ended. A round in its `history` is
+complete once `counted` is no longer "pending", that is, once all nodes have reported its bytes and energy.
 """
 
 from __future__ import annotations
@@ -90,6 +91,7 @@ def wait_until_serving(
         )
         if "answering" in states:
             straggler_deadline = min(straggler_deadline, deadline, clock() + STRAGGLER_TIMEOUT_S)
+            # If the model is split between nodes, they first measure at which layer to cut it.
             is_choosing_cut = any(server.cut is not None and not server.cut.settled for server in status.serving.nodes)
             if not ("starting" in states or is_choosing_cut) or clock() >= straggler_deadline:
                 return status
@@ -178,7 +180,8 @@ def training_status(client: RequestClient, job: str) -> JobStatus:
 def require_finished(status: JobStatus) -> JobStatus:
     """Return the status if the job has finished.
 
-    Raises ConfigError if the nodes' preflight refused the job, and JobFailed if it ended in any other way.
+    Raises ConfigError if the nodes refused the job when they checked its data, code and resources before the start,
+    and JobFailed if it ended in any other way.
     """
     if status.state == FINISHED:
         return status

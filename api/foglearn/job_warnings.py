@@ -1,4 +1,4 @@
-"""Picks the warnings of a job that a command has not shown yet."""
+"""Picks the warnings in a job's status that the user has not seen yet, for code that polls the status repeatedly."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ class WarningDeduplicator:
         self._seen: set[str] = set()
 
     def new_in_status(self, status: JobStatus) -> list[str]:
-        """Return the status's new warnings. They are held back during the preflight, while nodes still answer."""
+        """Return the status's new warnings.
+
+        They are held back while the job is preparing, because more nodes may still add theirs as they check the job.
+        """
         return [] if status.state == PREPARING else self.new_in_lines(status.warnings)
 
     def new_in_lines(self, lines: Iterable[str]) -> list[str]:

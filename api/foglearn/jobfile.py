@@ -1,4 +1,8 @@
-"""Reads a job from a file or a dict, and validates it as far as that is possible without the nodes."""
+"""Reads a job from a YAML file or a dict, and validates it as far as that is possible without the nodes.
+
+This runs on the user's machine before a job is submitted or simulated. A `Document` is the parsed YAML with the origin
+of each value, for error messages. A `spec` is the validated job as a plain dict.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +59,7 @@ def checked_spec(
         job: A job file, or the same keys as a dict.
         name: Overrides the job's name.
         changes: Values that replace the job's, by dotted key.
-        is_single_site: Whether the job will run on nodes of one tier at one site, which affects the warnings.
+        is_single_site: Whether all nodes will be of one kind and on one local network, which affects the warnings.
         grid: The values of one point of a sweep, which are applied after `changes`.
 
     Raises:
@@ -113,9 +117,9 @@ def to_yaml_types(value: Any, path: config.KeyPath) -> Any:
 
 
 def refuse_registry_models(spec: dict[str, Any], simulated: bool = False) -> None:
-    """Raise ConfigError if the job needs a model from the registry, which is empty in a newly started fleet.
+    """Raise ConfigError if the job needs a model from the coordinator's registry, which is empty in a new fleet.
 
-    With `simulated`, `retrain.model` is allowed, because a local file stands in for that version.
+    With `simulated`, `retrain.model` (the version to continue training) is allowed, because a local file stands in.
     """
     if "retrain" in spec and not simulated:
         raise ConfigError(
@@ -132,7 +136,7 @@ def refuse_registry_models(spec: dict[str, Any], simulated: bool = False) -> Non
 def without_labels(spec: dict[str, Any]) -> dict[str, Any]:
     """Remove the job's label selector, because the nodes of a newly started fleet have no labels.
 
-    The job then selects its nodes by tier.
+    The job then selects its nodes by tier (thing, edge, fog or cloud).
     """
     select = dict(spec.get("nodes", {}).get("select", {}))
     if not select.pop("labels", None):

@@ -1,4 +1,4 @@
-"""The handle through which a Python program follows and controls a job on a fleet."""
+"""`Job`, through which a Python program follows and controls a job that trains or serves a model on a fleet of nodes."""
 
 from __future__ import annotations
 
@@ -20,14 +20,16 @@ from foglearn.result import Result, download_result
 
 
 class Job:
-    """A job of a fleet, from `Fleet.submit`, `Fleet.serve` or `Fleet.job`. It lives on the coordinator, and keeps
-    running when your program ends.
+    """A job of a fleet, from `Fleet.submit`, `Fleet.serve` or `Fleet.job`.
+
+    It lives on the coordinator, and keeps running when your program ends.
 
     Attributes:
         name: Its name on the fleet. If an ended job has the name that was asked for, this is NAME-2, NAME-3 and so on.
     """
 
     def __init__(self, client: Client, name: str, serves: bool, project: str = "") -> None:
+        """`serves` marks a serving job. `project` is the local folder with the job's own training code, if known."""
         self._client, self._serves, self._project = client, serves, project
         self.name = name
 
@@ -49,8 +51,9 @@ class Job:
         return round_records(training_status(self._client, self.name))
 
     def wait(self, progress: Progress = False, timeout: float | None = None) -> Self:
-        """Wait until the job has finished, or until a serving job answers. Broker and coordinator may be unreachable
-        for up to a minute.
+        """Wait until the job has finished, or until a serving job answers inference requests.
+
+        The broker and the coordinator may be unreachable for up to a minute meanwhile.
 
         Args:
             progress: True prints a line per round on standard error. A function is called once with the record of each
@@ -62,9 +65,9 @@ class Job:
 
         Raises:
             JobFailed: The job failed or was cancelled.
-            ConfigError: The nodes' preflight refused it.
+            ConfigError: The nodes refused it when they checked its data, code and resources before the start.
             Refused: No node can serve the model of a serving job.
-            TimedOut: The time is over. The job keeps running, as it does after Ctrl-C.
+            TimedOut: `timeout` has passed. The job keeps running, as it does after Ctrl-C.
             Unreachable: The coordinator has stayed silent.
         """
         reporter = ProgressReporter(progress)
@@ -107,7 +110,7 @@ class Job:
         """Finish the job now with its current model, or end a serving job.
 
         Returns:
-            Its status once it has ended. A paused job whose nodes are not free is returned as it waits for them.
+            Its status once it has ended. For a paused job that must first wait for its nodes, the current status.
 
         Raises:
             Refused: The job has not begun.

@@ -1,4 +1,7 @@
-"""The operator's key, which signs the code that is shipped to nodes."""
+"""Reads and creates the private key with which a user signs the code that is sent to the nodes.
+
+A node runs such code only if it trusts the key, or has been told the code's hash.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Reads and submits loop files. A loop retrains a served model as labels arrive."""
+"""Reads and submits the YAML file of a loop, in which the coordinator retrains a served model as labels arrive.
+
+The file holds a training job under the key `job`. The coordinator runs that job once in each cycle (one retraining with
+its rollout), on the request rows that the serving nodes have captured (stored).
+"""
 
 from __future__ import annotations
 
@@ -40,6 +44,7 @@ def read_loop(document: config.Document, warn: Log = warnings.warn) -> LoopFile:
     def within_job_section(by_path: dict[config.KeyPath, Any]) -> dict[config.KeyPath, Any]:
         return {path[1:]: value for path, value in by_path.items() if path[:1] == ("job",)}
 
+    # Make the section a document of its own, whose errors still point at the lines of the loop file.
     section = config.Document(
         file.cycle_job(file.model),
         document.source,
@@ -74,9 +79,10 @@ def _require_captured(section: config.Document) -> None:
 def submit_loop(
     client: Client, file: LoopFile, key: Path | None = None, unsigned: bool = False, log: Log = warnings.warn
 ) -> LoopStatus:
-    """Upload the project or pretrained base of a validated loop, and start the loop.
+    """Upload the code folders and the pretrained model that a validated loop needs, and start the loop.
 
-    Raises the errors of `foglearn.submission.submit`.
+    `key` is the private key that signs the code, unless `unsigned` is set. Raises the errors of
+    `foglearn.submission.submit`.
     """
     job = ship_projects(client, with_pretrained_base(file.job, client, push=True, log=log), key, unsigned, log)
     return client.ask(StartLoop(file.model, msgspec.to_builtins(replace(file, job=job))))

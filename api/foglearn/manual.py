@@ -1,4 +1,4 @@
-"""The pages of the manual that come with the package."""
+"""Finds the Markdown pages of the manual that comes with the package, for the command `fogctl docs`."""
 
 from __future__ import annotations
 

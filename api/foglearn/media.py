@@ -1,4 +1,7 @@
-"""Encodes image files, audio recordings and texts as requests to a served model."""
+"""Encodes image files, audio recordings and texts as inference requests to a served model, on the client's side.
+
+The model's `Signature` describes its inputs, and says whether it takes such media in place of a numeric tensor.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ from fog_learning.serving.inference.messages import InferTensor, pack_bytes, pac
 
 MAX_REQUEST_VALUES: Final = 1 << 17
 MAX_REQUEST_TEXTS: Final = 4
-"""These two limit the pixel values, audio samples or texts in one request, so that a small board answers in time."""
+"""These two limit the pixel values, audio samples or texts in one request, so that a slow node answers in time."""
 
 
 def media_array(rows: Any, signature: Signature) -> Array | None:
@@ -52,7 +55,7 @@ def media_requests(examples: Array, signature: Signature) -> Iterator[Iterator[l
 
 
 def _request_encodings(examples: Array, offset: int, signature: Signature) -> Iterator[list[InferTensor]]:
-    """Yield the encodings of one request.
+    """Yield the encodings of one request. `offset` is the index of its first example, for error messages.
 
     Files are offered as they are only if they are smaller than their decoded tensor. The fallback, also for files that
     the node cannot decode, is to decode them here in the same way as the node would.
@@ -63,7 +66,7 @@ def _request_encodings(examples: Array, offset: int, signature: Signature) -> It
         return
     decoded_bytes = len(examples) * prod(spec.shape[1:]) * ITEM_BYTES[spec.datatype]
     sources, files = [each if isinstance(each, bytes) else Path(each).expanduser() for each in examples], []
-    with suppress(OSError):  # decoding names the file
+    with suppress(OSError):  # decoding, below, reports an unreadable file by its name
         if sum(len(each) if isinstance(each, bytes) else each.stat().st_size for each in sources) < decoded_bytes:
             files = [each if isinstance(each, bytes) else each.read_bytes() for each in sources]
     if files and all(file.startswith(FILE_MAGIC_BYTES) for file in files):

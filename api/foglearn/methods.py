@@ -1,9 +1,13 @@
-"""The public names for writing a custom learning method: its descriptor, its state machines and its ops.
+"""The public names for writing a custom learning method, that is, a distributed training protocol such as FedAvg.
 
-The manual is docs/how-to/write-a-method.md.
+A `Method` describes the method and its roles, such as server and trainer. Each role is a `Machine`, a pure state
+machine that receives events (`Started`, `Delivered`, `TimerFired`) and returns commands (`Send`, `RunOp`,
+`SaveCheckpoint`). It leaves all tensor work to ops, computations that it requests by name. It knows their results only
+by `Ref`, which is a `Handle` (a value in one process) or a `Blob` (immutable bytes named by their hash). The manual is
+docs/how-to/write-a-method.md.
 
-The coordinator imports a method too, and has neither torch nor numpy. So `Weights`, `Arrays` and `stream` are imported
-when they are first used, which should be inside an op's function.
+The coordinator imports a method too, and has neither torch nor numpy. So `Weights`, `Arrays` and `stream` (a seeded
+random generator) are imported when they are first used, which should be inside an op's function.
 """
 
 from __future__ import annotations
@@ -108,7 +112,7 @@ __all__ = [
     "Workload",
 ]
 
-# The names of release 0.2.0. They stay in `__all__`, so that `import *` gives them too.
+# Aliases for code that uses the names of release 0.2.0. They stay in `__all__`, so that `import *` gives them too.
 Carrying = InlineTensorMessage
 Cast = Broadcast
 Close = CloseRound

@@ -1,6 +1,8 @@
 """Converts a caller's samples into requests to a served model, and joins the answers into a `Prediction`.
 
-Large inputs are split over several requests. This module needs numpy, but not torch.
+A row is one sample. The model's `Signature` describes its inputs and outputs. Its `features` are the column names of a
+model that takes a table, and `batches` says that rows are independent, so that one request may have several. Large
+inputs are split over several requests. This module runs on the client, and needs numpy but not torch.
 """
 
 from __future__ import annotations
@@ -36,6 +38,8 @@ MAX_REQUEST_ROWS: Final = 256
 
 
 class _Route(Protocol):
+    """The coordinator's directions to a served model, of which only the model's name is needed here."""
+
     @property
     def model(self) -> str: ...
 
@@ -69,7 +73,7 @@ class Prediction:
         version: The version that answered. It is the same for all samples, also during a rollout.
         nodes: The nodes that answered.
         id: The id of the first request.
-        signature: What that version takes and gives.
+        signature: That version's inputs and outputs.
     """
 
     outputs: dict[str, Array]
@@ -82,9 +86,7 @@ class Prediction:
 
     @property
     def output(self) -> Array:
-        """The first output; for a classifier its scores, which for a model that a job has trained are those before the
-        softmax.
-        """
+        """The first output. For a classifier these are its scores, which are logits if a job has trained it."""
         return next(iter(self.outputs.values()))
 
     @property
@@ -111,6 +113,7 @@ class Prediction:
         )
 
     def _scores(self) -> Array | None:
+        """Return the first output with the shape (samples, classes), or None if it does not hold class scores."""
         output = (
             self.output[None] if self.output.shape == (len(self.classes),) and len(self.classes) > 1 else self.output
         )
@@ -155,7 +158,7 @@ def input_arrays(rows: Any, signature: Signature) -> list[Array]:
             value = _stack_columns(value, spec, columns)
         x = _string_array(argument_name, value) if spec.datatype == "BYTES" else _numeric_array(argument_name, value)
         if x.ndim == 2 and min(spec.shape[1:], default=0) > 0 and x.shape[1] == np.prod(spec.shape[1:]):
-            x = x.reshape(len(x), *spec.shape[1:])  # flat rows, as a table holds images
+            x = x.reshape(len(x), *spec.shape[1:])  # the rows came flattened, as images do in a CSV file
         if not shape_matches(x.shape, (-1, *spec.shape[1:]) if takes_single_rows else spec.shape) or not x.size:
             raise ConfigError(
                 f"{argument_name} has shape {x.shape}, the model takes {spec.shape}; "
@@ -280,7 +283,10 @@ def predict(model: ServedModel, arrays: list[Array], id: str, deadline_s: float,
 
 
 def cast_to_input_type(file: str, x: Array, spec: TensorSpec) -> Array:
-    """Cast an array to the input's data type. Raise ConfigError, naming `file`, if the type cannot hold a value."""
+    """Cast an array to the input's data type. Raise ConfigError if that type cannot hold a value.
+
+    `file` is what the error calls the array: the file or the argument that it came from.
+    """
     if spec.datatype == "BYTES":
         return _string_array(file, x)
     with np.errstate(all="ignore"):
@@ -314,6 +320,7 @@ def _join_outputs(replies: list[tuple[str, InferAnswer]], signature: Signature) 
                     f"the answer of {node} does not fit the model's output {spec.name!r}; ask another node with --node"
                 )
             parts[spec.name].append(tensor_array(tensors[spec.name]))
+    # An output of variable length arrives padded, and another output holds its true length.
     lengths, outputs = signature.length_outputs, {}
     for name, output_parts in parts.items():
         if name in lengths:

@@ -1,6 +1,8 @@
-"""Resolves a job's `model.source` into a base, a single file with the pretrained model (ADR 64).
+"""Prepares the pretrained model that a job names in `model.source`, before the job is submitted or simulated.
 
-The base is downloaded once, cached on this machine, and put into the registry.
+The source is a model on the Hugging Face Hub, a local folder, or a version NAME:N in the fleet's model registry. It is
+packed into a base, a single file with the weights, the configuration and the preprocessing. The base is cached on this
+machine, and put into the registry for the nodes to fetch. The job's `model.base` then pins that file by its hash.
 """
 
 from __future__ import annotations

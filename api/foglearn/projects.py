@@ -1,6 +1,7 @@
-"""Ships the project folder of a Learner or a Strategy to the coordinator (ADR 31).
+"""Ships a job's project, a folder with the user's own code, to the coordinator, from which the nodes fetch it.
 
-This module selects the files, checks them, and signs and uploads their archive. It never runs them.
+The code is a Learner (the training on a node) or a Strategy (the aggregation on the server). This module selects the
+files, checks them, and signs and uploads their archive. It never runs them.
 """
 
 from __future__ import annotations
@@ -42,6 +43,7 @@ SECRET_FILE_PATTERNS: Final = ("*.key", "*.p12", "*.pfx", "fogctl.yaml", ".env")
 LARGEST_FILES_SHOWN: Final = 3
 _PRIVATE_KEY: Final = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY[A-Z ]*-----(\s|\\n)+[A-Za-z0-9]")
 _JOB_KEYS: Final = [re.compile(rb"^(%s)\s*:" % key, re.MULTILINE) for key in (b"method", b"learner|strategy")]
+"""A YAML file in which all of these top-level keys occur is taken for a job file."""
 
 Log = Callable[[str], None]
 
@@ -52,10 +54,10 @@ def ship_projects(
     """Upload the project folders of a job, unless the coordinator has these files already.
 
     Args:
-        client: The connection of an operator with the role `submit`.
+        client: The connection of a user who may submit jobs.
         spec: A checked job. One without `learner.project` and `strategy.project` is returned as it is.
         key: File of the private key that signs the project; by default that of the client's settings.
-        unsigned: Do not sign: the project then runs only on nodes that list its digest.
+        unsigned: Do not sign: the project then runs only on nodes that are configured to trust its hash.
         log: Receives a message for each symbolic link and key file that is left out.
 
     Returns:
@@ -166,11 +168,13 @@ def _file_sizes(folder: Path, log: Log, section: str) -> dict[str, int]:
 
 
 def _walk(root: Path, folder: Path, patterns: list[str], log: Log) -> Iterator[tuple[str, int]]:
+    """Yield the path relative to `root` and the size of each file to ship. Virtual environments are skipped."""
     with os.scandir(folder) as scan:
         entries = {entry.name: entry for entry in scan}
     for _, entry in sorted(entries.items()):
         path = Path(entry.path)
         name = path.relative_to(root).as_posix()
+        # A job's result is saved as JOB.safetensors with its metrics in JOB.json.
         is_result = path.suffix == ".json" and f"{path.stem}.safetensors" in entries
         if _is_ignored(name, os.path.isdir(path), patterns, is_result):
             continue
@@ -210,6 +214,7 @@ def _check_syntax(path: Path, source: bytes) -> None:
 
 
 def _check_entry(folder: Path, entry: str, files: dict[str, bytes], section: str) -> None:
+    """Raise ConfigError if the module of an entry point, such as "import train:Mine", exists but is not shipped."""
     module = entry.partition(" ")[2].partition(":")[0].replace(".", "/")
     for name in (f"{module}.py", f"{module}/__init__.py"):
         if name not in files and os.path.lexists(folder / name):

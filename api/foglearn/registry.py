@@ -1,6 +1,8 @@
-"""The client side of the coordinator's model registry, which pushes, pulls and tags versions.
+"""The client side of the coordinator's model registry, which pushes (uploads), pulls (downloads) and tags versions.
 
-A model card is the description of a model that is stored in the metadata of its weights file.
+A version has a `ref` of the form NAME:N. It is a job's result, an ONNX file, pretrained weights, or a module (a Python
+file that builds a model). Its exports are its conversions to ONNX, one for each precision. A model card is the
+description of a model that is stored in the metadata of its weights file.
 """
 
 from __future__ import annotations
@@ -164,7 +166,7 @@ class Registry:
             factory: Its class or function that makes the model.
             name: The module's name in the registry; by default that of the file.
             key: The private key; by default that of the settings.
-            unsigned: Do not sign it. It then runs only on nodes that trust its digest.
+            unsigned: Do not sign it. It then runs only on nodes that are configured to trust its hash.
 
         Returns:
             NAME:N.
@@ -195,7 +197,7 @@ class Registry:
             folder: Gets the files. It is made if it is missing.
             onnx: As ONNX, which takes raw samples. The next three arguments imply it.
             precision: float32 (the default), float16 or int8.
-            blocks: One file for each block and side head.
+            blocks: One file for each block (a group of consecutive layers) and each early-exit head.
             node: The node whose input scaling goes into the file, for `data.scale: per_node`.
 
         Returns:
@@ -208,8 +210,9 @@ class Registry:
         return pull(self._client, model, out, onnx, precision, blocks, node)[1]
 
     def pull_project(self, model: str, folder: str | os.PathLike[str] = ".") -> Path:
-        """Download the code with which a Learner's result was trained, for `foglearn.load(project=)`. None of it runs
-        here.
+        """Download a version's project, the folder with the user's own training code (the Learner) that produced it.
+
+        `foglearn.load(project=)` takes that folder. None of its code runs here.
 
         Args:
             model: The version.
@@ -271,9 +274,9 @@ def model_source(
     A file that describes its model is uploaded as it is. Otherwise the missing model card is added to the weights. An
     ONNX file is merged with its external data.
 
-    `log` receives a message about such a merge, and about anything that had to be assumed for the card. Without `log`,
-    the assumptions become warnings. Raises ConfigError for an unknown suffix, and the errors of `check_upload`,
-    `inline_external_data` and `read_result_card`.
+    `supplied` has the details that the user gave for the card. `log` receives a message about such a merge, and about
+    anything that had to be assumed for the card. Without `log`, the assumptions become warnings. Raises ConfigError for
+    an unknown suffix, and the errors of `check_upload`, `inline_external_data` and `read_result_card`.
     """
     if file.suffix not in (".onnx", ".safetensors"):
         raise ConfigError(f"{file}: expected a .onnx or .safetensors file")
@@ -364,7 +367,7 @@ def check_weights_file(file: Path) -> None:
 
 
 def push_weights(client: Client, name: str, file: Path) -> ModelPushed:
-    """Upload weights as the next version of `name`, together with their provenance if they are a pretrained base."""
+    """Upload weights as the next version of `name`, with their origin and licence if the file records them."""
     from fog_learning.models.pretrained.base_file import read_description
 
     request = PushWeights(name, upload(client, file))
@@ -431,9 +434,9 @@ def pull_project(client: Client, model: str, out: Path) -> Path:
 def _node_scale(version: ModelVersion, node: str) -> Scale | None:
     """Return the node's input scaling, which has to be embedded in the downloaded export.
 
-    Returns None if the export already contains its scaling, as it always does for a model over several sources.
+    Returns None if the export already contains its scaling, as it always does for a model that combines the features
+    of several data sources (`card.sources`).
     """
-
     card = version.card
     if card is None or card.scale != "per_node" or card.sources:
         if node:
@@ -468,7 +471,7 @@ def _pull_source(client: Client, version: ModelVersion, path: Path) -> Path:
 
 
 def _pull_export(client: Client, export: Export, stem: Path, blocks: bool, scale: Scale | None) -> list[Path]:
-
+    """Download an export as one file or, with `blocks`, in parts. `scale` is embedded in the first file."""
     if blocks and not export.blocks:
         raise ConfigError("--blocks: this model is one file without blocks; leave the option out")
     files = {Path(f"{stem}.onnx"): export.whole}

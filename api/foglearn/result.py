@@ -1,7 +1,9 @@
-"""Downloads a job's result and writes it to disk.
+"""Downloads the result of a training job from the coordinator, and writes it to disk.
 
-The coordinator's reply has the metrics (`numbers`) and the digests of the weights, which are fetched as stored files.
-`own_models` lists the nodes' personalised models.
+The coordinator's reply has the metrics (`numbers`), the model card (`model`), which describes the model, and the
+digests (hashes) by which the weights are fetched. Its `round` is 0 unless an earlier round was asked for. In the job's
+status, `own_models` lists the nodes' personalised models, each with its slot (the node's numbered part of the training
+data) and, if the model is missing, the reason in `lack`.
 """
 
 from __future__ import annotations
@@ -41,14 +43,17 @@ class Result:
         metrics: The metrics of this model.
         digest: The digest of the weights; '' if the nodes share none.
         version: NAME:N of the job's last model in the registry; '' if it is not there.
-        privacy: The job's defences, with `epsilon_spent` and `delta`; None if it had neither. If the job started from
-            another model, `privacy.lineage` has the guarantee of both together.
+        privacy: The job's privacy protections, with `epsilon_spent` and `delta` for differential privacy; None if it
+            had none. If the job started from another model, `privacy.lineage` has the guarantee of both together.
         problems: What went wrong although the job has a model, each as a sentence with its remedy.
         warnings: What the nodes have found wrong with the job's code, in the same form.
     """
 
     def __init__(self, body: JobResult, read: Callable[[str], memoryview], project: str = "") -> None:
-        """Load the result's files with `read`, by digest. `project` is the local folder of the job's Learner."""
+        """Load the result's files with `read`, by digest.
+
+        `project` is the local folder of the job's Learner, that is, of the user's own training code.
+        """
         digests = [body.digest, *(model.digest for model in body.status.own_models if not body.round)]
         self._body, self._project, self._files = (
             body,
@@ -140,6 +145,7 @@ def write_result(body: JobResult, read: Callable[[str], memoryview], folder: Pat
     write_atomically(
         metrics, json.dumps({"format": FORMAT, **reply_to_json(body)}, indent=1, ensure_ascii=False).encode() + b"\n"
     )
+    # With `overlaid`, the personalised models are partial, and take their other tensors from the shared weights.
     personalised_summary = (
         {} if body.round else _write_personalised_models(body, read, content if body.overlaid else None, weights)
     )
@@ -177,6 +183,7 @@ def _write_personalised_models(
     from fog_learning.job.sections import JobFile
     from fog_learning.models.groups import job_for_group
 
+    # Groups of nodes may train different architectures. A slot's `model` names its group.
     job, groups = msgspec.convert(body.status.spec, JobFile), {slot.slot: slot.model for slot in body.status.slots}
     paths = {model.node: personalised_model_path(weights, model.node) for model in body.status.own_models}
     for model in body.status.own_models:
@@ -229,7 +236,7 @@ def _download_temporarily(client: Client, digest: str) -> memoryview:
 
 
 def check_folder(folder: Path) -> None:
-    """ConfigError if a file is in the way of --out."""
+    """Raise ConfigError if the output folder, or one of its parents, exists but is not a folder."""
     if blocking_file := next(
         (directory for directory in (folder, *folder.parents) if directory.exists() and not directory.is_dir()), None
     ):
@@ -239,7 +246,7 @@ def check_folder(folder: Path) -> None:
 def with_model_card(content: memoryview, card: ModelCard | None) -> tuple[bytes | memoryview, ...]:
     """Return the parts of a weights file with the model card in its metadata.
 
-    Content that holds no tensors, such as that of a stand-in backend, is returned unchanged.
+    Content that holds no tensors, such as the dummy weights of tests, is returned unchanged.
     """
     from fog_learning.core.model_card import result_metadata
 

@@ -1,6 +1,9 @@
-"""The connection settings of fogctl and the Python API.
+"""Loads the settings with which an operator (a user of the CLI fogctl or of the Python API) connects to a fleet.
 
 Options override the environment, which overrides `fogctl.yaml`, which overrides the defaults.
+
+The docstrings of `Settings` become the user's reference. There, a sealed fleet is one whose traffic is encrypted end to
+end, and projects and modules are the folders and single files of code that a user sends to the nodes.
 """
 
 from __future__ import annotations

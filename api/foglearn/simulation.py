@@ -1,6 +1,8 @@
-"""Runs a job on a simulated fleet in virtual time.
+"""Runs a job on a simulated fleet in virtual time, for `foglearn.simulate` and `fogctl sim`.
 
-The protocols, the transfers, the coordinator and the training are real. Only machines and links are modelled.
+The protocols, the transfers, the coordinator and the training are real. Only machines and links are modelled. As on a
+live fleet, a job starts with a preflight, in which each node checks its data, code and resources. A job may bring its
+own training code, a Learner, in a folder called its project.
 """
 
 from __future__ import annotations
@@ -44,12 +46,14 @@ from foglearn.result import Result
 from foglearn.settings import load_settings
 
 CHUNK_BYTES: Final = {"chunk": 256 * 1024, "message": 1 << 31}
+"""The size of the chunks in which a transfer is simulated, by `level`. With "message", nothing is split."""
 
 
 class SimSetting(Struct, frozen=True):
     """All inputs of a simulation, which `simulate` explains.
 
-    If `nodes` is None, the job decides their number. `topology` and `faults` are file paths, and are empty if unused.
+    `spec` is the validated job. If `nodes` is None, the job decides their number. `topology` and `faults` are file
+    paths, and are empty if unused.
     """
 
     spec: dict[str, Any]
@@ -120,10 +124,10 @@ def simulate(
             otherwise 4.
         name: Overrides the job's name.
         changes: Values that replace the job's, by dotted key: `{"train.lr": 0.05}`.
-        links: lan, wifi, lte, lte-cell, fog, sites, mobile, or a YAML file of links and node models.
-        topology: A file of all nodes with their tiers and sites, in place of `nodes`.
+        links: A preset (lan, wifi, lte, lte-cell, fog, sites, mobile), or a YAML file of link and hardware models.
+        topology: In place of `nodes`, a file of all nodes with their tiers (such as edge or cloud) and local networks.
         faults: A file with a fault schedule.
-        level: "chunk" sends frames as a live fleet does; "message" is faster for large models on many nodes.
+        level: "chunk" splits messages as a live fleet does; "message" is faster for large models on many nodes.
         seed: The seed for the differences between nodes, jitter and packet loss. The job has its own seed.
         local: Only train, without simulating links, times, bytes and energy. This is faster, and learns the same unless
             timing matters, as with deadlines or asynchronous rounds.
@@ -189,7 +193,7 @@ def run_simulation(
         on_progress: Called with the simulation, the number of closed rounds and the total number of rounds.
         trace: Receives the event log as JSON lines.
         on_start: Called once the setting has been validated.
-        try_export: Whether the preflight dry-runs a Learner's export. Code that has passed before is skipped.
+        try_export: Whether the preflight tests a Learner's export to ONNX. Code that has passed before is skipped.
 
     Returns:
         The simulation, the job's full status, and the real seconds that the run took.
@@ -198,7 +202,7 @@ def run_simulation(
     spec = with_pretrained_base(with_local_weights(without_labels(setting.spec)))
     parent = None
     parent_options: dict[str, Any] = {}
-    if "retrain" in spec:
+    if "retrain" in spec:  # the job continues training an earlier version of the model, its parent
         from fog_sim.parent_version import ParentVersion  # needs numpy, whose absence `_check_packages` explains
 
         parent = ParentVersion.find(spec["retrain"]["model"])
@@ -270,7 +274,10 @@ def _check_packages(job: JobFile) -> None:
 
 
 def _check_code(job: JobFile, allowed: Sequence[str]) -> None:
-    """Raise Refused for code that the caller has not allowed, and ConfigError for code that only a registry has."""
+    """Raise Refused for code that the caller has not allowed, and ConfigError for code that is only on a real fleet.
+
+    The latter is `model.module`, a Python file in the coordinator's registry.
+    """
     factories = {}
     for key, model in model_sections(job).items():
         if "module" in model:
@@ -297,6 +304,7 @@ def simulated_results(world: Simulation, job: str) -> tuple[dict[str, JobResult]
     The key of a result is a round's number, "best", or an empty string for the last round.
     """
     assert world.coordinator.core is not None
+    # In the coordinator's entry for a job, `job` is its record and `file` its job file.
     files, entry = world.coordinator.files.contents, world.coordinator.core.job_table[job]
     results = {
         key: world.coordinator.ask(FetchResult(job, key)) for key in ("", *map(str, sorted(entry.job.kept_digests)))

@@ -1,4 +1,7 @@
-"""Submits jobs to the coordinator. Both fogctl and the Python API go through this module."""
+"""Submits jobs to the coordinator. Both the CLI fogctl and the Python API go through this module.
+
+A `spec` is a validated job file as a plain dict.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ def submit(
     log: Log = warnings.warn,
     warn: Log = warnings.warn,
 ) -> JobSubmitted:
-    """Upload the project or pretrained base of a validated job, and submit the job.
+    """Upload the code folders and the pretrained model that a validated job needs, and submit the job.
 
     `token` is an idempotency token, so repeating it submits no second job. `warn` receives a message for each key that
     has no effect on this fleet. The other arguments and the errors are those of `ship_projects`.
@@ -45,7 +48,10 @@ def _with_pretrained_base(client: Client, spec: dict[str, Any], **options: Any) 
 
 
 def _ineffective_key_warnings(client: Client, spec: dict[str, Any], name: str) -> list[str]:
-    """Return the warnings that depend on the job's placement. A job that still waits for nodes has none."""
+    """Return warnings for keys that configure cluster heads (intermediate aggregators), if the job was given none.
+
+    That shows in the roles of the tasks that were placed on nodes. A job that still waits for nodes has no warnings.
+    """
     from fog_learning.validation.job_reader import job_from
     from fog_learning.validation.job_warnings import flat_tree_warnings, has_cluster_head_keys
 
@@ -68,7 +74,7 @@ def plan(client: Client, spec: dict[str, Any]) -> DryRun:
 def start_serving(
     client: Client, spec: dict[str, Any], log: Log = lambda text: None, timeout_s: float | None = None
 ) -> JobSubmitted:
-    """Submit a validated serving job, after having a node export the version if that is necessary.
+    """Submit a validated serving job, after having a node convert the model to ONNX if that is necessary.
 
     Raises Refused if no node could take the job now.
     """
@@ -82,7 +88,10 @@ def start_serving(
 
 
 def serving_job(model: str) -> dict[str, Any]:
-    """Return the minimal job that serves a registry version. Raise ConfigError if `model` is not a valid reference."""
+    """Return the minimal job that serves a model from the coordinator's registry.
+
+    Raises ConfigError unless `model` is NAME, NAME:NUMBER or NAME:TAG.
+    """
     return {
         "name": f"serve-{split_reference(model)[0]}"[:32],
         "method": {"name": "serve"},

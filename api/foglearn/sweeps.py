@@ -1,4 +1,9 @@
-"""Runs a job for every combination of a grid of values and for several seeds, in the simulator or on a fleet."""
+"""Runs a job for every combination of a grid of values and for several seeds, in the simulator or on a fleet.
+
+Finished runs are reused as long as the job and the code are the same. The code is that of foglearn and of the job's
+projects, the folders with the user's own training (`learner`) or aggregation (`strategy`) code. A `spec` is a validated
+job as a plain dict.
+"""
 
 from __future__ import annotations
 
@@ -54,14 +59,14 @@ class SweepRun(msgspec.Struct, frozen=True, kw_only=True):
         values: The grid's values, by dotted key.
         seed: The job's seed.
         metrics: The last value of each metric.
-        headline: The metrics by which the method is judged, the main one first.
+        headline: The primary metrics of the learning method, the main one first.
         rounds: The number of completed rounds.
         wall_s: The job's duration, simulated or real. None with `local=True`.
         sent_bytes: What its nodes sent. None with `local=True`.
         digest: The BLAKE3 of the trained weights.
         job: The job's name on the fleet; "" in a simulation.
         error: Why the run failed; "" if it finished.
-        resumed: An earlier sweep made this run.
+        resumed: Whether the run was reused from an earlier sweep.
     """
 
     values: dict[str, Any] = {}
@@ -101,8 +106,9 @@ def sweep(
     methods: Sequence[str] | None = None,
     progress: OnProgress | None = None,
 ) -> list[SweepRun]:
-    """Simulate a job for every combination of the grid's values. Finished runs are kept, so a second call makes only
-    the missing ones.
+    """Simulate a job for every combination of the grid's values.
+
+    Finished runs are cached, so a second call performs only the missing ones.
 
     Args:
         job: A job file, or the same keys as a dict.
@@ -110,15 +116,15 @@ def sweep(
         seeds: Runs for each combination. The seeds of the job and of the simulated fleet rise by one each time.
         changes: Values that replace the job's in all runs.
         parallel: The number of processes. They import the calling script, so it needs `if __name__ == "__main__":`.
-        executor: Makes the runs instead, and stays open. Its workers need the same foglearn, and the project and the
-            data at the same paths.
-        fresh: Make all runs again.
+        executor: Performs the runs instead, and is left open. Its workers need the same foglearn, and the project and
+            the data at the same paths.
+        fresh: Ignore the cache, and perform all runs again.
         nodes: As for `simulate`.
-        links: As for `simulate`.
+        links: The network, as for `simulate`.
         topology: As for `simulate`.
-        local: As for `simulate`.
-        allow_models: As for `simulate`.
-        methods: Methods from installed packages that the job may use; by default those of `fogctl.yaml`.
+        local: Only train, without simulating links, times and bytes.
+        allow_models: Installed modules of your own that the job may run.
+        methods: Learning methods from installed packages that the job may use; by default those of `fogctl.yaml`.
         progress: Is called with the numbers of finished and of all runs.
 
     Returns:
@@ -294,6 +300,7 @@ def _input_files(setting: SimSetting, points: Sequence[GridPoint]) -> list[Path]
         *_strings_in([spec for _, spec in points]),
         *(module.origin or "" for module in modules if module),
     }
+    # The links file may name a file with recorded movements of the nodes.
     if (mobility := fleet(setting.links).mobility) is not None and mobility.trace:
         named_paths.add(mobility.trace)
     data = {
@@ -302,7 +309,7 @@ def _input_files(setting: SimSetting, points: Sequence[GridPoint]) -> list[Path]
         if name
         for location in dataset_search_paths(name, {}, os.environ)
     }
-    if any("learner" in spec for _, spec in points):  # it may open any data set
+    if any("learner" in spec for _, spec in points):  # the user's training code may open any data set
         data.add(os.path.expanduser(os.environ.get("FOGLEARN_DATA", "")))
     return [Path(location) for location in sorted({*data, *filter(os.path.isfile, named_paths)}) if location]
 

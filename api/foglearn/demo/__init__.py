@@ -1,4 +1,5 @@
-"""The fleets of `fogctl demo --unequal` and `fogctl loop demo`, and the proxy that slows their links.
+"""The scenarios behind two demo commands, which run a fleet on this machine.
 
-Read `unequal_fleet.py` first.
+`unequal_fleet.py` has a slow node and a bad link (`fogctl demo --unequal`), for which `bad_network.py` has the proxy.
+`retraining_loop.py` retrains a served model after its inputs have drifted (`fogctl loop demo`).
 """

@@ -1,6 +1,7 @@
 """A TCP proxy that injects network faults without needing root or netem.
 
-It can add latency, limit the rate, cut a link, swallow its traffic, and reset connections or leave them half-open.
+Demos and tests put it between a node's agent and the MQTT broker. It can add latency, limit the rate, cut a link,
+swallow its traffic, and reset connections or leave them half-open.
 
     with Proxy() as proxy:
         link = proxy.link("pi-1", "127.0.0.1", 1883)      # the agent connects to 127.0.0.1:link.port
@@ -103,6 +104,7 @@ class ProxyLink:
         self.up = ProxyLane()
         """The direction to the broker."""
         self.down = ProxyLane()
+        """The direction to the agent."""
         self.accepted = 0
         """Number of connections so far."""
         self.proxy = proxy
@@ -242,6 +244,7 @@ class ProxyLane:
         self.bytes = 0
         """Bytes passed so far."""
         self._free_at = 0.0
+        """The time at which all bytes that are scheduled so far will have been sent."""
 
     def schedule_delivery(self, size: int, now: float) -> float:
         """Reserve the lane for `size` bytes that are sent now, and return the time at which the last one arrives."""
@@ -318,7 +321,7 @@ class ProxiedConnection:
                 if not chunk:
                     return
                 lane.bytes += len(chunk)
-                if not self.is_half_open:  # with one end gone the other's bytes are lost
+                if not self.is_half_open:  # once the broker's end is closed, the bytes are dropped
                     writer.write(chunk)
                     await writer.drain()
                 self._on_forwarded()

@@ -1,7 +1,10 @@
-"""A drift scenario for the retraining loop, used by `fogctl loop demo`, benchmarks and tests.
+"""A data drift scenario for `fogctl loop demo`, benchmarks and tests.
 
-A digit classifier is trained and served. Its input images are then shifted by a few pixels, clients send labels for
-them, and the loop retrains the model. A window is a batch of requested rows over which a node measures drift.
+A digit classifier is trained and served. Its input images are then shifted by a few pixels. The serving nodes capture
+(store) the rows of the requests, and clients send labels for them. The loop, the coordinator's automatic retraining,
+then runs a cycle: it trains a new version and, if that is good enough, promotes it to be served.
+
+A window is a batch of requested rows over which a node measures drift.
 """
 
 from __future__ import annotations
@@ -95,6 +98,7 @@ class ShiftScenario:
         }
 
     def train_and_serve(self) -> None:
+        """Train version 1 and serve it. With `every_s` 0, the drift statistics count every row instead of a sample."""
         job = submit(self.client, checked_spec(self.training_job, self.model)).job
         require_finished(poll(self.client, ReadJob(job), lambda status: status.state in ENDED_STATES))
         self.job = start_serving(
@@ -103,6 +107,7 @@ class ShiftScenario:
         self.wait_for_servers()
 
     def start_loop(self, labels: int = LABELS_PER_CYCLE, **trigger: float) -> None:
+        """Start a loop that retrains after `labels` new labels, without a pause between cycles or manual approval."""
         file = {
             "model": self.model,
             "job": self.training_job,
@@ -166,12 +171,13 @@ class ShiftScenario:
     def scores(self, version: int, images: Array) -> Array:
         from fog_learning.serving.inference.onnx_sessions import runtime_session
 
+        # `whole` is the ONNX file of the full model, as opposed to those of its parts.
         file = self.client.ask(ReadModel(f"{self.model}:{version}")).version.exports["float32"].whole
         fetch_into(self.client, file.digest, store := MemoryFileStore())
         return np.asarray(runtime_session(load_file(store, file)).run(None, {"input": images.astype(np.float32)})[0])
 
     def wait_for_cycle(self, cycle_number: int, on_phase: Callable[[Cycle], None] = lambda cycle: None) -> Cycle:
-        """Wait for the end of a cycle."""
+        """Wait for the end of a cycle, counted from 1, and return it. `on_phase` is called once for each phase seen."""
         seen_phases = set()
 
         def has_ended(reply: LoopList) -> bool:
@@ -189,11 +195,15 @@ def _is_unusable(server: ServingNodeInfo) -> bool:
 
 
 class Accuracies(Struct, frozen=True):
+    """A version's accuracy on the shifted test images, and on the original (`old`) ones."""
+
     shifted: float
     old: float
 
 
 class DemoResult(Struct, frozen=True):
+    """What the demo measured. `windows_to_alarm` counts the windows from the shift until all nodes reported drift."""
+
     data: str
     nodes: int
     windows_to_alarm: int

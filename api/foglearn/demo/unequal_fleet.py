@@ -1,4 +1,7 @@
-"""A heterogeneous local fleet, in which one node computes slowly and another has a bad link."""
+"""The fleet of `fogctl demo --unequal`, in which one node computes slowly and another has a bad link to the broker.
+
+All its processes run on this machine.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""Lets mosquitto use a fleet's files on systems where AppArmor confines it.
+"""Lets the MQTT broker mosquitto use a fleet's files on systems where AppArmor confines it.
 
+`fogctl broker init` writes the broker's configuration, certificates and state into a folder of the user's choice, but
 Ubuntu 26.04, for example, restricts mosquitto to /etc/mosquitto. This module finds the profile and adds rules to its
 local include file.
 """
@@ -30,7 +31,7 @@ READABLE_FILES: Final = (
     "bridge.key",
     CRL_FILE,
 )
-"""The files that the broker may read in a fleet's or a site's folder. They exclude the CA's and the members' keys."""
+"""The files that the broker may read in its folder. They exclude the private keys of the CA and of the clients."""
 BEGIN_MARKER: Final = "# Written by `fogctl broker init --install`, which replaces the lines up to the next mark.\n"
 END_MARKER: Final = "# End of foglearn's lines.\n"
 _LOCAL_INCLUDE: Final = re.compile(r"^\s*#?include\s+(?:if exists\s+)?<(local/[\w.-]+)>", re.MULTILINE)
@@ -115,7 +116,10 @@ def find_profile() -> Profile | None:
 
 
 def fleet_rules(folder: Path, plugin: str) -> list[str]:
-    """Return the rules for a broker that runs on the files of `fogctl broker init`."""
+    """Return the rules for a broker that runs on the files of `fogctl broker init`.
+
+    `plugin` is the path of mosquitto's dynamic security plugin, a shared library.
+    """
     folder_pattern = _escape_pattern(folder)
     return [
         f'"{folder_pattern}/{{{",".join(READABLE_FILES)}}}" r,',

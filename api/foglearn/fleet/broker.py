@@ -1,6 +1,6 @@
 """Runs an MQTT broker as a child process, for the demo and for tests.
 
-The broker is mosquitto or the embedded one, and never outlives its parent.
+The broker is mosquitto or the "embedded" one (amqtt, in pure Python), and never outlives its parent.
 
     with Broker.start(log=folder / "broker.log") as broker:
         BrokerConfig(host=broker.host, port=broker.port)
@@ -38,7 +38,7 @@ from foglearn.fleet.mosquitto import QUOTAS
 
 BrokerKind = Literal["mosquitto", "embedded"]
 READY_TIMEOUT_S: Final = 120.0
-"""Seconds to wait for a broker to become ready. A busy, small board takes long to import the embedded one."""
+"""Seconds to wait for a broker to become ready. A busy single-board computer takes long to import the embedded one."""
 PORT_TRIES: Final = 5
 # MQTT 3.1.1, clean session, keepalive 10 s, client id "ready"; the CONNACK begins with 0x20
 _CONNECT: Final = bytes.fromhex("10 11 0004 4d515454 04 02 000a 0005") + b"ready"
@@ -217,7 +217,7 @@ def _spawn(command: list[str], log: Path | None) -> subprocess.Popen[bytes]:
         try:
             with contextlib.ExitStack() as stack:
                 out = stack.enter_context(open(log, "ab")) if log else subprocess.DEVNULL
-                # between fork and exec run only a C function and getppid, which take no lock of another thread
+                # preexec_fn is safe despite the threads, because prctl and getppid take no lock that one could hold.
                 process = subprocess.Popen(
                     command,
                     stdin=subprocess.DEVNULL,
@@ -242,6 +242,7 @@ def _spawn(command: list[str], log: Path | None) -> subprocess.Popen[bytes]:
 
 
 def _parent_death_hook(parent: int) -> Callable[[], None] | None:
+    """Return the `preexec_fn` that has Linux kill the child when the process `parent` dies, or None elsewhere."""
     if not sys.platform.startswith("linux"):
         return None
     prctl = ctypes.CDLL(None).prctl  # looked up before the fork
@@ -289,7 +290,7 @@ def _answers_connect(port: int) -> bool:
 def _stop_process(process: subprocess.Popen[bytes]) -> None:
     if process.poll() is not None:
         return
-    process.send_signal(signal.SIGCONT)  # a frozen process cannot end
+    process.send_signal(signal.SIGCONT)  # a process that SIGSTOP has stopped cannot handle SIGTERM
     process.terminate()
     try:
         process.wait(2.0)

@@ -1,7 +1,12 @@
-"""Writes the folder of `fogctl broker init`.
+"""Writes the folder of `fogctl broker init`, the command that sets up a fleet on a network.
 
-The folder holds the broker's files, the fleet's certificate authority (CA), and a configuration file for each member,
-that is, each user of the broker.
+The folder holds the MQTT broker's files, the fleet's certificate authority (CA), and a configuration file for each
+member, that is, each user of the broker. A site (a group of nodes on one local network) may have a broker of its own,
+which a bridge connects to the main one.
+
+The broker has up to three listeners, whose ports are in `Listeners`: TLS with client certificates (`certificates`), TLS
+with passwords (`passwords`), and one without TLS (`plain`). A member with a certificate has an `identity` section in
+its file. It accepts jobs that are not sealed (encrypted end to end) only if its `broker` section says `insecure`.
 
 The command can be run again on the same folder. It then keeps all keys, passwords and ports and the fleet's name, and
 does not bring back anyone who was removed from the coordinator's file. If the folder has only a plaintext listener, the
@@ -39,11 +44,15 @@ PlaintextMode = Literal["keep", "open", "close"]
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """A user of the broker: the coordinator, an operator, a node or a device."""
+    """A user of the broker: the coordinator, an operator, a node or a device.
+
+    An operator is a person who uses the CLI fogctl. A device runs no agent, and only sends requests to served models.
+    """
 
     name: str
     kind: HolderKind
     tier: str = ""
+    """The class of machine, which is thing, edge, fog or cloud."""
     site: str = ""
     role: str = ""
     """An operator's role, which is read, submit or admin."""
@@ -88,7 +97,7 @@ def members_in(folder: Path) -> list[Member]:
     text = file.read_text(encoding="utf-8") if file.exists() else ""
     roles = {str(name): role for name, role in config_edits.read_section(text, "operators").items()}
     unlisted_role = "" if config_edits.is_allowlist(text, "operators") else "admin"
-    for path in sorted(folder.glob("*-*.yaml")):  # agent.yaml is that of this machine's service
+    for path in sorted(folder.glob("*-*.yaml")):  # leaves out agent.yaml, which this machine's service uses
         content = _read_yaml(path)
         if name := content.get("user"):
             members.append(Member(name, "operator", role=roles.get(name, unlisted_role), is_discovered=True))
@@ -257,6 +266,7 @@ def write_fleet_folder(
 
 
 def _plan_listeners(previous: Listeners, listen: str, plaintext: PlaintextMode, password_port: int) -> Listeners:
+    """Choose the port of each listener: the one that is given, or else the previous one, or else the default."""
     host, port = mosquitto.parse_listen_address(listen)
     if plaintext == "open":
         listeners = Listeners(
@@ -321,6 +331,7 @@ class _MemberFiles:
         return [str(self._folder / name) for name in dict.fromkeys(names) if name]
 
     def add(self, member: Member, plaintext: bool) -> None:
+        """Write a new member's file, with a password for a device or with `plaintext`, and else with a certificate."""
         name, fleet = config_edits.yaml_scalar(member.name), f"fleet: {config_edits.yaml_scalar(self._fleet)}\n"
         header = {
             "node": f"node: {name}\ntier: {member.tier}\nsite: {config_edits.yaml_scalar(member.site)}\n",
@@ -350,6 +361,7 @@ class _MemberFiles:
         return "identity" not in content
 
     def close_plaintext(self, members: list[Member]) -> None:
+        """Move devices to the TLS port, drop all other passwords, and remove `insecure` from all files but nodes'."""
         for member in members:
             broker = _read_yaml(self._folder / member.file).get("broker", {})
             broker.pop("insecure", None)
@@ -426,7 +438,8 @@ class _MemberFiles:
 def _write_tls(identities: Identities, addresses: Sequence[str]) -> None:
     """Issue the broker's certificate, and create the revocation list and the state folder of its plugin.
 
-    The certificate also covers the addresses of earlier runs.
+    The certificate also covers the addresses of earlier runs. The plugin is mosquitto's dynamic security plugin,
+    through which the coordinator adds users at run time.
     """
     broker_state_folder = identities.folder / mosquitto.STATE_FOLDER
     broker_state_folder.mkdir(mode=0o700, exist_ok=True)
@@ -458,7 +471,8 @@ def _register_members(folder: Path, members: list[Member], is_new: bool) -> dict
             if member.kind in kinds and not (is_allowlist and member.is_discovered)
         }
         text, leftover_entries = config_edits.add_entries(text, section, entries)
-        if leftover_entries and not is_allowlist:  # with the section, a user outside it may do nothing any more
+        if leftover_entries and not is_allowlist:
+            # Adding the section by hand will lock out everyone whom it does not list, so report all members.
             leftover_entries = {
                 member.name: _config_entry(member) for member in [*members_in(folder), *members] if member.kind in kinds
             }
@@ -470,6 +484,7 @@ def _register_members(folder: Path, members: list[Member], is_new: bool) -> dict
 
 
 def _config_entry(member: Member) -> str:
+    """Return the YAML value that stands after the member's name in the coordinator's file."""
     if member.kind == "operator":
         return member.role or "admin"
     return (

@@ -1,5 +1,6 @@
-"""Edits the configuration files of `fogctl broker init`, such as the coordinator's `nodes:` and `operators:`.
+"""Edits the YAML files that `fogctl broker init` writes when it sets up a fleet.
 
+In the coordinator's file, the sections `nodes:` and `operators:` list the machines and the people that are admitted.
 The functions work on the text instead of parsed YAML, so that the user's comments survive.
 """
 

@@ -1,4 +1,8 @@
-"""Keeps a fleet's certificate authority (CA) in a folder, and issues keys and certificates into that folder."""
+"""Keeps a fleet's certificate authority (CA) in a folder, and issues keys and certificates into that folder.
+
+This is used when a fleet is set up. An identity is the key and certificate of one party, such as the MQTT broker, the
+coordinator, a node or a user, together with the CA's certificate.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +71,7 @@ class Identities:
     ) -> IdentityConfig:
         """Write a new certificate for `name`, reusing its key if it has one.
 
-        `hosts` is passed on to `CertificateAuthority.issue`.
+        `hosts` has the names and addresses under which a broker is reached, which go into its certificate.
         """
         key_file, certificate_file = self._file(name, kind, "key"), self._file(name, kind, "crt")
         if not key_file.exists():

@@ -1,7 +1,8 @@
-"""Runs a complete fleet on this machine, for `fogctl demo`, benchmarks, chaos runs and tests.
+"""Runs a complete fleet on this machine, for `fogctl demo`, benchmarks, fault injection and tests.
 
-The broker, the coordinator and the agents are real processes. Each is tied to this process (see
-fog_common.system.die_with_parent), so none is left running even after kill -9.
+The MQTT broker, the coordinator and the agents (one daemon per node, which starts a worker process for each job) are
+real processes. Each is tied to this process (see fog_common.system.die_with_parent), so none is left running even after
+kill -9.
 """
 
 from __future__ import annotations
@@ -88,13 +89,16 @@ class LocalFleet:
         """Describe the fleet without starting it.
 
         Args:
+            agents: The number of edge nodes, named agent-1 and so on. There is also one cloud node.
+            broker: "mosquitto", "embedded" (a pure Python broker) or "auto".
+            backend: What the workers compute with. Tests use "standin", which needs no torch.
             metrics: Whether the coordinator serves metrics on a free local port, at `metrics_url`.
-            sites: The number of sites, named site-1 and so on. Each has a mosquitto that is bridged to the cloud's
-                broker, and the agents are assigned to them round-robin. With 0, there is a single broker.
+            sites: The number of sites (local networks), named site-1 and so on. Each has a mosquitto that is bridged to
+                the cloud's broker, and the agents are assigned to them round-robin. With 0, there is a single broker.
             bridge_port: Given a site and the cloud broker's port, returns the port that the site's bridge connects to,
                 such as that of a proxy.
             broker_lines: Extra lines for the configuration of the cloud's mosquitto.
-            sealed: Whether all members get certificates from a CA in the folder, so that jobs are encrypted.
+            sealed: Whether all parties get certificates from a CA in the folder, so that jobs are encrypted end to end.
         """
         self.folder = folder
         self.fleet = fleet
@@ -116,7 +120,7 @@ class LocalFleet:
         """The traffic counter of each broker, keyed by its site or `cloud`. It is empty in a fleet without sites."""
         self.identities = Identities(folder / "keys", fleet) if sealed else None
         self.signing_key = folder / "signing.pem"
-        """The operator's key. Clients sign projects with it, and agents trust it unless given a `policy.modules`."""
+        """The key with which clients sign the code that they submit. Agents trust it unless given `policy.modules`."""
         self.metrics_port = free_port() if metrics else 0
 
     def __enter__(self) -> Self:
@@ -288,11 +292,12 @@ class LocalFleet:
             "log_level": self._log_level,
             "shares_machine": True,
             "http": {"port": 0},
-            "energy": {"reader": "model"},  # each agent would count the whole machine's meter
+            "energy": {"reader": "model"},  # estimate it, since a real meter would count all agents for each of them
         }
         if self._uses_spawner():
             config["spawner"] = str(self._spawner_socket)
-        if data := os.environ.get("FOGLEARN_DATA"):  # NAME/agent-1 stands for that node's own disk
+        if data := os.environ.get("FOGLEARN_DATA"):
+            # The subfolder DATASET/NODE stands in for the part of a data set that is on that node's own disk.
             node_folders = [
                 folder for folder in Path(data).expanduser().absolute().glob(f"*/{node}") if is_id(folder.parent.name)
             ]
