@@ -1,7 +1,11 @@
-"""The sending half of an endpoint. It sends offers and chunks as far as the windows allow, and repeats lost ones.
+"""The sending half of the protocol that delivers messages and tensors reliably over MQTT QoS 0.
 
-`frames` describes offers, chunks, probes and Acks. A *flow* is one blob on its way to one peer, and a *pass* is the
-broadcast of one blob.
+It works for a host, the part of a worker process that runs a job's tasks, and sends to peers, which are the hosts on
+other nodes. A message has a small body and may refer to blobs, which are byte strings named by their digest. An *offer*
+frame carries the body, lists the blobs, and includes the small ones (*inline*). Larger blobs follow in *chunks*. The
+peer answers with Acks, and a *probe* asks a silent peer for one. A window limits the frames that await an Ack.
+
+A *flow* is one blob on its way to one peer, and a *pass* is the broadcast of one blob to all members of a group.
 """
 
 from __future__ import annotations
@@ -23,27 +27,28 @@ from fog_common.transfer.outgoing import OutgoingBlob, OutgoingMessage, PeerConn
 MAX_PROBED_MESSAGES = 512
 """The maximum number of messages in one probe."""
 SLOW_LINK_STALL_FACTOR = 3
-"""The factor by which `stall_s` is extended on a slow link, where Acks are seconds apart."""
+"""Extends `stall_s`, the silence before a probe, on a slow link, where Acks are seconds apart."""
 
 
 class Sender:
     """Turns the host's messages into frames, and keeps each message until its receiver has decided on it.
 
-    All state is in the `Outbox`. A message to one peer goes through these phases:
+    All state is in the `Outbox`. A message's id is (stream, sequence number), where the stream is "" for messages to
+    one peer and has a name for broadcasts. A message to one peer goes through these phases:
 
     1. Queued. It waits in the connection's `pending_offers`, or for its broadcast, until the window allows its offer.
     2. Offered. It is in `unanswered_offers`, and its chunks follow at once unless the peer is asked first what it has.
        If an Ack shows that the offer was lost, the message is queued again.
     3. Known to the peer. The remaining chunks are sent, and the sender waits for the decision of the peer's host.
     4. Finished. It was accepted, refused or cancelled, and leaves the outbox. A message that was refused for a stale
-       view stays, and is queued again when `set_header` brings a newer view.
+       view (the version number of the job's placement) stays, and is queued again when `set_header` brings a newer one.
 
     Only an Ack frees space in a window. Silence alone never causes a retransmission. It causes a probe, with
     exponential backoff, and the answer shows what was lost. Chunks in flight never block a connection's next offer for
     good, because one unanswered offer is always allowed.
 
-    Nothing is stored on disk, so a crash loses the outstanding messages. If a peer restarts, which shows as a higher
-    incarnation number, all its outstanding messages and blobs are sent again.
+    Nothing is stored on disk, so a crash loses the outstanding messages. Each restart of a process raises its
+    incarnation number. If a peer's rises, all its outstanding messages and blobs are sent again.
     """
 
     def __init__(
@@ -58,9 +63,15 @@ class Sender:
         self.outbox = Outbox(blobs, limits, counters, incarnation, route_to)
         self._online = True
 
-    # -- the host --------------------------------------------------------------------------
+    # -- calls from the host ---------------------------------------------------------------
 
     def send(self, now: float, to: Address, content: MessageContent, key: Hashable, defer_s: float) -> None:
+        """Queue a message for one peer.
+
+        `key` is the caller's name for the message, by which it can cancel it. The blobs are held back for `defer_s`
+        seconds, because another node may deliver them first. A blob whose digest is no hash is sent only once, so no
+        other node has it.
+        """
         blobs, has_overflow = self.outbox.pack(content)
         connection = self.outbox.connection_to(to)
         message = OutgoingMessage(
@@ -86,6 +97,7 @@ class Sender:
     def _should_ask_first(self, connection: PeerConnection, blob: OutgoingBlob) -> bool:
         """Whether it is worth a round trip to learn if the peer has the blob from a broadcast or another node."""
         bytes_per_s = slower_rate(self.outbox.up_bytes_per_s, connection.peer_info.down_bytes_per_s)
+        # Ask if the peer has been away, or if the link needs more than `WINDOW_S` seconds for the blob.
         return frames.is_hash(blob.digest) and (
             connection.peer_info.has_returned or 0 < bytes_per_s * WINDOW_S < blob.size
         )
@@ -93,6 +105,7 @@ class Sender:
     def broadcast(
         self, topic: str, stream_name: str, members: Sequence[Address], content: MessageContent, key: Hashable
     ) -> None:
+        """Queue a message that is published once on `topic`, and that each member acknowledges separately."""
         if not members:
             return
         outbox = self.outbox
@@ -135,6 +148,11 @@ class Sender:
             self.outbox.ready_connections.pop(node, None)
 
     def set_header(self, view: int, root_safe_label: int, rollbacks: int) -> None:
+        """Set what every offer says about the job's state, and retry the messages that needed a newer view.
+
+        `root_safe_label` is the number of the latest safe checkpoint of the job's top task, and `rollbacks` counts how
+        often that task has gone back to an earlier one. The sender only passes both on.
+        """
         outbox = self.outbox
         is_newer_view = view > outbox.view
         outbox.view, outbox.root_safe_label, outbox.rollbacks = view, root_safe_label, rollbacks
@@ -142,7 +160,7 @@ class Sender:
             for message in list(connection.messages.values()):
                 if message.refused_view is not None and message.refused_view < outbox.view:
                     outbox.requeue(message)
-            # A peer does not answer a node that its job table lacks, but it may have a newer table by now.
+            # A peer ignores nodes that its placement lacks, but it may have received the newer placement by now.
             if is_newer_view and self._online and connection.unanswered_offers:
                 self._send_probe(
                     connection, [connection.messages[message_id] for message_id in connection.unanswered_offers]
@@ -168,7 +186,7 @@ class Sender:
     # -- frames and time -------------------------------------------------------------------
 
     def record_incarnation(self, node: str, incarnation: int) -> PeerConnection | None:
-        """Record a peer's incarnation, and return its connection, or None if there is none.
+        """Record the incarnation number in a peer's frame, and return its connection, or None if there is none.
 
         A newer incarnation restarts the connection. An older one raises WireError.
         """
@@ -209,6 +227,7 @@ class Sender:
         return self.outbox.next_deadline if self._online else math.inf
 
     def on_timer(self, now: float) -> None:
+        """Probe the peers whose Acks are overdue, and plan the repairs of broadcasts that have become due."""
         outbox = self.outbox
         if not self._online or now < outbox.next_deadline:
             return
@@ -264,7 +283,7 @@ class Sender:
         )
         return frames.encode(probe, limits.sealed)
 
-    # -- out -------------------------------------------------------------------------------
+    # -- sending frames --------------------------------------------------------------------
 
     @property
     def busy(self) -> bool:
@@ -289,9 +308,10 @@ class Sender:
         round_robin: deque[PeerConnection | BroadcastPass] = deque()
         ready_connections, outbox.ready_connections = outbox.ready_connections, {}
         for connection in ready_connections.values():
+            # One offer may always be in flight, so that chunks never block messages.
             while connection.pending_offers and (
                 connection.in_flight < min(window, connection.granted_window) or not connection.unanswered_offers
-            ):  # one offer may always be in flight, so that chunks never block messages
+            ):
                 self._send_offer(now, connection, next(iter(connection.pending_offers.values())))
             if connection.ready_flows:
                 round_robin.append(connection)
@@ -351,7 +371,7 @@ class Sender:
         return True
 
     def _schedule_repairs(self, now: float, broadcast: OutgoingBroadcast) -> None:
-        """Plan the repair of reported losses.
+        """Plan how to resend the chunks that members of a broadcast have reported as lost.
 
         If enough members remain for another broadcast, first wait for their reports.
         """
@@ -389,6 +409,7 @@ class Sender:
         )
 
     def _record_offer(self, now: float, message: OutgoingMessage) -> None:
+        """Mark a message as offered. The connection's `serial` numbers its frames in the order of sending."""
         connection = message.connection
         connection.serial += 1
         connection.unanswered_offers.pop(message.id, None)
@@ -435,6 +456,11 @@ class Sender:
         ask_first: bool,
         node: str = "",
     ) -> bytearray:
+        """Encode an offer for `node`, or for a broadcast if that is empty.
+
+        `base` is the lowest sequence number that is still outstanding in the message's stream. `has_overflow` says that
+        the body did not fit into the offer, and travels as an extra blob.
+        """
         outbox = self.outbox
         inline_flags = [inline or not blob.size for blob in blobs]
         offer = Offer(

@@ -1,7 +1,8 @@
-"""Buffers frames from nodes that are not in this endpoint's job table, but may be in the next one.
+"""Buffers frames from nodes that are not in the receiver's table of the job's nodes, but may be in the next one.
 
-A node can learn of a new placement, and start sending, before its receiver does. While its frames are buffered, they
-have no effect and get no answer.
+A node can learn of a new placement of the job's tasks, and start sending, before its receiver does. Each placement has
+a rising version number, its view. A frame is an offer (which announces a message), a chunk of that message's data, or a
+probe (which asks for an acknowledgement). While frames are buffered, they have no effect and get no answer.
 """
 
 from __future__ import annotations
@@ -47,7 +48,8 @@ class UnknownSender:
 class UnknownSenderBuffer:
     """The buffered frames of all unknown senders.
 
-    One node may fill a quarter of the buffer. When the buffer is full, a node with more than its share loses frames.
+    One node may fill a quarter of the buffer. When the buffer is full, a node that uses more than the average loses
+    frames.
     """
 
     def __init__(self) -> None:

@@ -1,4 +1,7 @@
-"""Counters of the bytes that a process sends, broken down by plane (the kind of route) and by purpose."""
+"""Counters of the bytes that a process sends, broken down by plane (the kind of route) and by purpose.
+
+The worker processes that run a job count these bytes, and report them to the coordinator.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,11 @@ from msgspec import Struct
 from fog_common.wire.types import MAX_SAFE_INTEGER, NonNegativeInt
 
 ByteUse = Literal["payload", "joiners", "headers", "acks", "copies", "result"]
-"""Each byte that a worker sends has one use; `fog_common.wire.api.jobs.BytesByUse` explains them."""
+"""The purpose of a byte that a worker sends.
+
+`payload` is the tensors that tasks exchange, and `joiners` the full models for tasks that join a compressed job late or
+fall behind. `copies` are checkpoints sent to other nodes, and `result` is the final model with the history.
+"""
 SENT_COUNTER_BY_USE: Final[dict[ByteUse, str]] = {use: f"sent_{use}" for use in get_args(ByteUse)}
 """Maps each use to the name of the worker's counter for it."""
 DISK_WRITTEN_COUNTER: Final = "disk_written_bytes"

@@ -1,4 +1,4 @@
-"""Formats wall-clock times, and the skew between the clocks of two machines."""
+"""Formats wall-clock times, and the skew between the clocks of two machines, for messages to the user."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ DAY_S: Final = 86_400.0
 
 
 def format_utc(timestamp: float) -> str:
-    """Format Unix time as '2026-03-01 12:00 UTC'. Code that is free of I/O may not import `datetime`."""
+    """Format Unix time as '2026-03-01 12:00 UTC'.
+
+    The calendar is computed here because the project's import rules keep `datetime` out of code that is free of I/O.
+    """
     days, minutes = divmod(int(timestamp // 60), 1440)
     cycles, days = divmod(days, 146_097)  # the calendar repeats every 400 years
     year, month = 1970 + 400 * cycles, 0
@@ -23,6 +26,7 @@ def format_utc(timestamp: float) -> str:
 
 
 def _days_in_month(year: int, month: int) -> int:
+    """Return the length of a month, where January is 0."""
     is_leap = year % 4 == 0 and (year % 100 != 0 or year % 400 == 0)
     return (31, 28 + is_leap, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31)[month]
 

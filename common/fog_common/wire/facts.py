@@ -1,6 +1,7 @@
 """The measured and configured properties ("facts") of nodes, and the links between nodes.
 
-A node's profile, the placement table, the planner and the simulator all use these types.
+Agents report them, and the coordinator uses them to decide where a job's tasks run and to predict what that costs.
+Compute costs are given per op, which is one tensor computation such as training or evaluating a model.
 """
 
 from __future__ import annotations
@@ -69,7 +70,9 @@ class NodeFacts(NodeLink, frozen=True, gc=True):
     """
 
     tier: Tier
+    """The kind of node: `thing`, `edge`, `fog` or `cloud`."""
     site: Id
+    """The name of the local network that the node is in."""
     cores: NonNegativeInt = 1
     memory_bytes: NonNegativeInt = 0
     memory_free_bytes: NonNegativeInt = 0
@@ -94,7 +97,7 @@ class NodeFacts(NodeLink, frozen=True, gc=True):
     save_s: NonNegativeFloat | None = None
     """The fixed time in seconds to write a checkpoint durably, whatever its size."""
     machine: ShortStr = ""
-    """Nodes with the same name here share their cores."""
+    """The name of the physical computer. Nodes with the same name here share their cores."""
     battery: Annotated[float, Meta(ge=0, le=1)] | None = None
     """The battery's charge, from 0 to 1."""
     idle_w: NonNegativeFloat | None = None

@@ -1,6 +1,7 @@
-"""Prepares text from other nodes for display.
+"""Prepares untrusted text from other nodes for display.
 
-No control character may reach a terminal, a log or a metric's label, and no list may grow with the fleet.
+No control character may reach a terminal, a log or a metric's label, and no printed list may grow with the number of
+nodes.
 """
 
 from __future__ import annotations

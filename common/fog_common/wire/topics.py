@@ -1,16 +1,18 @@
 """Defines every MQTT topic that foglearn uses.
 
-A topic has at most 7 slashes, and ids never contain '+', '#', '/' or dots. `{sender}` is the user of the connection
-that publishes, which the broker's ACL enforces.
+A topic has at most 7 slashes, and ids never contain '+', '#', '/' or dots. `{fleet}` names a coordinator with its
+nodes, and `{site}` a group of nodes on one local network. `{sender}` is the user of the connection that publishes,
+which the broker's ACL enforces.
 
 A node's inbox is the set of topics addressed to it. The last level, the *kind*, says what a topic carries:
 
 - `ctl`: control messages between an agent and the coordinator.
-- `bulk~{job}`: frames of `fog_common.transfer` for the job's worker on that node. The coordinator receives those of any
-  job.
-- `reply~{session}` and `bulk~{session}`: replies and frames for one session of fogctl.
-- `files` and `files~{session}`: stored files (see `fog_common.files`).
-- `infer~{model}` and `answer~{model}`: plain requests of devices, and the replies (see `fog_agent.worker.devices`).
+- `bulk~{job}`: messages and tensors, cut into frames, for the job's worker on that node. The coordinator receives those
+  of any job.
+- `reply~{session}` and `bulk~{session}`: replies and frames for one session of fogctl, the command-line client.
+- `files` and `files~{session}`: files that the coordinator stores, such as models (see `fog_common.files`).
+- `infer~{model}` and `answer~{model}`: inference requests of devices (MQTT clients that run no agent), and the replies.
+- `feedback~{model}`: the true labels that devices send for earlier requests.
 - `enrol`: the messages of a node that joins (see `fog_common.wire.security.enrolment`).
 """
 
@@ -48,8 +50,11 @@ D2D = Topic(PREFIX + "/{fleet}/d2d/{site}/{node}/{sender}/{kind}")
 CROSS_SITE = Topic(PREFIX + "/{fleet}/to/{site}/{node}/{sender}/{kind}")
 """A message to a node at another site, or to or from the coordinator. It is bridged between brokers."""
 BROADCAST = Topic(PREFIX + "/{fleet}/cast/{scope}/{group}/{sender}/{kind}")
-"""A message that is published once for a group, `{job}~{role}`. The scope is a site, or `all`, which is bridged."""
+"""A message that is published once for a group, `{job}~{role}`: all tasks of a job with one role, such as its trainers.
+The scope is a site, or `all`, which is bridged.
+"""
 PRESENCE = Topic(PREFIX + "/{fleet}/node/{node}/presence")
+"""Says whether a node is online."""
 REQUEST = Topic(PREFIX + "/{fleet}/ctl/{sender}/{kind}")
 """A request from fogctl to the coordinator. The kind is `request~{session}`."""
 
@@ -59,15 +64,13 @@ CONTROL: Final = "ctl"
 ENROL: Final = "enrol"
 ALL_SITES: Final = "all"
 SESSION_SEPARATOR: Final = "~"
-"""Separates user and session in a peer's name (see `fog_common.runtime.delivery.ingress_sessions`). Topics contain only
-the user.
-"""
+"""Separates user and session in the name of a client, as in `alice~s1`. A topic's `{sender}` is only the user."""
 
 
 class Route(NamedTuple):
     """The levels of a received topic."""
 
-    plane: str  # d2d | to | cast | node | ctl
+    plane: str  # the family of the topic: d2d, to, cast (broadcast), node (presence) or ctl (request)
     scope: str  # the receiver's site or the broadcast's scope; empty for node and ctl
     target: str  # the receiving node, or {job}~{role} of a broadcast
     sender: str  # node (user) that published it
@@ -133,7 +136,7 @@ def answer_filter(fleet: str, site: str, user: str, model: str) -> str:
 def connection_claim(fleet: str, user: str) -> str:
     """Return the topic on which a process claims to be the only one connected as `user`.
 
-    See `fog_common.bus.shared_state`.
+    Its kind, `seat`, is used for nothing else. See `fog_common.bus.shared_state`.
     """
     return D2D.format(fleet=fleet, site=ALL_SITES, node=user, sender=user, kind="seat")
 
@@ -141,7 +144,7 @@ def connection_claim(fleet: str, user: str) -> str:
 def message_cost_probe(fleet: str, site: str, node: str, job: str) -> str:
     """Return the topic on which a worker sends messages to itself to measure their cost.
 
-    See `fog_agent.worker.message_cost`.
+    Its kind, `rally`, is used for nothing else. See `fog_agent.worker.message_cost`.
     """
     return D2D.format(fleet=fleet, site=site, node=node, sender=node, kind=f"rally~{job}~")
 

@@ -1,7 +1,7 @@
 """Bounded types for the values that arrive from other nodes. The decoder enforces their ranges and patterns.
 
 An unbounded number is a vulnerability. msgpack can carry 2^64 - 1, infinity and NaN, and any of them can stop a job or
-a process once it gets into a running total, the coordinator's journal or a comparison. Every `int`, `float` and `str`
+a process once it gets into a running total, the coordinator's database or a comparison. Every `int`, `float` and `str`
 of a wire struct is therefore one of these types. A type that ends in `OrNone` allows the empty string to mean "none".
 """
 
@@ -20,19 +20,19 @@ MAX_SAFE_INTEGER: Final = 1 << 53
 """Integers up to this one are exact as floats, and so mean the same in every language and database."""
 
 NonNegativeInt = Annotated[int, Meta(ge=0, le=MAX_SAFE_INTEGER)]
-"""A count, a size in bytes, or a sequence number such as a view or an incarnation."""
+"""A count, a size in bytes, or a sequence number."""
 Round = Annotated[int, Meta(ge=0, le=1 << 40)]
 """The number of a round or step. The limit is low, so that counting on from a peer's value stays a `NonNegativeInt`."""
 SlotNumber = Annotated[int, Meta(ge=0, lt=10_000)]
-"""The number of a slot, which is one share of a job's training data. The limit is low because sets of slots are stored
-as bitmaps.
+"""The number of a slot, which is one node's part of a job's training data. The limit is low because sets of slots are
+stored as bitmaps.
 """
 CheckpointLabel = Annotated[int, Meta(ge=-1, le=MAX_SAFE_INTEGER)]
 """The number that identifies one of a task's checkpoints, or -1 for none."""
 Finite = Annotated[float, Meta(ge=-1e300, le=1e300)]
 """A float that is neither NaN nor infinite."""
 Moment = Annotated[float, Meta(ge=-1e100, le=1e100)]
-"""A mean, bounded so that sums of its squares over all rows stay finite."""
+"""A statistical moment such as a mean, bounded so that sums of its squares over all rows of data stay finite."""
 AnyFloat = Annotated[float, Meta(description="a measurement, which may be NaN or infinite")]
 """Only for values that a model produces, which the reader must check. Every other float is finite."""
 NonNegativeFloat = Annotated[float, Meta(ge=0, le=MAX_SAFE_INTEGER)]
@@ -40,15 +40,18 @@ NonNegativeFloat = Annotated[float, Meta(ge=0, le=MAX_SAFE_INTEGER)]
 Ratio = Annotated[float, Meta(ge=0, le=1)]
 
 Digest = Annotated[str, Meta(pattern=r"^([0-9a-f]{64}|~[!-.0-~]{0,127})\Z")]
-"""The name of a blob: its BLAKE3 in 64 hex digits, or `~…` for bytes that are sent only once. It becomes a file name,
-so it cannot contain '/'.
+"""The name of a blob (an immutable byte string, such as a model's weights): its BLAKE3 in 64 hex digits, or `~…` for
+bytes that are sent only once. It becomes a file name, so it cannot contain '/'.
 """
 Hash = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
 """The name of a blob that may be stored: BLAKE3 in 64 hex digits."""
 Integer = Annotated[int, Meta(ge=-MAX_SAFE_INTEGER, le=MAX_SAFE_INTEGER)]
 Task = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9_-]{0,95}\Z")]
-"""The id of a task: a role and a number. It becomes the name of a folder."""
+"""The id of a task, which is one participant of a job. It consists of the task's role, such as `trainer`, and a number.
+It becomes the name of a folder.
+"""
 Tier = Annotated[str, Meta(pattern=r"^(thing|edge|fog|cloud)\Z", description="one of thing, edge, fog, cloud")]
+"""The kind of a node, from the smallest device to a data centre."""
 IdOrNone = Annotated[str, Meta(pattern=r"^([a-z0-9][a-z0-9-]{0,31})?\Z")]
 """A `fog_common.ids.Id`, or the empty string for none."""
 TaskOrNone = Annotated[str, Meta(pattern=r"^([a-z0-9][a-z0-9_-]{0,95})?\Z")]
@@ -75,6 +78,7 @@ Texts = Annotated[tuple[Text, ...], Meta(max_length=MAX_ITEMS)]
 Names = Annotated[tuple[Text, ...], Meta(max_length=MAX_FLEET_ITEMS)]
 """The names of columns or classes, as the user wrote them."""
 Dims = Annotated[tuple[NonNegativeInt, ...], Meta(max_length=32)]
+"""The shape of a tensor."""
 NonNegativeInts = Annotated[tuple[NonNegativeInt, ...], Meta(max_length=MAX_FLEET_ITEMS)]
 ArrivalOrder = Annotated[tuple[tuple[SlotNumber, Round, Round], ...], Meta(max_length=MAX_ITEMS)]
 """The updates of an asynchronous round in order of arrival. Each is (slot, the slot's training iteration, the round

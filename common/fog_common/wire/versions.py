@@ -1,6 +1,7 @@
 """Decides which versions of foglearn work together (see docs/how-to/upgrade.md).
 
-The reasons that these functions return are worded to follow a node's name.
+The coordinator checks the version that each node's agent announces. The reasons that these functions return are worded
+to follow a node's name, as in 'pi-1 has foglearn 0.1.0 and …'.
 """
 
 from __future__ import annotations
@@ -13,7 +14,9 @@ from fog_common.compat.version import VERSION
 MIN_PEER_VERSION: Final = "0.1.0"
 """The oldest agent that this coordinator works with, and the oldest coordinator that this agent works with."""
 MIN_VERSION_FOR_STRINGS: Final = "0.2.0"
+"""The oldest agent that can serve a model whose inputs include strings."""
 MIN_VERSION_FOR_SEALING: Final = "0.2.0"
+"""The oldest agent that can join a sealed job, which encrypts its messages end to end."""
 _VERSION_PATTERN: Final = re.compile(r"([0-9]{1,9})\.([0-9]{1,9})\.([0-9]{1,9})")
 
 

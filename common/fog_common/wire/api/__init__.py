@@ -1,1 +1,1 @@
-"""The requests of operators, and the coordinator's replies by subject. Read `requests.py` first."""
+"""The requests that operators send to the coordinator, and its replies by subject. Read `requests.py` first."""

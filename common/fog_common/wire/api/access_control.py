@@ -1,4 +1,9 @@
-"""The types for access control: the rights of nodes, the roles of operators, and the audit log."""
+"""The types for access control: the rights of nodes, the roles of operators, and the audit log.
+
+The coordinator enforces both: a node's rights decide which of a job's tasks it may run, and an operator's role decides
+which requests that person may send. A node's tier is its kind (`thing`, `edge`, `fog` or `cloud`), and its site is the
+local network that it is in.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +17,7 @@ from fog_common.wire.types import Tier
 
 Right = Literal[
     "aggregate",  # run a job's server, and any other task without data
-    "head",  # be a cluster head in a job's tree
+    "head",  # be a cluster head, which aggregates the updates of a group of nodes
     "hold_copies",  # hold replicas of the checkpoints of other nodes' tasks
     "see_samples",  # receive samples, activations or labels of other nodes, and hold replicas of tasks that do
     "infer",  # send requests to served models as plain MQTT messages
@@ -68,7 +73,7 @@ class NodeRecord(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class NodeUpdated(Struct, frozen=True, kw_only=True):
-    """The record of a node after `node.set`."""
+    """The record of a node after the command `node.set` has changed it."""
 
     node: str
     tier: str
@@ -81,6 +86,8 @@ class NodeUpdated(Struct, frozen=True, kw_only=True):
 
 
 class NodeRevoked(Struct, frozen=True, kw_only=True):
+    """The reply to `node.revoke`, which bans a node from the fleet."""
+
     node: str
     jobs: tuple[str, ...]
     """Jobs in which the node had a part."""
@@ -106,6 +113,7 @@ class AuditEntry(Struct, frozen=True):
 
     number: int
     at: float
+    """The time of the request."""
     user: str
     verb: str
     what: str

@@ -1,4 +1,4 @@
-"""The metrics of each class in a job's status."""
+"""The per-class metrics of a classifier, as the coordinator reports them in a job's status."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reports how much each node has improved a job's model, and what it has spent on that."""
+"""The coordinator's report on how much each node has improved a job's model, and what the node has spent on that."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ class NodeContribution(Struct, frozen=True, kw_only=True):
     rounds: int
     """The number of measured rounds that included the node's update."""
     pooled_rounds: int
-    """How many of those rounds measured only the node's cluster. Its members then share the gain in proportion to their
-    examples.
+    """How many of those rounds measured only the node's cluster, a group whose updates arrive already averaged. Its
+    members then share the gain in proportion to their examples.
     """
     sent_bytes: int
     received_bytes: int
@@ -27,6 +27,7 @@ class NodeContribution(Struct, frozen=True, kw_only=True):
 
 class ContributionReport(Struct, frozen=True, kw_only=True):
     by: str
+    """The rule that attributes a round's gain to the nodes: `shapley` or `leave_one_out`."""
     metric: str
     """The title of the metric."""
     nodes: tuple[NodeContribution, ...]

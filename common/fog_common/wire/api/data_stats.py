@@ -1,4 +1,8 @@
-"""The fleet-wide statistics of a data set that `fogctl data stats` prints, and the reply that they are built from."""
+"""The statistics of a data set over all nodes, and the coordinator's reply from which they are built.
+
+The command `fogctl data stats` collects each node's statistics, merges them, and prints them with findings, which are
+warnings about the data. For privacy, a node never reports a count of rows below 10.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ class RelayedStats(Struct, frozen=True, kw_only=True):
     answer: StatsAnswer | None = None
     """It is null if the node has not answered yet. Repeat the request to fetch the answer later."""
     absent: str = ""
-    """Why no answer is to be expected."""
+    """If not empty, the reason why no answer is to be expected."""
 
 
 class Histogram(Struct, frozen=True, kw_only=True):
@@ -33,7 +37,7 @@ class Histogram(Struct, frozen=True, kw_only=True):
 
 
 class ColumnStats(Struct, frozen=True, kw_only=True):
-    """One column or channel, on one node or on all."""
+    """One column of a table or one channel of an array, on one node or on all."""
 
     name: str
     kind: ColumnKind
@@ -44,13 +48,14 @@ class ColumnStats(Struct, frozen=True, kw_only=True):
     mean: float | None = None
     """Times are in seconds since 1970."""
     deviation: float | None = None
+    """The standard deviation."""
     quartiles: tuple[float, ...] = ()
     """Estimated from the histogram."""
     histogram: Histogram | None = None
     """Only the fleet-wide statistics have a histogram."""
     counts: dict[str, int] = {}
-    """The rows with each word, boolean or class, the most frequent first. A node counts only if it has at least 10 such
-    rows.
+    """The number of rows with each category, boolean or class, the most frequent first. A node counts only if it has at
+    least 10 such rows.
     """
     distance: float | None = None
     """How far one node's values are from those of the other nodes, from 0 (alike) to 1 (no overlap)."""
@@ -67,10 +72,12 @@ class NodeStats(Struct, frozen=True, kw_only=True):
     columns: tuple[ColumnStats, ...] = ()
     """Empty if the node has given no statistics; a finding says why."""
     notes: tuple[str, ...] = ()
-    """What the node's reader has inferred or left out."""
+    """What the node has inferred or left out while reading its files."""
 
 
 class DataFinding(Struct, frozen=True, kw_only=True):
+    """A problem in the data of some nodes, or the reason why they gave no statistics."""
+
     kind: FindingKind
     nodes: tuple[str, ...]
     column: str = ""
@@ -82,6 +89,7 @@ class DataStats(Struct, frozen=True, kw_only=True):
     """A data set over the fleet, with the fields of `fogctl data stats --json`."""
 
     data: str
+    """The name of the data set."""
     rows: int
     """The total rows of the nodes that have given statistics."""
     label: str

@@ -1,4 +1,8 @@
-"""The one-time keys that `fogctl enroll` gets."""
+"""The coordinator's reply to `fogctl enroll`, with which an operator admits new nodes.
+
+Each node gets a token: a one-time secret that it exchanges for its first certificate. To reach the coordinator before
+it has one, it logs in to the broker as a one-time user.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +10,8 @@ from msgspec import Struct
 
 
 class EnrolmentTokenInfo(Struct, frozen=True, kw_only=True):
+    """One node's token, with the tier (the kind of node) and the site (the local network) that it will have."""
+
     node: str
     tier: str
     site: str

@@ -1,4 +1,4 @@
-"""Replies about stored files."""
+"""The size limits of the files that the coordinator stores, such as models, and its reply about an upload."""
 
 from __future__ import annotations
 
@@ -18,6 +18,8 @@ class UploadState(Struct, frozen=True, kw_only=True):
     """The progress of an upload. `have_bytes` have arrived, and `why` is the reason for a failure."""
 
     state: Literal["unknown", "receiving", "stored", "failed"]
-    """`unknown` means that the upload was abandoned or the coordinator has restarted. `file.put` resumes it."""
+    """`unknown` means that the upload was abandoned or the coordinator has restarted. The request `file.put` resumes
+    it.
+    """
     have_bytes: int = 0
     why: str = ""

@@ -1,4 +1,9 @@
-"""Replies about nodes and about the whole fleet. Times are seconds of the coordinator's clock."""
+"""The coordinator's replies to operators about single nodes and about the whole fleet.
+
+Times are seconds of the coordinator's clock. `now` is the time of a reply, and `since` the time at which a node entered
+its state. A node's tier is its kind (`thing`, `edge`, `fog` or `cloud`), and its site is its local network. A node that
+is draining hands its tasks to other nodes, and one that is revoked is banned from the fleet.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +20,7 @@ class Pong(Struct, frozen=True, kw_only=True):
 
     now: float
     nonce: str
+    """Identifies the coordinator's process, and changes when it restarts."""
     version: str
     started_at: float | None
     nodes: int
@@ -25,8 +31,8 @@ class Pong(Struct, frozen=True, kw_only=True):
     unknown: tuple[str, ...] = ()
     """Warnings about unknown jobs, such as 'pi-1 runs digits, which this coordinator does not know: …'."""
     open: tuple[str, ...] = ()
-    """The sections that the coordinator's configuration lacks, with the result that nodes or operators are trusted
-    without a check.
+    """Holds `nodes`, `operators` or both, if these are trusted without a check because the coordinator's configuration
+    has no section for them.
     """
     troubles: tuple[str, ...] = ()
     """The problems that nodes have found with their configuration and their brokers, one line each."""
@@ -74,15 +80,20 @@ class NodeList(Struct, frozen=True, kw_only=True):
 
 
 class WorkerInfo(Struct, frozen=True, kw_only=True):
+    """The process that runs one job's tasks on a node."""
+
     job: str
     phase: str
     incarnation: int
+    """The sequence number of the process, which rises with each restart."""
     view: int
+    """The version of the job's placement that the worker has applied."""
     problems: tuple[str, ...]
     tasks: tuple[str, ...]
     gauges: dict[str, float]
     counters: dict[str, float]
     provider: str = ""
+    """For a serving worker, the execution provider of ONNX Runtime, such as 'cuda'."""
     provider_note: str = ""
     """For a serving worker, why a preferred execution provider is not used."""
 
@@ -90,22 +101,25 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
 class NodeDetails(NodeSummary, frozen=True, kw_only=True):
     now: float
     profile: Profile
+    """The hardware, software and policies that the node's agent has announced."""
     workers: tuple[WorkerInfo, ...]
     gauges: dict[str, float]
     counters: dict[str, float]
     energy_j: dict[str, float]
     rights: tuple[str, ...] | None = None
-    """The rights in the node's record, or null if it has no record."""
+    """What operators allow the node to do, such as `aggregate`. It is null if they have made no record of it."""
     ledgers: PrivacyLedgerStates = ()
-    """The privacy budget that each of its data sets has spent, as of its last heartbeat."""
+    """The differential-privacy budget that each of its data sets has spent, as of its last heartbeat."""
     link: LinkReport | None = None
-    """The link as of the last heartbeat. It is null if none has arrived, or the agent is too old to report it."""
+    """The node's link to its broker, as of the last heartbeat. It is null if none has arrived, or the agent is too old
+    to report it.
+    """
 
 
 class NodeRemoved(Struct, frozen=True, kw_only=True):
     node: str
     admitted: bool
-    """It may still join: the fleet is open, or the coordinator's configuration lists it."""
+    """It may still join: the fleet is open to any node, or the coordinator's configuration lists it."""
 
 
 class NodeDrained(Struct, frozen=True, kw_only=True):
@@ -122,12 +136,15 @@ class TreeEntry(Struct, frozen=True, kw_only=True):
     parent: str | None
     """Null for the root."""
     role: str
+    """What the task does in its job, such as `server` or `trainer`."""
     node: str
     site: str
     tier: str
     state: str
     slot: int = -1
+    """The number of the task's part of the training data, or -1 for none."""
     live: bool = False
+    """The task's worker is ready."""
     note: str = ""
 
 
@@ -190,12 +207,15 @@ class PlaneBytes(Struct, frozen=True, kw_only=True):
 
 class OverviewJob(JobSummary, frozen=True, kw_only=True):
     recent: dict[str, tuple[float | None, ...]]
-    """The values of each primary metric in the last rounds, with null for a round that was not evaluated."""
+    """The values of each of the job's primary metrics in the last rounds, with null for a round that was not evaluated.
+    """
     bytes: PlaneBytes
     energy_j: Energy
     budgets: tuple[BudgetUse, ...]
     sources: tuple[SourceInfo, ...] = ()
-    """The sources that contribute most and least. It is empty if fewer than two have been measured."""
+    """For a model that combines the features of several nodes, the data sources that contribute most and least. It is
+    empty if fewer than two have been measured.
+    """
 
 
 class FleetOverview(Struct, frozen=True, kw_only=True):
@@ -203,3 +223,4 @@ class FleetOverview(Struct, frozen=True, kw_only=True):
     nodes: tuple[OverviewNode, ...]
     jobs: tuple[OverviewJob, ...]
     jobs_hidden: int
+    """The number of further jobs that `jobs` leaves out."""

@@ -1,4 +1,7 @@
-"""The reply that tells an operator's client where to send inference requests."""
+"""The coordinator's reply that tells an operator's client where to send inference requests for a served model.
+
+The client then sends them through the broker, straight to the nodes that serve the model.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,9 @@ from fog_common.wire.types import CipherName
 
 
 class InferenceTarget(Struct, frozen=True, kw_only=True):
-    """A task that takes the operator's requests now."""
+    """A serving task that takes the operator's requests now, with its node, the node's local network (`site`) and its
+    kind (`tier`).
+    """
 
     job: str
     task: str
@@ -17,7 +22,7 @@ class InferenceTarget(Struct, frozen=True, kw_only=True):
     site: str
     tier: str
     incarnation: int
-    """The sequence number of the task's worker process."""
+    """The sequence number of the task's worker process, which rises with each restart."""
     payload_bytes: int = 0
     """The longest message that the node's broker passes on, or 0 if no limit is known."""
     key: str = ""
@@ -43,5 +48,6 @@ class InferenceRoute(Struct, frozen=True, kw_only=True):
     ask again.
     """
     jobs: tuple[str, ...]
+    """The jobs that serve the model."""
     keys: dict[str, IngressKey] = {}
     """The keys for the requests, by `InferenceTarget.key`."""

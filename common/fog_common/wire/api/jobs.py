@@ -1,10 +1,14 @@
-"""The coordinator's replies about jobs, and the model card of a job's result.
+"""The coordinator's replies to operators about jobs, and the model card of a job's result.
+
+A job runs as tasks on nodes. Each task has a role, such as `server` or `trainer`, and the *root* is the task at the top
+that closes the rounds. A *slot* is one node's numbered part of the training data. A *view* is a version of the
+placement of tasks on nodes. A *Learner* is training code that the user supplies.
 
 Times are seconds of the coordinator's clock. Replies include `now`, so that `now - since` is a duration. Absent values
 are null. `fogctl --json` prints these fields, with a round's metrics flattened into the round (see `json_form`).
 
 Field names are part of the JSON API. In them, `numbers` means metrics, `headline` the primary metrics, `why` a reason,
-and `own` personalised. A *slot* is a numbered share of the training data, and a *view* is a version of the placement.
+and `own` personalised.
 """
 
 from __future__ import annotations
@@ -50,8 +54,9 @@ class MetricInfo(Struct, frozen=True, kw_only=True):
 class SentBytes(Struct, frozen=True, kw_only=True):
     """The payload bytes that a job has sent, by route.
 
-    `up` and `down` run between tiers, `d2d` stays within a site, `cast` is for broadcasts, and `ctl` is for control
-    messages. `total` is all of these except `ctl`, and `ideal` counts the tensors alone.
+    `up` and `down` run between tiers (the levels thing, edge, fog and cloud), `d2d` (device to device) stays within a
+    site (a local network), `cast` is for broadcasts, and `ctl` is for control messages. `total` is all of these except
+    `ctl`, and `ideal` counts the tensors alone.
     """
 
     up: int = 0
@@ -73,7 +78,7 @@ class LinkBytes(Struct, frozen=True, kw_only=True):
     received: int | None
     """IP bytes of its workers, with TLS, TCP and retransmissions; null until a worker has reported them."""
     downloaded: int
-    """Bytes of the files that agents have fetched for it, such as a frozen base or a served model."""
+    """Bytes of the files that agents have fetched for it, such as frozen pretrained weights or a served model."""
     nodes_unreported: int = 0
     """Nodes that are missing from these sums, because their agents are too old or do not run on Linux."""
 
@@ -124,11 +129,13 @@ class Energy(Struct, frozen=True, kw_only=True):
     value: float | None = None
     """The energy of training above idle power, for computing, sending and receiving."""
     source: str = ""
-    """`measured`, `fitted` or `modelled`, whichever applies to the least certain part."""
+    """How the values were obtained: `measured` by a sensor, `fitted` (a sensor with a correction) or `modelled`. The
+    least certain part decides.
+    """
     preparing: float | None = None
-    """Starting workers, reading data and the preflight, with the power at rest meanwhile."""
+    """Starting workers, reading data and checking that the job can run, with the power at rest meanwhile."""
     idle: float | None = None
-    """Boards at rest and their agents, while the job ran."""
+    """The nodes at rest and their agents, while the job ran."""
     tail: float | None = None
     """Radios that stayed awake between transfers, while the job ran."""
 
@@ -146,7 +153,11 @@ class BudgetUse(Struct, frozen=True, kw_only=True):
 
 
 class WaitInfo(Struct, frozen=True, kw_only=True):
-    """Something that a job is waiting for. `until` and `until_s` are null if the wait has no deadline."""
+    """Something that a job is waiting for.
+
+    `since` and `until` are points in time, and `since_s` and `until_s` their distances from now in seconds. `until` and
+    `until_s` are null if the wait has no deadline.
+    """
 
     what: str
     who: tuple[str, ...] = ()
@@ -160,20 +171,25 @@ class WaitInfo(Struct, frozen=True, kw_only=True):
 
 
 class TaskInfo(Struct, frozen=True, kw_only=True):
+    """One task of a job, and the node that runs it."""
+
     task: str
     role: str
     slot: int
     parent: str
+    """The task that aggregates this one's updates. It is empty for the root."""
     node: str
     site: str
     tier: str
     live: bool
+    """The task's worker is ready."""
     incarnation: int
+    """The sequence number of the task's worker process, which rises with each restart."""
     since: int
     """View since which the task is live."""
     round: int = 0
     labels: tuple[int, ...] = ()
-    """The labels of the task's durable checkpoints."""
+    """The numbers that identify the task's durable checkpoints."""
     note: str = ""
     """A description of how the task operates, such as 'd2d: energy: …'."""
     phase: str = ""
@@ -182,7 +198,10 @@ class TaskInfo(Struct, frozen=True, kw_only=True):
 
 
 class SourceInfo(Struct, frozen=True, kw_only=True):
-    """One data source of a model that combines several, and its contribution. Unknown values are null."""
+    """One data source and its contribution, for a model that combines the features of several nodes.
+
+    Unknown values are null.
+    """
 
     name: str
     """Its key in the job file's `data.views`, else 'source-SLOT'."""
@@ -250,7 +269,7 @@ class JobSummary(Struct, frozen=True, kw_only=True):
     name: str
     method: str
     state: str
-    """One of JOB_STATES."""
+    """One of `fog_common.wire.api.states.JOB_STATES`, such as `running`."""
     line: str
     """Where the job is and what it waits for: one sentence for a person."""
     round: int
@@ -278,14 +297,14 @@ class JobStatus(JobSummary, frozen=True, kw_only=True):
     wall_s: float
     """Seconds from `started_at` until now or `ended_at`, without `paused_s`; 0 before the start."""
     refused: bool
-    """The preflight found that the nodes cannot run the job. `problems` has the reasons."""
+    """The nodes' checks before the start found that they cannot run the job. `problems` has the reasons."""
     problems: tuple[str, ...]
     waits: tuple[WaitInfo, ...]
     watching: tuple[str, ...]
     """The online nodes that joined later, and stand by for the next free slot."""
     tasks: tuple[TaskInfo, ...]
     history: tuple[RoundInfo, ...]
-    """The rounds after the one asked for, at most MAX_ROUNDS of them."""
+    """The rounds after the one asked for, up to the coordinator's limit for one reply."""
     metrics: dict[str, float]
     """The last value of every metric in the history, and after the end also those of the result."""
     bytes: SentBytes
@@ -296,7 +315,7 @@ class JobStatus(JobSummary, frozen=True, kw_only=True):
     or the data.
     """
     plan: PlanReport | None
-    """Null where the costs of the method are not known."""
+    """The predicted and the measured costs of the placement. It is null where the costs of the method are not known."""
     sources: tuple[SourceInfo, ...] = ()
     """The model's sources in the order of their slots; empty for a model with one source, and until a round has
     measured their contributions.
@@ -311,25 +330,30 @@ class JobStatus(JobSummary, frozen=True, kw_only=True):
     own_models: tuple[PersonalisedModelInfo, ...] = ()
     """The personalised models in the order of the slots; empty before the end, and for a job that collects none."""
     pairs: PairMatrixInfo | None = None
-    """The relations between nodes in the latest round that reports them; null for most methods."""
+    """A value for each pair of nodes, such as a similarity, from the latest round that reports them; null for most
+    methods.
+    """
     spec: dict[str, Any] = {}
     """The job file as it was submitted, with the defaults of all sections but `method` and `model`."""
     budgets: tuple[BudgetUse, ...]
     buddies: dict[str, str]
     """The node that holds the replica of each task's checkpoints, by task."""
     heads_with_data: str = ""
-    """A sentence if the heads of a tier that `topology.layers` names also train; otherwise ''."""
+    """A sentence if the cluster heads (intermediate aggregators) of a tier that `topology.layers` names also train;
+    otherwise ''.
+    """
     rows_stay: tuple[RowMoveRefusal, ...] = ()
-    """The nodes between which rows may not move, with the reasons."""
+    """The nodes between which rows of training data may not move, with the reasons."""
     rows_moved: RowMovementReport | None = None
     """Null for a job during which no samples arrive."""
     digest: str
     """The digest of the weights; '' before the end."""
     version: str = ""
-    """The `NAME:N` of the job's model, as long as the registry has it."""
+    """The `NAME:N` of the job's model, as long as the model registry has it."""
     module: ShippedModule | None = None
-    """The shipped code that it runs."""
+    """The Python file of a custom model, which was sent to the nodes."""
     sealed: bool = False
+    """The job's messages are encrypted end to end."""
     class_metrics: ClassMetrics | UnsetType = UNSET
     """The metrics by class of an ended job whose evaluation counted classes."""
     peer_models: tuple[PeerModelInfo, ...] | UnsetType = UNSET
@@ -351,7 +375,7 @@ class JobSubmitted(Struct, frozen=True, kw_only=True):
     job: str
     state: str
     repeated: bool
-    """A job was already submitted with this token, so no new one was created."""
+    """A job was already submitted with the request's idempotency token, so no new one was created."""
     replaced: bool = False
     """An earlier attempt had this name, and was removed."""
 
@@ -460,23 +484,23 @@ class ModelCard(Struct, frozen=True, kw_only=True):
     arrays that were shared.
     """
     strategy: str | UnsetType = UNSET
-    """With `learner.flower`: the strategy that ran, such as `FedProx(proximal_mu=0.1)`, or the job's keys that took its
-    place.
+    """With `learner.flower`: the strategy of the Flower framework that ran, such as `FedProx(proximal_mu=0.1)`, or the
+    job's keys that took its place.
     """
     base_digest: str | UnsetType = UNSET
     """With `learner`, the Learner's digest of the frozen weights, which the result leaves out. It is empty if the
     Learner gave none.
     """
     seed: NonNegativeInt | UnsetType = UNSET
-    """With `learner`, or with `method.layers` and a frozen base (`inputs.frozen`): the job's seed, with which the base
-    is built again.
+    """With `learner`, or with `method.layers` and frozen base weights (`inputs.frozen`): the job's seed, with which
+    those weights are built again.
     """
     threshold: Threshold | UnsetType = UNSET
     """The anomaly threshold of a job with `loss: reconstruction`, unless no round was evaluated."""
     privacy: JobPrivacy | UnsetType = UNSET
     lineage: LineageAccount | UnsetType = UNSET
-    """The privacy totals of a job with differential privacy, or of one that starts from given weights. Read
-    `privacy.lineage` for the guarantee.
+    """The privacy totals of the model and of all models that it descends from, for a job with differential privacy or
+    one that starts from given weights. Read `privacy.lineage` for the guarantee.
     """
 
 

@@ -1,6 +1,7 @@
-"""Converts a reply into the JSON that `fogctl --json` prints.
+"""Converts a reply of the coordinator into the JSON that the command-line client prints with `fogctl --json`.
 
 The JSON has the fields of the reply's struct, except that the metrics of a round (`numbers`) are flattened into it.
+Metrics and fields therefore share one namespace, and this module also lists the names that metrics must avoid.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from fog_common.wire.api.fleet import FleetOverview, OverviewJob
 from fog_common.wire.api.jobs import JobResult, JobStatus, RoundInfo
 
 OVERRIDABLE_ROUND_FIELDS: Final = frozenset({"evaluated_peer", "gains"})
-"""Fields of a round whose names a released program may have given to a metric. Such a metric takes the field's place in
+"""Fields of a round whose names users' code may already give to a metric. Such a metric takes the field's place in
 JSON.
 """
 RESERVED_METRIC_NAMES: Final = frozenset(
@@ -42,8 +43,8 @@ RESERVED_METRIC_NAMES: Final = frozenset(
         ),
     }
 )
-"""The JSON keys next to which primary metrics appear, including those of `fogctl demo` and `fogctl sim`. A primary
-metric may not have one of these names.
+"""The JSON keys next to which primary metrics (those by which a job is judged) appear, including the keys of `fogctl
+demo` and `fogctl sim`. A primary metric may not have one of these names.
 """
 
 

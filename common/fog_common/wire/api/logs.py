@@ -1,4 +1,4 @@
-"""The reply to a request for a worker's log."""
+"""The coordinator's reply to an operator who asks for the log of a job's worker on one node."""
 
 from __future__ import annotations
 

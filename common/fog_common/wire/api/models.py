@@ -1,4 +1,9 @@
-"""Versions of models as the registry keeps them, and the replies about them."""
+"""Versions of models as the coordinator's model registry keeps them, and its replies about them.
+
+A version is written `NAME:N`. It is a job's result, or a file that a user has pushed (uploaded): weights, an ONNX
+model, or a *module*, which is the Python file of a custom model. An *export* is a version converted to ONNX files of
+one precision, for serving. A version's *card* describes its architecture and its inputs.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +33,9 @@ MAX_PROVENANCE_LENGTH: Final = 255
 ProvenanceText = Annotated[str, Meta(max_length=MAX_PROVENANCE_LENGTH)]
 ModelFormat = Literal["safetensors", "onnx", "py"]
 UsePurpose = Literal["deployed", "candidate", "way_back", "input", "code"]
+"""What a version is needed for. A rollout switches a serving job to a `candidate`, and keeps the previous version as
+its `way_back`.
+"""
 _PURPOSE_TEXTS: Final = {
     "deployed": "deployed by",
     "candidate": "in a rollout of",
@@ -51,7 +59,10 @@ def split_reference(text: str) -> tuple[str, int | str]:
 
 
 class Provenance(Struct, frozen=True, kw_only=True):
-    """Where a pretrained base comes from, and the licence that its model card names. A field is '' if it is unknown."""
+    """Where pretrained weights come from, and the licence that their model card names.
+
+    A field is '' if it is unknown.
+    """
 
     repository: ProvenanceText = ""
     """Its name on the Hugging Face Hub."""
@@ -96,7 +107,7 @@ class ModelVersion(Struct, frozen=True, kw_only=True):
     metrics: dict[str, float] = {}
     """The method's main metrics come first."""
     card: ModelCard | None = None
-    """Architecture, classes and scaling; null for a pushed ONNX file and for base weights."""
+    """Architecture, classes and scaling; null for a pushed ONNX file and for plain pretrained weights."""
     module: ShippedModule | None = None
     """Set if the version is the code of a model, without weights."""
     tags: tuple[str, ...] = ()
@@ -110,9 +121,11 @@ class ModelVersion(Struct, frozen=True, kw_only=True):
     reason: str | UnsetType = UNSET
     """Why the model was retrained."""
     provenance: Provenance | UnsetType = UNSET
-    """The origin of a pretrained base, or of the base from which the version was fine-tuned."""
+    """The origin of pretrained weights, or of those from which the version was fine-tuned."""
     exported_with: dict[Precision, dict[str, Any]] | UnsetType = UNSET
-    """The `learner` section of each export that was made by other code or arguments than the card names."""
+    """The `learner` section (the part of a job file that names the user's training code) of each export that was made
+    by other code or arguments than the card names.
+    """
 
     @property
     def exporting_learner(self) -> dict[str, Any] | UnsetType:
@@ -127,7 +140,7 @@ class ModelVersion(Struct, frozen=True, kw_only=True):
 
     @property
     def trained_module(self) -> ShippedModule | None:
-        """The shipped module whose weights it has."""
+        """The module that builds the model to which these weights belong, or None if there is none."""
         try:
             return None if self.card is None else pinned_module(self.card.model)
         except ConfigError:  # the card of a pushed file may hold anything
@@ -139,6 +152,7 @@ class ModelVersion(Struct, frozen=True, kw_only=True):
 
 
 def files_of(export: Export) -> list[StoredFile]:
+    """Return an export's files: the unsplit model, its blocks, and the classifiers for early exits after blocks."""
     return [export.whole, *export.blocks.values(), *(exit_head.file for exit_head in export.exits.values())]
 
 

@@ -1,5 +1,8 @@
-"""Replies about plans: where placement puts tasks, what a training step is predicted to cost, and what it was measured
-to cost.
+"""The coordinator's replies about a job's plan, which is its choice of nodes and settings for the job's tasks.
+
+They say where the tasks go, what a training step is predicted to cost, and what it was measured to cost. A task has a
+role, such as `server` or `trainer`. Its node has a tier (`thing`, `edge`, `fog` or `cloud`) and a site (a local
+network).
 """
 
 from __future__ import annotations
@@ -12,6 +15,8 @@ from fog_common.wire.api.row_movement import RowNodeProfile
 
 
 class StepTimePart(Struct, frozen=True, kw_only=True):
+    """One named component of a step's predicted duration."""
+
     what: str
     seconds: float
 
@@ -24,17 +29,18 @@ class PlanInfo(Struct, frozen=True, kw_only=True):
 
     title: str
     settings: dict[str, Any]
-    """Keys of the `method` section that placement fixed."""
+    """The keys of the job file's `method` section that the planner has chosen."""
     places: dict[str, str]
     """The node of each task that the planner was free to place, by task id."""
     step_s: float
     step_bytes: float
     step_joules: float
     round_steps: float
+    """The number of steps in a round."""
     total_s: float
     """The duration of all rounds."""
     value: float
-    """The value of the objective, in its own unit."""
+    """The value of the objective that the planner minimises, in its own unit."""
     parts: tuple[StepTimePart, ...]
     guessed: tuple[str, ...]
     """The properties of nodes that were guessed, because they have not been measured yet."""
@@ -77,7 +83,7 @@ class StepBytes(Struct, frozen=True, kw_only=True):
     formula: float
     """The calculated bytes of the tensors alone, for the method as it is implemented."""
     paper: float | None
-    """The bytes as the method's paper counts them, or null if it does not."""
+    """The bytes as the paper that introduced the training method counts them, or null if it does not."""
     measured: float | None = None
     """The measured bytes, including headers, acknowledgements and replicas of checkpoints."""
     tensors: float | None = None
@@ -99,7 +105,7 @@ class PlannedTask(Struct, frozen=True, kw_only=True):
 
 
 class RowMoveRefusal(Struct, frozen=True, kw_only=True):
-    """The nodes to which one node's rows may not move, in a job that moves rows. `why` is the reason."""
+    """The nodes to which one node's training rows may not move, in a job that moves rows. `why` is the reason."""
 
     sender: str
     receivers: tuple[str, ...]
@@ -120,6 +126,7 @@ class DryRun(Struct, frozen=True, kw_only=True):
     method: str
     objective: str
     automatic: bool
+    """The job leaves the planner something to choose."""
     rounds: int
     tasks: tuple[PlannedTask, ...]
     choice: PlanInfo | None
@@ -133,21 +140,23 @@ class DryRun(Struct, frozen=True, kw_only=True):
     """Nodes that it needs and that the coordinator has never seen."""
     note: str
     heads_with_data: str = ""
-    """A sentence if the heads of a tier that `topology.layers` names also train; otherwise ''."""
+    """A sentence if the cluster heads (intermediate aggregators) of a tier that `topology.layers` names also train;
+    otherwise ''.
+    """
     rows_stay: tuple[RowMoveRefusal, ...] = ()
     rows: tuple[RowNodeProfile, ...] = ()
-    """The profile of each slot's node, for a job during which samples arrive. It is also empty if the coordinator does
-    not know the model's costs.
+    """The costs of handling rows on each node with data, for a job during which samples arrive. It is also empty if the
+    coordinator does not know the model's costs.
     """
     codecs: tuple[str, ...] = ()
     """With `compression.up: auto`: sentences on the nodes' codecs, by their announced links."""
     memory_bytes: dict[str, int] = {}
     """The estimated memory of a worker, by role."""
     checkpoint_bytes: int = 0
-    """The disk space for the root's checkpoints. Their replicas need as much again. It is 0 for a small model, or one
-    of unknown size.
+    """The disk space for the checkpoints of the root, the job's top aggregator. Their replicas need as much again. It
+    is 0 for a small model, or one of unknown size.
     """
     waiting_bytes: int = 0
     """The further disk space that the root needs if all updates of a round arrive at once."""
     tree: tuple[str, ...] = ()
-    """With `topology: auto`: sentences that explain the tree."""
+    """With `topology: auto`: sentences that explain the aggregation tree."""

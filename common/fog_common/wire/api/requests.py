@@ -1,8 +1,12 @@
 """The control API: the requests that operators send to the coordinator, and the type of each reply.
 
-A request travels as `Request(command, arguments)` on `ctl/{user}/request~{session}`. Unknown arguments are refused. The
-reply goes to the user's inbox with the kind `reply~{session}`, as `Reply(body)` or `Reply(exit_code, error)`. The exit
-code is that of the CLI: 1 for a failure, 2 for bad input or an unknown name, and 4 for a refusal.
+They manage jobs, nodes, and the registry of models, to which versions (`NAME:N`) are pushed. A *rollout* switches a
+serving job to another version. A *loop* retrains a served model as labels arrive, and each retraining is a *cycle*.
+
+A request travels as `Request(command, arguments)` on the MQTT topic `ctl/{user}/request~{session}`, where the session
+identifies one client of that user. Unknown arguments are refused. The reply goes to the user's topic that ends in
+`reply~{session}`, as `Reply(body)` or `Reply(exit_code, error)`. The exit code is that of the CLI: 1 for a failure, 2
+for bad input or an unknown name, and 4 for a refusal.
 
 The docstrings of the request classes also describe the operations of the HTTP API.
 """
@@ -110,7 +114,7 @@ class CancelJob(ApiRequest[JobStateReply], frozen=True):
     command, reply_type, required_role = "job.cancel", JobStateReply, "submit"
     job: str
     keep: bool = False
-    """Keep the newest model. A job that has begun then ends once its root has delivered the model (see
+    """Keep the newest model. A job that has begun then ends once its top aggregator has delivered the model (see
     `Rules.cancel_s`). Otherwise it ends at once.
     """
 
@@ -170,6 +174,7 @@ class ReadDataStats(ApiRequest[RelayedStats], frozen=True):
     command, reply_type = "data.stats", RelayedStats
     node: str
     ask: StatsRequest
+    """What the node is to measure."""
 
 
 class FetchResult(ApiRequest[JobResult], frozen=True):
@@ -216,7 +221,7 @@ class ReadModel(ApiRequest[ModelDetails], frozen=True):
     model: str
     """`NAME[:N|:TAG]`."""
     wanted: Precision | None = None
-    """The precision of an export that must exist or be pending. The request fails if that is impossible."""
+    """The precision of an export to ONNX that must exist or be pending. The request fails if that is impossible."""
 
 
 class PushModel(ApiRequest[ModelPushed], frozen=True):
@@ -356,6 +361,7 @@ class DrainNode(ApiRequest[NodeDrained], frozen=True):
     command, reply_type, required_role = "node.drain", NodeDrained, "admin"
     node: str
     undo: bool = False
+    """End the drain, which moves tasks away from the node, so that it takes tasks again."""
 
 
 class SetNode(ApiRequest[NodeUpdated], frozen=True):
@@ -364,7 +370,9 @@ class SetNode(ApiRequest[NodeUpdated], frozen=True):
     command, reply_type, required_role = "node.set", NodeUpdated, "admin"
     node: str
     tier: str = ""
+    """The kind of node: `thing`, `edge`, `fog` or `cloud`."""
     site: str = ""
+    """The name of the node's local network."""
     rights: tuple[Right, ...] = ()
     """The rights to grant."""
     without: tuple[Right, ...] = ()
@@ -374,7 +382,9 @@ class SetNode(ApiRequest[NodeUpdated], frozen=True):
     without_labels: tuple[Id, ...] | UnsetType = UNSET
     """Keys of labels to remove."""
     link: LinkKind | UnsetType = UNSET
-    """The kind of link. With `normal`, the agent's configuration decides. The node must have connected before."""
+    """The kind of network link, `normal` or `metered`. With `normal`, the agent's configuration decides. The node must
+    have connected before.
+    """
 
 
 class RemoveNode(ApiRequest[NodeRemoved], frozen=True):
@@ -407,6 +417,7 @@ class EnrolNodes(ApiRequest[EnrolmentTokenList], frozen=True):
     site: IdOrNone = ""
     expires_s: Annotated[float, Meta(gt=0, le=MAX_TOKEN_LIFETIME_S)] = 3600.0
     replace: bool = False
+    """Also enrol a node that has a key pair already. That becomes invalid once the new one-time key is used."""
 
 
 class ListDevices(ApiRequest[DeviceList], frozen=True):

@@ -1,4 +1,9 @@
-"""The configuration and the status of a retraining loop, which retrains a served model as labels arrive."""
+"""The configuration and the status of a retraining loop, which retrains a served model as labels arrive.
+
+The serving nodes capture requests, which means that they store them, and true labels for these arrive later. When there
+are enough, the coordinator starts a *cycle*: it trains a new version and exports it to ONNX. The *gate*, a comparison
+with the served version on labelled rows, then decides whether the new version is promoted to answer requests.
+"""
 
 from __future__ import annotations
 
@@ -68,6 +73,7 @@ class Cycle(Struct, frozen=True, kw_only=True):
     parent: NonNegativeInt
     """The version that was served when the cycle began."""
     reason: Text
+    """Why the cycle began."""
     job: ShortStr = ""
     """The name of the training job."""
     version: NonNegativeInt = 0
@@ -86,6 +92,7 @@ class LoopStatus(Struct, frozen=True, kw_only=True):
     accuracy: float | None
     """The served version's accuracy over all nodes, or null without labels."""
     drifting: tuple[str, ...]
+    """The nodes whose requests have drifted away from their reference distribution."""
     trigger: Trigger
     gate: LabelGate
     cycles: tuple[Cycle, ...]

@@ -1,6 +1,7 @@
 """The policy and the status of a rollout, which switches a serving job to another version of its model.
 
-Canary nodes try the new version first. A *gate* is a condition that it must meet there before all nodes switch.
+Canary nodes try the new version first, on shadowed requests: copies whose answers are compared and then dropped. A
+*gate* is a condition that the new version must meet there before all nodes switch.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ ENDED_ROLLOUT_PHASES: Final = ("done", "rolled_back")
 """Phases of a rollout that has ended."""
 
 
+# Lets a new version pass only if it is significantly more often right than the old one on labelled examples.
 class LabelGate(Struct, frozen=True, forbid_unknown_fields=True):
     min_labels: Annotated[int, Meta(ge=5, le=10**6)] = 50
     """How many labelled, held-out examples both versions must have answered, on all nodes together, before the gate
@@ -37,7 +39,9 @@ class RolloutPolicy(Struct, frozen=True, forbid_unknown_fields=True):
     canaries and no gates.
     """
     min_requests: Annotated[int, Meta(ge=1, le=10**9)] = 200
+    """The number of shadowed requests that are needed before the gates decide."""
     min_agreement: Ratio = 0.98
+    """The fraction of the answers that must agree with those of the old version."""
     max_slowdown: Annotated[float, Meta(gt=0, le=1e6)] = 1.2
     """The highest allowed ratio of the new version's p95 compute time to the old one's."""
     max_more_errors: Ratio = 0.001

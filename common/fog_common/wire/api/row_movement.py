@@ -1,6 +1,7 @@
-"""Replies about jobs in which data rows arrive during training and may move between nodes.
+"""The coordinator's replies about jobs in which data rows arrive during training and may move between nodes.
 
-They hold the inputs of the plan for moving rows, and the planned and measured costs.
+In such a job, a planner decides whether a node trains on a row, sends it to another node or discards it, whichever is
+cheapest. The replies hold the planner's inputs, and the planned and measured costs.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ class RowNodeProfile(Struct, frozen=True, kw_only=True):
     """A node with data, as the planner of row movement sees it before the job begins."""
 
     sharer: SharingNode
+    """The node, and its restrictions on sending and receiving rows."""
     row_s: float
     """Seconds to process a row."""
     row_bytes: float
@@ -24,7 +26,7 @@ class RowNodeProfile(Struct, frozen=True, kw_only=True):
 
 
 class RowCosts(Struct, frozen=True, kw_only=True):
-    """The costs of handling rows, in the unit of the job's prices. That is seconds, unless the job says otherwise."""
+    """The costs of handling rows, in the unit in which the job prices them. That is seconds by default."""
 
     processing: float
     sending: float

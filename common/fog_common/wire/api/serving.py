@@ -1,4 +1,8 @@
-"""Replies about serving jobs."""
+"""The coordinator's replies about serving jobs, which answer inference requests with one model on several nodes.
+
+A model may be split into blocks, which are runs of layers that different nodes compute. A row is one example in a
+request. It ends at an early exit if a small classifier after some block is already confident.
+"""
 
 from __future__ import annotations
 
@@ -53,12 +57,16 @@ class ServingNodeInfo(Struct, frozen=True, kw_only=True):
     cut: ModelSplitInfo | None = None
     """How the model is split, if this node takes requests for a model that is run block by block."""
     provider: str = ""
-    """The execution provider, such as 'cuda', or 'cuda+cpu' if the blocks differ. It is empty if unknown."""
+    """The execution provider of ONNX Runtime, such as 'cuda', or 'cuda+cpu' if the blocks differ. It is empty if
+    unknown.
+    """
     provider_note: str = ""
     """Why a preferred provider is not used."""
     drift: DriftState | None = None
     capture: CaptureState | None = None
-    """`drift` and `capture` are null if the node does not measure drift, or may not capture requests."""
+    """`drift` and `capture` are null if the node does not measure drift, or may not capture (store) requests for
+    retraining.
+    """
 
 
 class ServingInfo(Struct, frozen=True, kw_only=True):
@@ -72,6 +80,7 @@ class ServingInfo(Struct, frozen=True, kw_only=True):
     running.
     """
     nodes_hidden: int = 0
+    """The number of further nodes that `nodes` leaves out."""
     exits: tuple[EarlyExit, ...] = ()
     signature: Signature | None = None
-    """Null in a list of jobs, and before the export."""
+    """The model's inputs and outputs. It is null in a list of jobs, and before the model is exported to ONNX."""

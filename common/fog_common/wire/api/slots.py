@@ -1,6 +1,8 @@
-"""The part of a job's status that describes its slots. A slot is a numbered share of the data, held by one node.
+"""The part of a job's status that describes its slots. A slot is one node's numbered part of the training data.
 
 A value is null or empty if it is unknown, or if the node withholds it. In field names, `rating` means an evaluation.
+The primary metrics are those by which the job is judged. A peer is a node of a job without a server, such as gossip, in
+which each node trains a model of its own.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ class AdaptedEvaluation(Struct, frozen=True):
 
 
 class PairMatrixInfo(Struct, frozen=True, kw_only=True):
-    """A number from -1 to 1 for each pair of nodes with data, as of one round."""
+    """A number from -1 to 1, such as a similarity, for each pair of nodes with data, as of one round."""
 
     title: str
     round: int
@@ -63,11 +65,13 @@ class SlotInfo(Struct, frozen=True, kw_only=True):
     """The job's first primary metric on the slot's held-out rows, for the model of `rated_round`."""
     rated_round: int | None = None
     held_out: bool = False
-    """`adaptation.held_out` keeps it from training."""
+    """The job's key `adaptation.held_out` keeps the whole slot out of training."""
     adapted: tuple[AdaptedEvaluation, ...] = ()
     """The evaluations of the last round's model after local fine-tuning, in a job with `adaptation`."""
     model: str = ""
-    """Its group in the job's section `models`; '' for the job's model."""
+    """In a job whose nodes train different architectures, the slot's entry in the job's section `models`; '' for the
+    job's main model.
+    """
 
 
 class NodeEvaluations(Struct, frozen=True, kw_only=True):

@@ -1,4 +1,4 @@
-"""The states of jobs and nodes. These strings are both displayed and stored."""
+"""The states of jobs and nodes, as the coordinator tracks them. These strings are both displayed and stored."""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
-"""Splits long control messages into payloads of a bounded size, and reassembles them.
+"""Splits long control messages into MQTT payloads of a bounded size, and reassembles them.
 
-A long message travels as several `MessagePart` messages, in order, on the topic of the original. If a part is lost, the
-receiver abandons the message when the sender's next one begins. Single parts are never sent again: `Desired` and
-`Request` are repeated in full until they are confirmed, and a `Heartbeat` is superseded by the next one.
+Control messages run between the coordinator and agents or operators' clients. A long one travels as several
+`MessagePart` messages, in order, on the topic of the original. If a part is lost, the receiver abandons the message
+when the sender's next one begins. Single parts are never sent again: the coordinator's desired state for a node and an
+operator's request are repeated in full until they are confirmed, and a heartbeat is superseded by the next one.
 """
 
 from __future__ import annotations
@@ -31,8 +32,8 @@ MAX_SENDERS: Final = 10_000
 MAX_MESSAGES_PER_SENDER: Final = 64
 """How many messages are remembered per sender. Completed ones count too, so that duplicate parts are recognised."""
 MAX_BUILTINS_BYTES: Final = 1_000_000
-"""The size limit of the untyped sections (job files, arguments) in a message from anyone but the coordinator. Decoding
-can turn each of their bytes into an object of 64 bytes.
+"""The size limit of the untyped sections (job files, arguments) in a message from anyone but the coordinator. They are
+decoded into Python's built-in types, which can turn each of their bytes into an object of 64 bytes.
 """
 ENVELOPE_BYTES: Final = 200
 """The most that a `MessagePart` adds to its data for the tag, the field names, the id, the index and the count."""
@@ -53,7 +54,10 @@ class _PartialMessage:
 
 @dataclasses.dataclass(slots=True)
 class _SenderBuffer:
-    """The messages of one sender by topic kind, with the newest last, and their total size in bytes."""
+    """The messages of one sender, with the newest last, and their total size in bytes.
+
+    The key is the kind, which is the last level of the message's topic.
+    """
 
     messages: dict[str, _PartialMessage] = dataclasses.field(default_factory=dict)
     size: int = 0
@@ -205,6 +209,8 @@ def _validate_part(part: MessagePart) -> None:
 
 
 class _SpecBytes(Struct, frozen=True):
+    """A job in a message, of which only the job file (`spec`) is kept, undecoded."""
+
     spec: msgspec.Raw = msgspec.Raw()
 
 

@@ -1,7 +1,8 @@
-"""Compresses a heartbeat against the last full one, which is called the keyframe (ADR 72).
+"""Compresses an agent's heartbeats to the coordinator, to save traffic on slow or metered links (ADR 72).
 
-A delta is the encoded heartbeat, compressed with the keyframe as zlib's dictionary. This needs no knowledge of the
-fields, and a lost delta does not affect the next one. zlib's checksums detect a wrong keyframe.
+The last heartbeat that was sent in full is the keyframe. A delta is the encoded heartbeat, compressed with the keyframe
+as zlib's dictionary. This needs no knowledge of the fields, and a lost delta does not affect the next one. zlib's
+checksums detect a wrong keyframe.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""What a node reports of its link to the broker, and of the transfers on it (ADR 72)."""
+"""What a node's heartbeat reports of its network link to the broker, and of the transfers on it (ADR 72).
+
+Operators use it to watch slow links, and metered ones, on which traffic is limited or paid for. `policy` is a section
+of the agent's configuration.
+"""
 
 from __future__ import annotations
 

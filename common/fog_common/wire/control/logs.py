@@ -1,6 +1,6 @@
 """The control messages with which the coordinator reads a worker's log, one chunk per query.
 
-An agent never sends a log without being asked.
+An agent never sends a log without being asked. `field(name=…)` and `tag` give the names on the wire.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from fog_common.wire.types import NonNegativeInt, ShortStr
 
 MAX_LOG_CHUNK_BYTES: Final = 64 * 1024
 PRIVATE_LOG_REFUSAL: Final = "it may quote private rows; read it on the node, or set policy.logs: true there"
+"""Why an agent withholds the log of a job on private data."""
 LineCount = Annotated[int, Meta(ge=1, le=500)]
 
 

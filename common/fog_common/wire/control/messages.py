@@ -1,13 +1,15 @@
-"""The control messages that agents, the coordinator and fogctl exchange, as tagged structs in msgpack.
+"""The control messages that agents, the coordinator and fogctl (the CLI) exchange, as tagged structs in msgpack.
 
 An agent introduces itself with `Announce` and reports its state in each `Heartbeat`. The coordinator sends it
 `Desired`, the full description of what should run on the node. fogctl sends a `Request` and gets a `Reply`. Messages
 between tasks are not defined here, because they travel in frames (see `fog_common.transfer.frames`).
 
-These terms recur:
+A job consists of tasks, each with a role such as `server` or `trainer`. On each node, one worker process runs the job's
+tasks and their ops, which are tensor computations such as training. These terms recur:
 
-- A *table* is a job's `Placement`, which has one row for each task.
+- A *table* is a job's `Placement`, which says on which node each task runs.
 - A *view* is the version number of a table. It rises whenever the placement changes.
+- The *root* is the task at the top of a job, such as its server.
 - An *incarnation* numbers the successive worker processes of a job on one node.
 - *Job time* is the number of seconds for which a job has run.
 - A *sealed* job encrypts its messages end to end.
@@ -95,6 +97,7 @@ class Profile(NodeFacts, frozen=True):
     oldest_peer: ShortStr = ""
     """The oldest version of a coordinator that the agent works with."""
     energy_source: ShortStr = ""
+    """Where the node's energy figures come from."""
     contents: Annotated[tuple[DatasetContents, ...], Meta(max_length=MAX_ITEMS)] = ()
     """A description of each of the node's data sets, once it has been opened."""
     payload_bytes: NonNegativeInt = 0
@@ -105,6 +108,7 @@ class Profile(NodeFacts, frozen=True):
     """The nodes with which this one shares rows of data, according to its agent's configuration."""
     certificate: CertificateBytes = b""
     insecure: bool = False
+    """The agent allows connections without TLS, and jobs that are not sealed."""
     warnings: Annotated[
         tuple[Annotated[str, Meta(max_length=MAX_WARNING_LENGTH)], ...], Meta(max_length=MAX_WARNINGS)
     ] = ()
@@ -112,11 +116,13 @@ class Profile(NodeFacts, frozen=True):
     sd_card: bool = False
     """The agent's state is on flash memory that wears out."""
     privacy: Literal["real", "simulated"] | UnsetType = UNSET
-    """Whether the node's secrets are real or simulated. It is unset if the agent is too old for secure aggregation and
-    differential privacy.
+    """Whether the node's secrets are real, or simulated from a seed. It is unset if the agent is too old for secure
+    aggregation and differential privacy.
     """
     max_row_share: Ratio | UnsetType = UNSET
-    """Its `policy.secure_aggregation.max_row_share`, which the node enforces itself."""
+    """The largest fraction of the training rows in a securely aggregated sum that may come from this node. The node
+    enforces this itself.
+    """
 
 
 class Presence(Struct, frozen=True, tag="Presence"):
@@ -129,7 +135,9 @@ class Presence(Struct, frozen=True, tag="Presence"):
     nonce: ShortStr
     online: bool
     site: IdOrNone = ""
-    """The site at which a coordinator that does not know the node can reach it. It is empty if unknown."""
+    """The site (the local network, which is part of a node's topics) at which a coordinator that does not know the node
+    can reach it. It is empty if unknown.
+    """
     stopped: bool = False
     """The agent was asked to stop, and has shut down cleanly."""
 
@@ -153,7 +161,7 @@ class TaskState(Struct, frozen=True):
     since_view: NonNegativeInt = field(name="since")
     """The view in which this instance of the task was placed."""
     checkpoint_labels: CheckpointLabels = field(default=(), name="labels")
-    """The task's durable checkpoints on this node, oldest first."""
+    """The numbers that identify the task's durable checkpoints on this node, oldest first."""
     round: NonNegativeInt = 0
     waiting: Waiting | None = None
     now: Finite = 0.0
@@ -164,7 +172,7 @@ class TaskState(Struct, frozen=True):
     reason: Text = field(default="", name="why")
     """Why the task failed. It is empty if it has not failed."""
     status_note: Text = field(default="", name="note")
-    """A description for the user of how the task operates, from `Machine.status_note()`."""
+    """The task's own description, for the user, of how it operates."""
     busy: bool = False
     """The task has a computation, a checkpoint or a message in progress."""
     op_failure: OpFailure | None = field(default=None, name="fault")
@@ -184,7 +192,8 @@ class ReplicaState(Struct, frozen=True):
 class WorkerState(Struct, frozen=True):
     """The state of one worker process, as its agent reports it.
 
-    `phase` is `queued`, `starting`, `ready` (the preflight has passed), `refused` (see `problems`) or `exited`.
+    `phase` is `queued`, `starting`, `ready` (the checks of data, code and resources have passed), `refused` (see
+    `problems`) or `exited`.
     """
 
     job: Id
@@ -197,13 +206,14 @@ class WorkerState(Struct, frozen=True):
     replicas: Annotated[tuple[ReplicaState, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
     sent: BytesByPlane = BytesByPlane()
     received: BytesByPlane = BytesByPlane()
+    """`sent` and `received` count payload bytes by the kind of route."""
     ideal_bytes: NonNegativeInt = 0
-    """The bytes of the tensors sent, counted once per `Send` or `Broadcast`, without headers and retransmissions."""
+    """The bytes of the tensors sent, counted once per message or broadcast, without headers and retransmissions."""
     usage: Usage = Usage()
     counters: CounterValues = {}
     """Totals since the worker started, such as `op_seconds`, `rejected_*`, `repaired_chunks` and `cpu_seconds`."""
     gauges: GaugeValues = {}
-    """The latest values of gauges such as `rss_bytes`, `loss`, `accuracy`, `spool_bytes` and `queue`."""
+    """The latest values of gauges such as `rss_bytes`, `loss`, `accuracy` and `queue`."""
     waited_s: NonNegativeFloat | None = None
     """How long the worker has been blocked by `problems`: since it exited, was queued or failed to write a checkpoint.
     It is None if the worker is not waiting.
@@ -216,7 +226,9 @@ class WorkerState(Struct, frozen=True):
     """A summary of the worker's examples. It is None in the same cases as `classes`, and once the coordinator has it.
     """
     blocks: Annotated[tuple[BlockReport, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
-    """The blocks of a custom model, which placement needs. A worker without data reports them."""
+    """The blocks of a custom model, which are the runs of layers between which placement may split it. A worker without
+    data reports them.
+    """
     weights_digest: ShortStr = field(default="", name="weights")
     """The digest of the job's initial weights (`model.weights`). It is empty if they come from the seed, or have not
     been read yet.
@@ -240,11 +252,11 @@ class WorkerState(Struct, frozen=True):
     fetching: Annotated[tuple[FileState, ...], Meta(max_length=MAX_ITEMS)] = ()
     """The job's files that the node still lacks. The agent sets this."""
     challenge: ShortStr = ""
-    """A random value. The worker of a sealed job accepts its first key only from a grant that repeats the value, which
-    proves that the grant is not older than the worker.
+    """A random value. The worker of a sealed job accepts its first key only if the coordinator's `KeyGrant` repeats the
+    value, which proves that the grant is not older than the worker.
     """
     frozen_digest: ShortStr | UnsetType = field(default=UNSET, name="frozen")
-    """Digest of the frozen base that the worker can leave out of the job's weights; see Inputs.frozen."""
+    """The digest of the model's frozen weights, which the worker can leave out of messages and checkpoints."""
     error_details: SealedEnvelope | UnsetType = UNSET
     """The full texts of the latest errors that quote data, encrypted for the coordinator (see
     `fog_common.sealing.error_details`).
@@ -268,6 +280,7 @@ class Heartbeat(Struct, frozen=True, tag="Heartbeat"):
     desired_number: NonNegativeInt = field(default=0, name="desired")
     workers: Annotated[tuple[WorkerState, ...], Meta(max_length=MAX_ITEMS)] = ()
     draining: bool = False
+    """The node is being drained: its tasks are moving to other nodes."""
     uptime_s: NonNegativeFloat = 0.0
     gauges: GaugeValues = {}
     counters: CounterValues = {}
@@ -280,6 +293,7 @@ class Heartbeat(Struct, frozen=True, tag="Heartbeat"):
     retained_jobs: Annotated[tuple[RetainedJob, ...], Meta(max_length=MAX_ITEMS)] = field(default=(), name="held")
     """The jobs that have a table on the node's disk, but are not among `workers`."""
     privacy_ledgers: PrivacyLedgerStates | UnsetType = field(default=UNSET, name="ledgers")
+    """The differential-privacy budget that each of the node's data sets has spent."""
     term: NonNegativeInt | UnsetType = UNSET
     """The highest coordinator term that the agent has obeyed (see `Desired.term`)."""
     link: LinkReport | UnsetType = UNSET
@@ -325,21 +339,24 @@ class Placement(Struct, frozen=True):
     fetch: Annotated[dict[ShortStr, ShortStr], Meta(max_length=MAX_FLEET_ITEMS)] = {}
     """Maps a task that has moved to the node from which it fetches its newest checkpoint."""
     places: Annotated[dict[ShortStr, tuple[ShortStr, ShortStr]], Meta(max_length=MAX_FLEET_ITEMS)] = {}
-    """The (site, tier) of each node that `buddies`, `fetch` or `ingress` names, but that has no task in the table."""
+    """The (site, tier) of each node that `buddies`, `fetch` or `ingress` names, but that has no task in the table. The
+    tier is the kind of node, such as `edge` or `cloud`.
+    """
     stop: Text = ""
-    """If not empty, the reason for which the root must finish now with the current model (see `Machine.stop`)."""
+    """If not empty, the reason for which the root must finish now with the current model."""
     ingress: Annotated[dict[ShortStr, ShortStrs], Meta(max_length=MAX_ITEMS)] = {}
     """Maps a client that has no task in the table to the roles to which it may send requests. A client is named by its
     user at the broker, and tasks reply to that name.
     """
     terms: Annotated[dict[ShortStr, RowTerms], Meta(max_length=MAX_FLEET_ITEMS)] = {}
-    """The restrictions on moving rows from and to a node, for each node that has any. Only a job that moves rows
-    between nodes has them.
+    """The restrictions on moving training examples from and to a node, for each node that has any. Only a job that
+    moves examples between nodes has them.
     """
     partial: bool = False
     """The job may have tasks that this table leaves out."""
     slots: NonNegativeInt = 0
-    """The number of data slots in the entire job. 0 means that `tasks` has them all."""
+    """The number of slots (numbered parts of the training data) in the entire job. 0 means that `tasks` has them all.
+    """
     base_view: NonNegativeInt | None = None
     """The newest view that is sent to all nodes of the job. None means `view`."""
     views: Annotated[dict[ShortStr, NonNegativeInt], Meta(max_length=MAX_FLEET_ITEMS)] = {}
@@ -388,11 +405,11 @@ class DesiredJob(Struct, frozen=True):
     user: ShortStr = ""
     """The user who submitted the job, according to the coordinator. A node's policy may check it."""
     delta: Annotated[bytes, Meta(max_length=16 * MAX_CONTROL_BYTES)] = b""
-    """If not empty, the encoded table (see `fog_common.wire.control.table_delta`). `placement` then has only the node's
-    own rows.
+    """If not empty, the table encoded as its difference from an earlier one (see
+    `fog_common.wire.control.table_delta`). `placement` then has only the node's own tasks.
     """
     base_mac: HashOrNone = field(default="", name="base")
-    """The MAC of the table to which `delta` applies. It is empty if the delta has all rows."""
+    """The MAC of the table to which `delta` applies. It is empty if the delta has all tasks."""
     files: Annotated[tuple[StoredFile, ...], Meta(max_length=MAX_ITEMS)] = ()
     """Files that the agent fetches before it starts the worker."""
     deployment: Deployment | None = None
@@ -400,7 +417,7 @@ class DesiredJob(Struct, frozen=True):
     memory_bytes: NonNegativeInt = 0
     """The estimated memory of the node's worker, or 0 if it is unknown."""
     devices: DeviceTable | None = None
-    """The devices that may send requests to a serving job. The agent sets this."""
+    """The devices (MQTT clients without an agent) that may send requests to a serving job. The agent sets this."""
     grant: KeyGrant | None = None
     """The job's encryption key for this node, or None if the job is not sealed."""
     pause: PauseRecord | UnsetType = UNSET
@@ -440,14 +457,14 @@ class Desired(Struct, frozen=True, tag="Desired"):
     ended_jobs: Annotated[tuple[JobEnd, ...], Meta(max_length=MAX_JOB_ENDS)] = field(default=(), name="ended")
     """Notices of ended jobs for which the node has a worker or a table. The node stores them."""
     revoked: bool = False
-    """The node is revoked, and stops serving."""
+    """The node is banned from the fleet, and stops serving."""
     term: NonNegativeInt | UnsetType = UNSET
     """A counter that rises with each start or takeover of a coordinator. An agent ignores a lower term than it has
     obeyed. Older coordinators send none, and then only the nonce counts.
     """
     link: LinkKind | UnsetType = UNSET
-    """The kind of link that an operator has set. Older coordinators send none, and need full heartbeats at the fleet's
-    interval.
+    """The kind of link, normal or metered, that an operator has set. Older coordinators send none, and need full
+    heartbeats at the fleet's interval.
     """
 
 
@@ -474,6 +491,7 @@ class Request(Struct, frozen=True, tag="Request"):
     command: ShortStr = field(name="verb")
     arguments: Builtins = {}
     proof: RequestProof | None = None
+    """The operator's signature."""
 
 
 class Reply(Struct, frozen=True, tag="Reply"):

@@ -1,4 +1,8 @@
-"""Defines `Peer`, one row of the placement table that says where a job's tasks run."""
+"""Defines `Peer`, one row of the placement table in which the coordinator says where a job's tasks run.
+
+A task is one participant of a job, with a role such as `server` or `trainer`. Tasks form an aggregation tree, and learn
+of each other from this table.
+"""
 
 from __future__ import annotations
 
@@ -17,10 +21,12 @@ class Peer(Struct, frozen=True, gc=False):
     task: ShortStr
     role: ShortStr
     slot: CheckpointLabel
-    """The number of the task's share of the training data, or -1 for a task without data."""
+    """The number of the task's part of the training data, or -1 for a task without data."""
     node: ShortStr
     site: ShortStr
+    """The node's local network."""
     tier: ShortStr
+    """The kind of node: `thing`, `edge`, `fog` or `cloud`."""
     incarnation: NonNegativeInt = 0
     """The sequence number of the worker process that runs the task. Messages from any other incarnation are refused. It
     is 0 if the task is placed but its worker is not ready.
@@ -34,17 +40,21 @@ class Peer(Struct, frozen=True, gc=False):
     tasks.
     """
     link: NodeLink = NodeLink()
-    """The node's link, as measured when this instance went live. For a task with data, it is only sure to be set if the
-    link is slow or the job moves rows between nodes.
+    """The node's link to its broker, as measured when this instance's worker became ready. For a task with data, it is
+    only sure to be set if the link is slow or the job moves training examples between nodes.
     """
     examples: NonNegativeInt = 0
-    """The slot's training rows, as its node reported them before the job began, or 0 if unknown."""
+    """The number of training examples in the slot, as its node reported them before the job began, or 0 if unknown."""
     model: ShortStr | UnsetType = UNSET
-    """The slot's group in the job's `models` section. It is unset if the task uses the job's main model."""
+    """In a job whose nodes train different architectures, the slot's model group, which is a key of the job's `models`
+    section. It is unset if the task uses the job's main model.
+    """
 
     @property
     def live(self) -> bool:
         return self.incarnation > 0
+
+    # The next three properties are deprecated.
 
     @property
     def bytes_s(self) -> float:

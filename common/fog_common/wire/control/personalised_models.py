@@ -1,4 +1,8 @@
-"""Helpers for the personalised models, one per node, that a job's result can contain (ADR 44)."""
+"""Names and assembles the personalised models, one per node, that a job's result can contain (ADR 44).
+
+`own_models` is the section of the job file that asks for them. Each model belongs to a slot, which is one node's
+numbered part of the training data.
+"""
 
 from __future__ import annotations
 
@@ -30,6 +34,9 @@ def owner_names(nodes: Mapping[int, str]) -> dict[int, str]:
 
 
 def overlay_tensors(personalised: tensors.Buffer, shared: tensors.Buffer | None) -> list[tensors.Tensor]:
-    """Return the tensors of `personalised`, completed by those of `shared`. Raise WireError for a malformed blob."""
+    """Return the tensors of `personalised`, completed by those of `shared`.
+
+    Both are in the safetensors format. Raise WireError if one is malformed.
+    """
     layers = (personalised,) if shared is None else (shared, personalised)
     return list({tensor.name: tensor for layer in layers for tensor in tensors.unpack(layer)}.values())

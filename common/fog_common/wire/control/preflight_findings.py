@@ -1,4 +1,7 @@
-"""What a worker finds out about its data and its model while it prepares a job."""
+"""What a worker finds out about its data and its model in the preflight, its checks before a job starts.
+
+It reports these findings to the coordinator, which compares the nodes' classes and decides where to split the model.
+"""
 
 from __future__ import annotations
 
@@ -22,15 +25,15 @@ class ClassSet(Struct, frozen=True):
     names: Names = ()
     """The first few class names, for display."""
     notes: Texts = ()
-    """Notes for the user on data that was read differently than they might expect. They are reported until the worker's
-    tasks are live, and the job's log shows each once.
+    """Notes for the user on data that was read differently than they might expect. They are reported until the job runs
+    on this worker, and the job's log shows each once.
     """
     public_data_digest: ShortStr | UnsetType = field(default=UNSET, name="public")
-    """Digest of the rows of `data.public`."""
+    """The digest of the rows of the public data set that the job's `data.public` names."""
 
 
 class BlockReport(Struct, frozen=True):
-    """The shapes and per-example costs of one block of a custom model, as torch measures them."""
+    """The shapes and per-example costs of one block (a run of layers) of a custom model, as torch measures them."""
 
     name: Text
     input_shape: Dims

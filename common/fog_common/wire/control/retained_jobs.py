@@ -1,6 +1,8 @@
-"""What a node keeps about jobs that have no worker on it (ADR 55).
+"""What a node keeps about jobs that have no worker on it, such as paused or ended ones (ADR 55).
 
-A coordinator that has lost its journal (its database) recovers these jobs from the nodes.
+A coordinator that has lost its database recovers these jobs from the nodes. Each node stores a job's placement table,
+which says where the job's tasks run, either in full or only the part that it needs. `submitted_at` distinguishes
+successive jobs with the same name.
 """
 
 from __future__ import annotations
@@ -37,12 +39,14 @@ class PauseRecord(Struct, frozen=True):
     stale_incarnations: Annotated[dict[Id, NonNegativeInt], Meta(max_length=MAX_FLEET_ITEMS)] = field(
         default={}, name="stale"
     )
-    """The incarnation of each node's last worker before the pause. Only a full table has this and `checkpoints`."""
+    """The incarnation (the sequence number) of each node's last worker process before the pause. Only a full table has
+    this and `checkpoints`.
+    """
     checkpoints: Annotated[
         dict[Task, Annotated[dict[Id, CheckpointLabels], Meta(max_length=MAX_FLEET_ITEMS)]],
         Meta(max_length=MAX_FLEET_ITEMS),
     ] = field(default={}, name="saves")
-    """For each task that can move, the labels of its checkpoints on each node."""
+    """For each task that can move to another node, the numbers of its checkpoints on each node."""
 
 
 class RetainedJob(Struct, frozen=True):
@@ -51,8 +55,10 @@ class RetainedJob(Struct, frozen=True):
     job: Id
     submitted_at: NonNegativeFloat = 0.0
     view: NonNegativeInt = 0
+    """The version number of the table."""
     partial_table: bool = field(default=False, name="partial")
     mac: HashOrNone = field(default="", name="seal")
+    """The coordinator's message authentication code for the table."""
 
 
 class JobEnd(Struct, frozen=True):

@@ -1,4 +1,7 @@
-"""A set of slots. A slot is a numbered share of a job's training data, held by one node."""
+"""A set of slots, which says whose data has gone into an update or a model.
+
+A slot is one node's numbered part of a job's training data.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ from fog_common.wire.types import SlotNumber
 
 
 class Slots(Struct, frozen=True, array_like=True):
-    """A set of slots, stored as a sorted tuple. Updates carry one so that no data is counted twice."""
+    """A set of slots, stored as a sorted tuple. Model updates carry one so that no data is aggregated twice."""
 
     members: Annotated[tuple[SlotNumber, ...], Meta(max_length=10_000)] = ()
 

@@ -1,6 +1,8 @@
 """Encodes a long placement table as its difference from a table that the receiver already has (ADR 23).
 
-New and changed rows are stored by column, and the result is compressed.
+The coordinator sends this table to a job's nodes. It has one row, a `Peer`, for each of the job's tasks, and says where
+that task runs. New and changed rows are stored by column, and the result is compressed. A table is identified by the
+message authentication code (`mac`) of the job that contains it.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from fog_common.wire.control.peers import Peer
 
 MAX_UNPACKED_BYTES: Final = 32 << 20
 _MAP_FIELDS: Final = ("buddies", "fetch", "places", "terms", "views")
-"""The dictionary fields of a table, which may grow with its rows."""
+"""The dictionary fields of a table, which may grow with its rows. This module treats all of them alike."""
 _EMPTY_TABLE: Final = Placement("", 0, "", ())
 
 

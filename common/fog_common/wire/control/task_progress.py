@@ -1,4 +1,8 @@
-"""What a task reports of its progress: what it waits for, and the rounds that it has closed."""
+"""What a task (one participant of a job, such as its server) reports to the coordinator of its progress.
+
+That is what it waits for, and the rounds that it has closed. Times are in job time, the seconds for which the job has
+run. A slot is one node's numbered part of the training data.
+"""
 
 from __future__ import annotations
 
@@ -51,9 +55,12 @@ class RoundRecord(Struct, frozen=True, omit_defaults=True):
     slots, or does not report them.
     """
     unchosen: Annotated[bytes, Meta(max_length=MAX_FLEET_ITEMS)] = b""
-    """A bitmap of the live slots that client sampling left out, or whose updates an asynchronous round defers to a
+    """A bitmap of the available slots that client sampling left out, or whose updates an asynchronous round defers to a
     later one.
     """
     order: ArrivalOrder = ()
+    """The updates of an asynchronous round in order of arrival."""
     pairs: PackedPairs = b""
-    """A value for each pair of slots. Some methods report it in a few rounds, and `Method.pairs` says what it means."""
+    """A value for each pair of slots, such as a similarity. Some training methods report it in a few rounds, and
+    `Method.pairs` says what it means.
+    """

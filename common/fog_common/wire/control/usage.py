@@ -1,7 +1,7 @@
-"""A worker's report of the bytes and energy that it has used in each round (ADR 19).
+"""A worker's report to the coordinator of the bytes and energy that it has used in each round (ADR 19).
 
 A snapshot holds running totals since the worker started, and is sent once. A lost report therefore loses only the
-boundaries between some rounds, and never any bytes.
+boundaries between some rounds, and never any bytes. Joules are modelled: they are estimated, not read from a sensor.
 """
 
 from __future__ import annotations

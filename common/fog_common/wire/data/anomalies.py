@@ -1,4 +1,4 @@
-"""The outputs and the threshold of an anomaly-detection model."""
+"""The outputs and the threshold of an anomaly-detection model, as training stores them for the export to ONNX."""
 
 from __future__ import annotations
 

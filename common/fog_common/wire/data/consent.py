@@ -1,8 +1,9 @@
-"""Decides whether rows of one node's data may move to another node.
+"""Decides whether rows of one node's training data, or its inference inputs, may move to another node.
 
 Agents, the coordinator and workers all use this rule. Four parties must agree: the job (`privacy.share_samples`), the
 sender's policy, the receiver's policy, and the coordinator's record of the receiver (the right `see_samples`). The
-policies that apply are those for the job's data set.
+policies that apply are those for the job's data set. A site is a group of nodes on one local network. A split model is
+a served model whose layers run on several nodes.
 """
 
 from __future__ import annotations
@@ -81,7 +82,7 @@ class RowTerms(RowPolicy, frozen=True, forbid_unknown_fields=True):
 
 
 class SharingNode(Struct, frozen=True):
-    """A node that would send or get rows."""
+    """A node that would send or receive rows, with its restrictions (`terms`)."""
 
     node: str
     site: str
@@ -116,11 +117,11 @@ def _job_refusal(sharing: SharingScope, sender: SharingNode, receiver: SharingNo
 def request_refusal(
     entry: SharingNode, policy: RowPolicies, receiver: SharingNode, sends_raw_inputs: bool
 ) -> str | None:
-    """Return why a node may not compute part of a split model for an entry's requests, or None if it may.
+    """Return why a node may not compute part of a split model for another node's requests, or None if it may.
 
     Args:
-        entry: The node that takes the requests.
-        policy: The entry's policy.
+        entry: The node at which the requests enter.
+        policy: That node's policy.
         receiver: The node that would compute.
         sends_raw_inputs: Whether the receiver would get the original inputs rather than activations.
     """

@@ -1,4 +1,4 @@
-"""What a data set on a node holds, as its agent announces it."""
+"""What a data set on a node holds, as the node's agent announces it to the coordinator for display to operators."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from fog_common.wire.types import MAX_ITEMS, Dims, Names, NonNegativeInt, Text, 
 
 
 class DatasetContents(Struct, frozen=True):
-    """What a data set on a node holds, as its reader found it when the agent started."""
+    """What a data set on a node holds, as the agent found it by reading the files when it started."""
 
     name: Text
     rows: NonNegativeInt = 0
@@ -27,7 +27,9 @@ class DatasetContents(Struct, frozen=True):
     problem: Text = ""
     """The first error in reading the data set."""
     open: bool = False
-    """The problem does not affect a job that specifies how to read the files."""
+    """The `problem` only leaves open what the data set holds. It does not affect a job that specifies how to read the
+    files.
+    """
 
     @property
     def text(self) -> str:

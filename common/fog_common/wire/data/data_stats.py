@@ -29,7 +29,7 @@ from fog_common.wire.types import (
 )
 
 MIN_REPORTED_COUNT: Final = 10
-"""A node never reports a count of rows below this."""
+"""For privacy, a node never reports a count of rows below this."""
 MIN_ROWS: Final = 20
 """The default of `data.min_rows` in a job file."""
 HISTOGRAM_BINS: Final = 32
@@ -54,18 +54,23 @@ class StatsRequest(Struct, frozen=True):
     ticket: Id
     """The id of one query to one node, which the operator chooses at random."""
     data: Text
+    """The name of the data set."""
     label: ShortStr = ""
     """The label column. If it is empty, the node looks for a column with one of the usual names."""
     min_rows: ReportedCount = MIN_ROWS
+    """A node with fewer rows reports no statistics of its columns."""
     format: Builtins = {}
-    """As `data.format` in a job file."""
+    """How to read the files, as with `data.format` in a job file."""
     certificate: CertificateBytes = b""
     """The certificate of the operator, for whom the answer is encrypted."""
     limits: StatsBytes | SealedEnvelope | None = None
-    """`BinLimits` as msgpack; None in the first query."""
+    """`BinLimits` as msgpack, in plain or in an encrypted envelope; None in the first query."""
 
     def associated_data(self, content: str) -> tuple[str, ...]:
-        """Return the associated data of an encrypted envelope, which then opens only if the query arrived unaltered."""
+        """Return the associated data of an encrypted envelope, which then opens only if the query arrived unaltered.
+
+        `content` names the field that the envelope fills: "limits" or "figures".
+        """
         return (
             "data stats",
             content,
@@ -91,8 +96,11 @@ class StatsWorkItem(Struct, frozen=True):
     query: StatsQuery
     path: Text
     withhold_classes: bool = False
+    """The node's policy forbids reporting the number of rows in each class."""
     identity: Texts = ()
-    """The files of the agent's `identity:` section, in the order of its keys; () without one."""
+    """The paths of the node's certificate and key files, in the order of the keys of the agent's `identity:` section;
+    () without one.
+    """
 
 
 class StatsAnswer(Struct, frozen=True, tag="StatsAnswer"):
@@ -115,7 +123,7 @@ class StatsAnswer(Struct, frozen=True, tag="StatsAnswer"):
 
 
 class ColumnSummary(Struct, frozen=True, omit_defaults=True):
-    """The statistics of one column or channel on one node."""
+    """The statistics of one column of a table, or one channel of an array, on one node."""
 
     kind: ColumnKind
     missing: NonNegativeInt | None = 0
@@ -125,7 +133,7 @@ class ColumnSummary(Struct, frozen=True, omit_defaults=True):
     category_counts: Annotated[dict[ShortStr, ReportedCount], Meta(max_length=MAX_ITEMS)] = field(
         default={}, name="words"
     )
-    """The most frequent words, booleans or classes, with their rows."""
+    """The number of rows with each of the most frequent categories, booleans or classes."""
     bin_runs: Annotated[tuple[BinRun, ...], Meta(max_length=HISTOGRAM_BINS + 2)] = field(default=(), name="runs")
     """The histogram, in order. Bins with few values are joined, or left out."""
     withheld: bool = False

@@ -1,7 +1,9 @@
-"""Describes the meaning and the scale of a model's inputs and outputs.
+"""Describes the meaning and the scale (the normalisation) of a model's inputs and outputs.
 
-Each worker reports an `ExampleSummary` of its data. From these, the job's `Inputs` are fixed for all nodes. A "Learner"
-is training code that the user supplies.
+Before a job begins, each worker reports an `ExampleSummary` of its data. From these, the coordinator fixes the job's
+`Inputs` for all nodes. A *slot* is one node's numbered part of the training data. A *source* is a slot of a job whose
+nodes hold different features of the same examples. A *Learner* is training code that the user supplies. A *sealed* job
+encrypts its messages end to end.
 """
 
 from __future__ import annotations
@@ -41,6 +43,7 @@ MAX_COUNTED_CLASSES: Final = 128
 ClassCounts = Annotated[tuple[NonNegativeInt, ...], Meta(max_length=MAX_COUNTED_CLASSES)]
 """The number of rows with each label."""
 ColumnKind = Literal["number", "boolean", "time", "word"]
+"""The type of a table's column. A `word` is a categorical value."""
 MAX_LIBRARIES: Final = 100
 _LIBRARY_PATTERN: Final = r"^[A-Za-z0-9][A-Za-z0-9_.+!-]{0,59}\Z"
 _LibraryText = Annotated[str, Meta(pattern=_LIBRARY_PATTERN)]
@@ -86,11 +89,12 @@ class Moments(Struct, frozen=True):
 
 
 class SharedWeights(Struct, frozen=True):
-    """What a node without the user's code must know of the arrays that a Learner shares."""
+    """What a node without the user's code must know of the arrays that a Learner shares for aggregation."""
 
     layout: ShortStr
     """Digest of their names, types and shapes."""
     values: NonNegativeInt
+    """The number of elements in all of them."""
     size_bytes: NonNegativeInt
     dtypes: Annotated[
         dict[Text, Annotated[str, Meta(pattern=r"^(F16|F64|[IU](8|16|32|64)|BOOL)\Z")]],
@@ -102,8 +106,9 @@ class SharedWeights(Struct, frozen=True):
 
 
 class FlowerStrategy(Struct, frozen=True):
-    """One of Flower's built-in strategies, as a node has found it in the job's ServerApp. `fog_learning.job.flower`
-    checks it.
+    """A built-in aggregation strategy of the Flower framework, as a node has found it in the job's ServerApp.
+
+    `fog_learning.job.flower` checks it.
     """
 
     name: Annotated[str, Meta(pattern=r"^[A-Za-z]{1,40}\Z")]
@@ -111,10 +116,10 @@ class FlowerStrategy(Struct, frozen=True):
 
 
 class LearnerCosts(Struct, frozen=True):
-    """What the preflight of a Learner has measured on one node."""
+    """What a dry run of a Learner has measured on one node, before the job begins."""
 
     round_s: NonNegativeFloat
-    """The duration of a round, estimated from a dry run."""
+    """The estimated duration of a round."""
     memory_bytes: NonNegativeInt
     """The peak memory of the Learner's process, plus the copies of its state that the worker holds."""
 
@@ -136,7 +141,7 @@ class NodeColumn(Struct, frozen=True, omit_defaults=True):
 class ExampleSummary(Struct, frozen=True):
     """The shape and statistics of a worker's examples, from which the job's `Inputs` are derived.
 
-    The worker reports it until its tasks are live.
+    The worker reports it until the job runs there.
     """
 
     shape: Dims
@@ -177,7 +182,9 @@ class ExampleSummary(Struct, frozen=True):
     flower: FlowerStrategy | UnsetType = UNSET
     """The strategy of a job with a Flower app."""
     declarations: Annotated[dict[NonNegativeInt, ShortStr], Meta(max_length=MAX_FLEET_ITEMS)] | UnsetType = UNSET
-    """For each slot, the digest of its Learner's `classes`, `features`, `image` and `sound`."""
+    """For each slot, the digest of what its Learner declares about its data in the attributes `classes`, `features`,
+    `image` and `sound`.
+    """
 
 
 class Scale(Struct, frozen=True):
@@ -202,7 +209,7 @@ class InputColumn(Struct, frozen=True, omit_defaults=True):
     name: Text
     kind: ColumnKind = "number"
     words: Names = ()
-    """The vocabulary, which travels only sealed."""
+    """The vocabulary, which travels only encrypted."""
     fill: Finite | None = None
     """The value that replaces a missing one, unless the column holds words. With None, every row must have a value."""
 
@@ -241,7 +248,7 @@ class Inputs(Struct, frozen=True):
     shared: SharedWeights | UnsetType = UNSET
     """The shared arrays of a job with a Learner. `shape` is then empty."""
     frozen: ShortStr | UnsetType = UNSET
-    """Digest of the frozen base of the job's module, which all nodes have, and which stays out of messages and
+    """The digest of the frozen weights of the job's custom model. All nodes have them, so they stay out of messages and
     checkpoints.
     """
     columns: Annotated[tuple[InputColumn, ...], Meta(max_length=MAX_FLEET_ITEMS)] | UnsetType = UNSET
@@ -249,7 +256,9 @@ class Inputs(Struct, frozen=True):
     encoded columns.
     """
     vocabulary: Annotated[bytes, Meta(max_length=1_000_000)] | UnsetType = UNSET
-    """Only in the table of a sealed job: the words of `columns`, encrypted (fog_common.sealing.vocabulary)."""
+    """The words of `columns`, encrypted (see `fog_common.sealing.vocabulary`). It is set only in the copy that the
+    coordinator sends to the nodes of a sealed job.
+    """
     windows: Windowing | UnsetType = UNSET
     """How the rows of a table become examples, for a job with `data.windows`."""
     image: ImageInput | UnsetType = UNSET

@@ -53,7 +53,7 @@ class ImageInput(Struct, frozen=True):
 
 
 class DeclaredImage(ImageInput, frozen=True):
-    """The image input of a model that does not scale pixels itself.
+    """The image input of a model that does not scale pixels itself, as the model's author has declared it.
 
     A pixel is mapped to the range `scale`, and then normalised as `(value - mean) / std`.
     """

@@ -1,4 +1,7 @@
-"""Describes how the rows of a time series are cut into the sliding windows that a model takes."""
+"""Describes how the rows of a time series are cut into the sliding windows that a model takes.
+
+The description is stored with the model, so that all nodes and later clients cut their windows alike.
+"""
 
 from __future__ import annotations
 
@@ -18,13 +21,14 @@ MAX_PERIOD_RATIO: Final = 1.25
 
 
 class Windowing(Struct, frozen=True, omit_defaults=True):
-    """The job's `data.windows`, completed with what was measured in the table.
+    """The `data.windows` section of a job file, completed with what was measured in the table.
 
     An example has the shape (columns, length), with the oldest row first.
     """
 
     length: RowCount
     step: RowCount
+    """The number of rows from the start of one window to the start of the next."""
     time: Text = ""
     """The name of the time column. If it is empty, the rows are taken in the order of the file."""
     group: Text = ""

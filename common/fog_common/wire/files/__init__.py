@@ -1,1 +1,4 @@
-"""Requests for the chunks of a stored file, and the descriptions of shipped code. Read `chunks.py` first."""
+"""Requests for the chunks of a file that the coordinator stores, and descriptions of user code that is sent to nodes.
+
+Read `chunks.py` first.
+"""

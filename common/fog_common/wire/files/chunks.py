@@ -1,6 +1,7 @@
-"""The messages with which a receiver requests a stored file, chunk by chunk (ADR 30).
+"""The messages with which a receiver requests a stored file, such as a model, chunk by chunk (ADR 30).
 
-They share a topic with the transfer frames that carry the chunks.
+The file is named by the digest of its bytes. The chunks arrive in the binary frames of `fog_common.transfer`, with
+which these messages share an MQTT topic. `field(name=…)` and `tag` give the names on the wire.
 """
 
 from __future__ import annotations
@@ -18,12 +19,15 @@ MAX_CHUNK_BYTES: Final = 4 << 20
 MAX_QUERY_BYTES: Final = 512
 
 ChunkRefusalReason = Literal["missing", "damaged", "too_often", "sealed_only"]
+"""`too_often` means that the file was sent too often in the last few minutes. `sealed_only` means that it is sent only
+encrypted, and that no valid certificate of the receiver is known.
+"""
 
 
 class ChunkQuery(Struct, frozen=True, tag="PieceQuery"):
     """A request for one chunk of a file.
 
-    The answer is a message whose body has the request id and whose blob is the chunk, which may be shorter than
+    The answer is a message that has the request id in its body and the chunk attached. The chunk may be shorter than
     requested and may be encrypted. The query is repeated until the answer arrives. A duplicate changes nothing, and a
     different query replaces the current one.
     """

@@ -1,4 +1,8 @@
-"""Describes a custom model's Python file that is shipped to the nodes, and its signature (ADR 31)."""
+"""Describes a *module*: the Python file of a custom model, which is shipped (sent) to the nodes of a job (ADR 31).
+
+The coordinator's model registry stores the file, and its author may sign it. A job file refers to it by name. On
+submission that name is pinned, which means that it is replaced by a `ShippedModule` with the exact file.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ FACTORY_PATTERN: Final = r"[A-Za-z_][A-Za-z0-9_]{0,63}"
 
 
 class ShippedModule(Struct, frozen=True, kw_only=True):
-    """The value of `model.module` in a job that was submitted, and in the card of its result."""
+    """The value of `model.module` in a job that was submitted, and in the model card of its result."""
 
     name: Id
     version: NonNegativeInt = 0
@@ -77,9 +81,10 @@ def pinned_module(model: Mapping[str, Any]) -> ShippedModule | None:
 
 
 def pinned_modules(spec: Mapping[str, Any]) -> dict[str, ShippedModule]:
-    """Return the shipped modules of a submitted job, by their group in the `models` section.
+    """Return the shipped modules of a submitted job file, by their key in its `models` section.
 
-    The module of the main `model` has the empty string as its key. Raise ConfigError if a module is malformed.
+    That section gives groups of nodes other architectures. The module of the main `model` has the empty string as its
+    key. Raise ConfigError if a module is malformed.
     """
     groups = spec.get("models")
     parent_sections = {**(groups if isinstance(groups, dict) else {}), "": spec}

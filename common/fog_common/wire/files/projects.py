@@ -1,6 +1,8 @@
-"""Describes the project folder of a Learner or a Strategy, which is shipped to the nodes as one archive (ADR 31).
+"""Describes a project: the folder of a user's code, which is shipped (sent) to the nodes as one archive (ADR 31).
 
-A Learner is the user's training code, and a Strategy is the user's aggregation code.
+The code is a Learner, which trains, or a Strategy, which aggregates. The job file names it in its section `learner` or
+`strategy`, either by an import path or as an app of the Flower framework. The coordinator stores the archive, and the
+functions here find out from a submitted job file (`spec`) which stored files the nodes must fetch.
 """
 
 from __future__ import annotations
@@ -68,9 +70,10 @@ class LearnerFiles(Struct, frozen=True):
 
     shipped: ShippedProject | None = None
     weight_files: dict[str, StoredFile] = {}
-    """The files of the weights that the code loads, by `NAME:N`."""
+    """The files of the weights that the code loads, by their version in the model registry (`NAME:N`)."""
     roles: tuple[str, ...] = ()
-    """Only nodes with one of these roles need the files. If it is empty, all nodes do."""
+    """Only nodes with one of these roles in the job, such as `trainer`, need the files. If it is empty, all nodes do.
+    """
 
     @property
     def files(self) -> tuple[StoredFile, ...]:
@@ -116,9 +119,10 @@ def pinned_project(section: Mapping[str, Any]) -> ShippedProject | None:
 
 
 def job_learner_files(spec: Mapping[str, Any]) -> LearnerFiles:
-    """Return the stored files of a job's Learner, or of the Learner whose result the job exports.
+    """Return the stored files of a job's Learner.
 
-    Raise ConfigError in the same cases as `learner_files`.
+    A job that exports a trained model has no Learner of its own, and needs the one that the model card names. Raise
+    ConfigError in the same cases as `learner_files`.
     """
     if isinstance(learner_section := spec.get("learner"), dict):
         return learner_files(learner_section)

@@ -1,4 +1,8 @@
-"""The messages with which a node gets its first certificate in return for a one-time key, and renewals (ADR 36)."""
+"""The messages with which a new node gets its first certificate from the coordinator, and later renewals (ADR 36).
+
+An operator gives the node a one-time key, with which the command `fog-agent join` proves that the node may join.
+`field(name=…)` gives a field's name on the wire.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +15,9 @@ from fog_common.ids import Id
 from fog_common.wire.types import CertificateBytes, IdOrNone, ShortBytes
 
 EnrolRefusal = Literal["unknown", "altered", "expired", "used", "barred", "cannot_store"]
+"""Why an enrolment is refused. The one-time key is `unknown`, `expired` or `used` by another machine, the request was
+`altered` on its way, the node's name is revoked or taken (`barred`), or the coordinator cannot write to its disk.
+"""
 
 
 class EnrolRequest(Struct, frozen=True, tag="EnrolRequest"):
@@ -23,7 +30,7 @@ class EnrolRequest(Struct, frozen=True, tag="EnrolRequest"):
     user: Annotated[str, Meta(min_length=1, max_length=128)]
     """The user to which the one-time key belongs, whichever broker user sends the request."""
     site: Id
-    """The site of the inbox to which the answer goes."""
+    """The node's site (its local network), which is part of the MQTT topic to which the answer goes."""
     public_key: ShortBytes
     certificate_stored: bool = field(default=False, name="stored")
     """The node has stored its certificate, so the one-time key is no longer needed. This gets no answer."""
@@ -48,6 +55,7 @@ class EnrolAnswer(Struct, frozen=True, tag="EnrolAnswer"):
     certificate: CertificateBytes = b""
     ca: CertificateBytes = b""
     tier: IdOrNone = ""
+    """The kind of node that it is admitted as, such as `edge`."""
     site: IdOrNone = ""
     insecure: bool = False
     """The coordinator does not encrypt its jobs end to end."""

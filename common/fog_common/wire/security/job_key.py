@@ -10,8 +10,8 @@ from fog_common.wire.types import CertificateBytes, CipherName, ShortBytes, Shor
 class KeyGrant(Struct, frozen=True):
     """A job's key, encrypted for one node and signed by the coordinator.
 
-    A worker ignores a placement table whose grant is missing, altered, made for another node, or older than the view
-    that the worker has.
+    It travels with the placement table, which says where the job's tasks run. A worker ignores a table whose grant is
+    missing, altered, made for another node, or older than the table that the worker has.
     """
 
     cipher: CipherName
@@ -24,6 +24,6 @@ class KeyGrant(Struct, frozen=True):
     signature: ShortBytes = b""
     """The signature of `fog_common.sealing.signed_tables.grant_bytes_to_sign`."""
     vocabulary_key: ShortBytes | UnsetType = UNSET
-    """The key of `Inputs.vocabulary`, wrapped like the job's key. It needs no signature, because no other key decrypts
-    the vocabulary.
+    """The key for the job's vocabulary (the values of its categorical columns), encrypted like the job's key. It needs
+    no signature, because no other key decrypts the vocabulary.
     """

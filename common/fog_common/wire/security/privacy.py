@@ -1,6 +1,7 @@
-"""What nodes and jobs report about differential privacy.
+"""What nodes and jobs report about differential privacy, and how that is worded for the user.
 
-A model's *lineage* is the model together with all models from which it was trained further.
+ε and δ are the usual parameters of the guarantee. Each node keeps a ledger of the ε that its data sets have spent. A
+model's *lineage* is the model together with all models from which it was trained further.
 """
 
 from __future__ import annotations
@@ -12,14 +13,16 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from fog_common.wire.types import MAX_ITEMS, IdOrNone, NonNegativeFloat, NonNegativeInt, Ratio, ShortStr, Text
 
 Unit = Literal["row", "node"]
+"""What the guarantee protects: a single row of data, or all the data of one node."""
 EPSILON_SPENT: Final = "epsilon_spent"
-"""The metric in which a private training op reports what its job has spent on this node so far."""
+"""The name of the metric in which private training reports the ε that its job has spent on this node so far."""
 
 
 class PrivacyLedgerState(Struct, frozen=True):
     """The privacy budget that all jobs together have spent on one data set of one node."""
 
     data: Text
+    """The name of the data set."""
     unit: Unit
     epsilon_spent: NonNegativeFloat
     delta: Ratio
@@ -42,9 +45,11 @@ PrivacyLedgerStates = Annotated[tuple[PrivacyLedgerState, ...], Meta(max_length=
 
 
 NoiseSetting = tuple[Annotated[float, Meta(ge=1e-3, le=1e9)], Annotated[float, Meta(gt=0, le=1)]]
-"""(σ, sampling rate) of a step with differential privacy."""
+"""The (noise multiplier σ, sampling rate) of a training step with differential privacy."""
 LINEAGE_ORDERS: Final = (*range(2, 17), 20, 24, 28, 32, 40, 48, 64, 96, 128, 192, 256)
-"""Model cards store their curves at these Rényi orders, so they must not change."""
+"""The orders at which Rényi differential privacy (RDP) is tracked. A curve has one value for each. Model cards store
+such curves, so the orders must not change.
+"""
 RdpCurve = Annotated[tuple[NonNegativeFloat, ...], Meta(min_length=len(LINEAGE_ORDERS), max_length=len(LINEAGE_ORDERS))]
 ZERO_RDP: Final = (0.0,) * len(LINEAGE_ORDERS)
 MAX_ANCESTORS: Final = 4
@@ -67,6 +72,7 @@ class LineageAccount(Struct, frozen=True, kw_only=True):
     other_delta: Ratio = 0.0
     unprotected: Ancestors = ()
     public: Ancestors = ()
+    """`unprotected` and `public` are as in `Lineage`."""
 
 
 class Lineage(Struct, frozen=True, kw_only=True):
@@ -120,7 +126,7 @@ class JobPrivacy(Struct, frozen=True):
     data: IdOrNone = ""
     """The protected data set, if each node has its own."""
     simulated: bool = False
-    """The secrets were derived from a seed, so they protect nothing."""
+    """The secrets behind the noise and the masks were derived from a seed, so they protect nothing."""
     lineage: Lineage | UnsetType = UNSET
     """The overall guarantee, for a job with differential privacy that starts from given weights. The other fields
     describe this job alone.

@@ -1,4 +1,7 @@
-"""Signatures and encrypted envelopes for operators' requests, the replies, and chunks of stored files (ADR 38)."""
+"""Signatures and encrypted envelopes for operators' requests, the replies, and chunks of stored files (ADR 38).
+
+They protect these messages from the MQTT broker through which they travel.
+"""
 
 from __future__ import annotations
 
@@ -15,14 +18,17 @@ class SealedEnvelope(Struct, frozen=True):
     """Bytes that one certificate holder has encrypted for another and signed (see `fog_common.identity.envelopes`)."""
 
     certificate: CertificateBytes
+    """The sender's certificate."""
     signature: _Signature
     wrapped: Annotated[bytes, Meta(max_length=16_000_000)]
+    """The encrypted content."""
 
 
 class CoordinatorTimestamp(Struct, frozen=True):
     """A moment in the life of one coordinator process. A request that repeats it was signed after that moment."""
 
     nonce: ShortStr = ""
+    """Identifies the coordinator's process."""
     issued_at: NonNegativeFloat = field(default=0.0, name="at")
 
 

@@ -1,4 +1,4 @@
-"""What a node is told to serve, and what it reports of that. Read `deployment.py` first."""
+"""What the coordinator tells a node to serve, and what the node reports back. Read `deployment.py` first."""
 
 from fog_common.compat.deprecation import keep_old_names
 

@@ -1,11 +1,12 @@
-"""Describes served models: their files, what a node must load, and what the node reports back (ADR 29).
+"""Describes served models: their files, what the coordinator tells a node to load, and what it reports back (ADR 29).
 
 An `Export` is one version of a model as ONNX files. A `Release` is an export as one node runs it, and a `Deployment`
-names all the releases that a node must load. The node reports a `ServingState`.
+names all the releases that a node must load. The node reports a `ServingState`. A *rollout* switches the nodes to
+another version, which is first tried on copies of requests (shadowing). A *row* is one example in a request.
 
-A model may consist of *blocks*, between which it can be split across nodes. An *entry* is then a node that takes
-requests, and a *helper* computes later blocks for it. An *exit head* is a small classifier after a block, which lets a
-row finish early.
+A model may consist of *blocks*, between which it can be split across nodes. One node then takes the requests, and a
+*helper* computes later blocks for it. An *exit head* is a small classifier after a block, which lets a row finish
+early.
 """
 
 from __future__ import annotations
@@ -105,7 +106,7 @@ class ServedColumn(Struct, frozen=True):
     name: Text
     kind: ColumnKind = "number"
     optional: bool = False
-    """Its value may be missing: NaN, or '' for a word."""
+    """Its value may be missing: NaN, or '' in a column of words (categorical values)."""
 
 
 class ModelLabel(Struct, frozen=True):
@@ -141,7 +142,7 @@ class Signature(Struct, frozen=True):
     which the node fills from `Release.scale`.
     """
     trial_length: Annotated[int, Meta(ge=1, le=1024)] = 1
-    """A length that the model accepts for all dynamic input axes but the first, for use in a dry run."""
+    """A length that the model accepts for all dynamic input axes but the first, for a dry run on made-up inputs."""
     columns: Annotated[tuple[ServedColumn, ...], Meta(max_length=MAX_FLEET_ITEMS)] | UnsetType = UNSET
     """One for each of `features`, unless all are plain numbers. The model then has at most two inputs, with the columns
     in this order along the second axis. Words go into one of BYTES, and all other columns into one of FP64, where a
@@ -149,7 +150,7 @@ class Signature(Struct, frozen=True):
     """
     probabilities: bool | UnsetType = UNSET
     """The scores of `classes` are already probabilities, and get no softmax. It is unset if that is unknown, as for a
-    version that an earlier release registered.
+    version that an older foglearn registered.
     """
     label: ModelLabel | UnsetType = UNSET
     """Set if the model outputs each row's class itself. That need not be the class with the best score."""
@@ -317,7 +318,7 @@ class Export(Struct, frozen=True):
     notes: Texts | UnsetType = UNSET
     """Notes for the user who pushed the file, on what is unused in it and what a client must take care of."""
     memory: SessionMemory | UnsetType = UNSET
-    """UNSET in an export of an earlier release."""
+    """UNSET in an export that an older foglearn made."""
 
     def session_bytes(self, rows: int) -> int:
         """Return the estimated memory of a session with batches of `rows` rows."""
@@ -378,10 +379,10 @@ class Deployment(Struct, frozen=True):
     """The number of the rollout. A new number resets the shadow counts, and makes the node retry failed versions."""
     stable_release: Release | None = field(default=None, name="stable")
     """The job's version, if this node has failed to run it and keeps another. It is not loaded, but is there for a
-    coordinator that has lost its journal.
+    coordinator that has lost its database.
     """
     task: TaskOrNone = ""
-    """The id of this node's task in the placement table."""
+    """The id of the serving job's task that runs on this node."""
     is_helper: bool = field(default=False, name="segment")
     """The node takes no requests. It computes blocks of `active` and `other_releases` for other nodes."""
     other_releases: Annotated[tuple[Release, ...], Meta(max_length=MAX_ITEMS)] = field(default=(), name="others")
@@ -456,8 +457,10 @@ class ServingState(Struct, frozen=True):
     split: SplitState | None = None
     """The report of a task that runs blocks of a split model."""
     provider: ProviderState | UnsetType = UNSET
-    """The providers of the active version, or of a helper's blocks. A real worker adds this to the task's report."""
+    """The providers of the active version, or of a helper's blocks. The worker process adds this to the task's report,
+    except in a simulation.
+    """
     memory: MeasuredMemory | UnsetType = UNSET
-    """The measured memory, which a real worker adds too."""
+    """The measured memory, which the worker adds too."""
     monitor: MonitorState | UnsetType = UNSET
-    """The state of drift detection and capture, which a real worker adds too."""
+    """The state of drift detection and of the requests that are stored for retraining, which the worker adds too."""

@@ -1,7 +1,8 @@
-"""The table that tells serving nodes which users have the right `infer`, and at which sites they are (ADR 34).
+"""The table that tells serving nodes which users of the broker may send inference requests (ADR 34).
 
-Users are hashed into pages of text. A node therefore holds only a few bytes per user, and is sent only the pages that
-have changed.
+Most of these users are devices, which run no agent. The table gives each user's site (its local network), which is part
+of the MQTT topic for answers. The coordinator hashes the users into pages of text. A node therefore holds only a few
+bytes per user, and is sent only the pages that have changed.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ class DeviceTable(Struct, frozen=True, omit_defaults=True):
         return cls(str(blake3(msgspec.msgpack.encode(pages)).hexdigest()), pages) if pages else cls()
 
     def site_of(self, user: str) -> str:
-        """Return a user's site, or the empty string if the user lacks the right. `user` may be untrusted text."""
+        """Return a user's site, or the empty string if the table lacks the user. `user` may be untrusted text."""
         if not is_id(user):
             return ""
         site = self.pages.get(_page_number(user), "").partition(f",{user}:")[2].partition(",")[0]

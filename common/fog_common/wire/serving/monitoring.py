@@ -1,6 +1,8 @@
-"""What a serving node reports about drift, captured requests and labels (ADR 70).
+"""What a serving node reports to the coordinator about drift, captured requests and labels (ADR 70).
 
-A report holds only summary statistics, never a row or a histogram.
+A node may capture (store) the rows of requests, so that the model can be retrained once their true labels arrive. A
+rollout, which replaces the served version, can use these labels to compare the old version with the new one. A report
+holds only summary statistics, never a row or a histogram.
 """
 
 from __future__ import annotations
@@ -12,13 +14,16 @@ from msgspec import Meta, Struct, field
 from fog_common.wire.types import NonNegativeInt, Ratio, ShortStr
 
 MAX_COMPARED_ROWS: Final = 500
-"""The most held-out rows that one node contributes to a rollout's label gate, which limits its influence."""
+"""The most held-out rows that one node contributes to a rollout's comparison, which limits its influence."""
 MAX_ACCURACY_ROWS: Final = 200
 """A node measures its accuracy on this many of its newest labelled rows."""
 
 
 class DriftState(Struct, frozen=True):
-    """The result of drift detection for the active version, which compares windows of requests with a reference."""
+    """The result of drift detection for the served version.
+
+    Windows of requests are compared with a reference, which is learned from the first requests.
+    """
 
     state: Literal["learning", "steady", "drifting"] = "learning"
     """The state is `learning` until a window has been compared with the reference."""
@@ -66,4 +71,4 @@ class MonitorState(Struct, frozen=True):
     capture: CaptureState | None = None
     """It is None if the node's policy does not allow capture."""
     label_counts: LabelCounts | None = field(default=None, name="compared")
-    """The comparison for `ServingState.attempt`, or None if it has not begun."""
+    """The comparison for the current rollout (`ServingState.attempt`), or None if it has not begun."""

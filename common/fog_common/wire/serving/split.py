@@ -1,7 +1,8 @@
 """Describes a served model that is split across nodes, and the measurements for choosing the split (ADR 33).
 
-The model is a sequence of blocks. An *entry* task takes a request and computes the first blocks, and *segment* tasks on
-other nodes compute the rest. The path of a request through these tasks is a *chain*.
+The model is a sequence of blocks, which are runs of layers. The serving job has one task on each node. An *entry* task
+takes a request and computes the first blocks, and *segment* tasks on other nodes compute the rest. The path of a
+request through these tasks is a *chain*, which the coordinator chooses. A row is one example in a request.
 """
 
 from __future__ import annotations
@@ -65,7 +66,7 @@ class NodeSplit(Struct, frozen=True):
     stored_blocks: BlockNumbers = field(default=(), name="present")
     """The blocks whose files are in the node's store. The agent sets this."""
     reason: Text = field(default="", name="why")
-    """Why the entry has no chain with the cut that the job asks for."""
+    """Why the entry has no chain that splits the model where the job asks for it."""
 
 
 class LinkMeasurement(Struct, frozen=True, array_like=True):
@@ -96,6 +97,6 @@ class SplitState(Struct, frozen=True, omit_defaults=True):
     rows: NonNegativeInt = 0
     """Rows that an entry has answered since its worker began."""
     early_exit_rows: NonNegativeInt = field(default=0, name="early_rows")
-    """How many of those rows have ended at an early exit."""
+    """How many of those rows have ended at an early exit, a classifier after a block that was already confident."""
     error: Text = field(default="", name="trouble")
     """Why the entry does not use its first chain."""
