@@ -18,8 +18,8 @@ from fog_common.wire.files.projects import MAX_NAME_BYTES, MAX_PROJECT_BYTES, MA
 
 def is_safe_name(name: str) -> bool:
     """Whether a path is allowed in an archive. It must be short and printable, and stay inside the folder."""
-    inside = not {"", ".", ".."} & set(name.split("/")) and "\\" not in name
-    return inside and name.isprintable() and len(name.encode()) <= MAX_NAME_BYTES
+    stays_inside = {"", ".", ".."}.isdisjoint(name.split("/")) and "\\" not in name
+    return stays_inside and name.isprintable() and len(name.encode()) <= MAX_NAME_BYTES
 
 
 def pack(files: Mapping[str, bytes]) -> bytes:
@@ -28,7 +28,8 @@ def pack(files: Mapping[str, bytes]) -> bytes:
     with zipfile.ZipFile(buffer, "w") as archive:
         for name in sorted(files):
             member = zipfile.ZipInfo(name)
-            member.create_system, member.external_attr = 3, 0o100644 << 16  # a plain Unix file, wherever it is packed
+            member.create_system = 3  # Unix, wherever it is packed
+            member.external_attr = 0o100644 << 16  # a regular file with the mode rw-r--r--
             archive.writestr(member, files[name])
     return buffer.getvalue()
 
@@ -67,7 +68,7 @@ def _read_members(content: bytes) -> dict[str, bytes]:
         members = archive.infolist()
         if (
             len(members) > MAX_PROJECT_FILES
-            or sum(max(each.file_size, each.compress_size) for each in members) > MAX_PROJECT_BYTES
+            or sum(max(member.file_size, member.compress_size) for member in members) > MAX_PROJECT_BYTES
         ):
             raise ValueError(f"it has more than {MAX_PROJECT_FILES} files or {MAX_PROJECT_BYTES} B")
         files: dict[str, bytes] = {}

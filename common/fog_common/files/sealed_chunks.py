@@ -96,18 +96,19 @@ def open_spool(store: FileStore, digest: str, opener: ChunkOpener) -> str | None
 
 
 def _unseal_spooled_chunks(store: FileStore, digest: str, opener: ChunkOpener) -> None:
-    name, partial = spool_name(digest), partial_name(digest)
+    spool = spool_name(digest)
+    partial = partial_name(digest)
     position = 0
-    size_bytes = store.size(name) or 0
+    spool_bytes = store.size(spool) or 0
     partial_end = store.size(partial) or 0
     pending = bytearray()
     try:
-        while position + _SPOOL_HEADER.size <= size_bytes:
-            offset, length = _SPOOL_HEADER.unpack(store.read(name, position, _SPOOL_HEADER.size))
+        while position + _SPOOL_HEADER.size <= spool_bytes:
+            offset, length = _SPOOL_HEADER.unpack(store.read(spool, position, _SPOOL_HEADER.size))
             position += _SPOOL_HEADER.size + length
-            if position > size_bytes or offset > partial_end:
+            if position > spool_bytes or offset > partial_end:
                 break  # the chunk was only partly written, or would leave a gap in the partial file
-            new_bytes = memoryview(opener(digest, offset, store.read(name, position - length, length)))
+            new_bytes = memoryview(opener(digest, offset, store.read(spool, position - length, length)))
             new_bytes = new_bytes[partial_end - offset :]  # skip what the partial file already has
             pending += new_bytes
             partial_end += len(new_bytes)

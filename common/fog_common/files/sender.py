@@ -67,7 +67,8 @@ class ChunkSender:
         Raises:
             WireError: The payload must be dropped.
         """
-        message, chunk = chunks.decode(payload), self._chunks.get(receiver)
+        message = chunks.decode(payload)
+        chunk = self._chunks.get(receiver)
         if isinstance(message, ChunkRefusal):
             raise WireError("an answer to no query", "not_allowed")
         if message is None:  # not a query, but a frame of the current chunk's transfer
@@ -98,18 +99,19 @@ class ChunkSender:
         sealer: ChunkSealer | None,
     ) -> list[bytes]:
         self._drop_chunk(receiver)
-        share_bytes = min(
-            MAX_IN_FLIGHT_BYTES // (len(self._chunks) + 1), (MAX_IN_FLIGHT_BYTES - self.in_flight_bytes) // 4
-        )
+        equal_share_bytes = MAX_IN_FLIGHT_BYTES // (len(self._chunks) + 1)
+        free_bytes = MAX_IN_FLIGHT_BYTES - self.in_flight_bytes
+        share_bytes = min(equal_share_bytes, free_bytes // 4)
         content = read(query.digest, query.offset, min(query.length, max(MIN_SHARE_BYTES, share_bytes)))
-        if isinstance(content, str) or not content:
-            return [chunks.encode(ChunkRefusal(query.request_id, content if isinstance(content, str) else "damaged"))]
+        if isinstance(content, str):  # the reason for a refusal
+            return [chunks.encode(ChunkRefusal(query.request_id, content))]
+        if not content:
+            return [chunks.encode(ChunkRefusal(query.request_id, "damaged"))]
         if sealer is not None:
             content = sealer(query.digest, query.offset, content)
         self._incarnation = next_serial(now, self._incarnation)
-        chunk = self._chunks[receiver] = OutgoingChunk(
-            now, query, content, self._incarnation, max_payload_bytes, sealer is not None
-        )
+        chunk = OutgoingChunk(now, query, content, self._incarnation, max_payload_bytes, sealer is not None)
+        self._chunks[receiver] = chunk
         self.in_flight_bytes += chunk.size_bytes
         return chunk.take_frames()
 

@@ -66,7 +66,8 @@ class SpillFolder:
             overflow_bytes: One message up to this size may always be held in memory, so that a full disk stops nothing
                 that needs no file.
         """
-        self.folder, self.sync_writes = folder, sync_writes
+        self.folder = folder
+        self.sync_writes = sync_writes
         self._available_memory = available_memory
         self._prefer_memory = prefer_memory
         self._overflow_bytes = overflow_bytes
@@ -95,7 +96,7 @@ class SpillFolder:
 
     def open(self, size_bytes: int, purpose: BlobPurpose) -> BlobSink:
         in_memory = purpose == "use" or (
-            purpose == "wait" and self._prefer_memory and self._fits_memory(size_bytes, 0.5)
+            purpose == "wait" and self._prefer_memory and self._fits_memory(size_bytes, fraction=0.5)
         )
         on_disk = not in_memory and self._fits_disk(size_bytes, purpose)
         sink = _SpillSink(self, size_bytes, purpose, self._open_unnamed_file() if on_disk else None)
@@ -108,7 +109,7 @@ class SpillFolder:
             purpose == "use"
             or fits_as_overflow
             or self._fits_disk(size_bytes, purpose)
-            or self._fits_memory(size_bytes, 1.0)
+            or self._fits_memory(size_bytes, fraction=1.0)
         )
 
     def _fits_disk(self, size_bytes: int, purpose: BlobPurpose) -> bool:
@@ -117,8 +118,9 @@ class SpillFolder:
         An update that waits counts twice, to leave space for the checkpoint made from it.
         """
         reserved_bytes = sum(sink.missing_bytes for sink in self._open_sinks if sink.file is not None)
+        needed_bytes = 2 * size_bytes if purpose == "wait" else size_bytes
         try:
-            return reserved_bytes + size_bytes * (2 if purpose == "wait" else 1) <= spare_disk_bytes(self.folder)
+            return reserved_bytes + needed_bytes <= spare_disk_bytes(self.folder)
         except OSError:
             return False
 
@@ -144,8 +146,12 @@ class _SpillSink:
     """Takes the bytes of one incoming blob, in any order. If its file fails, it continues in memory."""
 
     def __init__(self, space: SpillFolder, size_bytes: int, purpose: BlobPurpose, file: IO[bytes] | None) -> None:
-        self._space, self._size, self._purpose, self.file = space, size_bytes, purpose, file
+        self._space = space
+        self._size = size_bytes
+        self._purpose = purpose
+        self.file = file
         self.missing_bytes = size_bytes
+        self._memory: memoryview  # set only once the blob is in memory
         if file is None:
             self._move_to_memory()
 
@@ -173,17 +179,24 @@ class _SpillSink:
     def content(self) -> memoryview:
         if self.file is not None:
             try:
-                self._memory, self.file = map_file(self.file, is_temporary=True), None
+                self._memory = map_file(self.file, is_temporary=True)
+                self.file = None
             except OSError:
                 self._move_to_memory()
         return self._memory.toreadonly()
 
     def _move_to_memory(self) -> None:
-        self._memory = unfilled = (allocate_recycled if self._purpose == "use" else allocate)(self._size)
-        if self._purpose != "use":
-            self._space.overflow_buffers.add(unfilled.obj)
+        if self._purpose == "use":
+            self._memory = allocate_recycled(self._size)
+        else:
+            self._memory = allocate(self._size)
+            self._space.overflow_buffers.add(self._memory.obj)
         if self.file is not None:
-            while unfilled and (count := os.preadv(self.file.fileno(), [unfilled], self._size - len(unfilled))):
-                unfilled = unfilled[count:]
+            unfilled = self._memory
+            while unfilled:
+                read_bytes = os.preadv(self.file.fileno(), [unfilled], self._size - len(unfilled))
+                if not read_bytes:
+                    break
+                unfilled = unfilled[read_bytes:]
             self.file.close()
             self.file = None

@@ -56,7 +56,8 @@ class FileStore(Protocol):
 
 def disk_space_error(store: FileStore, size_bytes: int) -> str | None:
     """Return an error message if writing `size_bytes` more would leave less than MIN_FREE_BYTES free, or else None."""
-    needed, free = size_bytes + MIN_FREE_BYTES, store.free_bytes()
+    needed = size_bytes + MIN_FREE_BYTES
+    free = store.free_bytes()
     if needed > free:
         return f"{DISK_FULL}: {needed / 1000000.0:.0f} MB must be free, but only {free / 1000000.0:.0f} MB are"
     return None

@@ -31,21 +31,22 @@ class CertificateAuthority:
     """Issues and revokes the fleet's certificates. It implements `interfaces.Issuer`."""
 
     def __init__(self, key: PrivateKey, ca: x509.Certificate) -> None:
-        self.key, self.ca = key, ca
+        self.key = key
+        self.ca = ca
 
     @classmethod
     def new(cls, fleet: str) -> Self:
         key = generate_key()
-        name = _x509_name(
-            f"foglearn CA of {fleet}", x509.SubjectKeyIdentifier.from_public_key(key.public_key()).digest.hex()[:16]
-        )
+        key_id = x509.SubjectKeyIdentifier.from_public_key(key.public_key()).digest.hex()[:16]
+        name = _x509_name(f"foglearn CA of {fleet}", key_id)
         builder = _certificate_builder(name, name, key.public_key(), NEVER_EXPIRES, is_ca=True)
         return cls(key, builder.sign(key, hashes.SHA256()))
 
     @classmethod
     def read(cls, ca_path: str, key_path: str) -> Self:
         """Load the CA. Raise ConfigError if a file is unreadable, or the key does not match the certificate."""
-        key, ca = read_key(key_path, "ca_key"), read_certificate(ca_path, "identity.ca")
+        key = read_key(key_path, "ca_key")
+        ca = read_certificate(ca_path, "identity.ca")
         if key.public_key() != ca.public_key():
             raise ConfigError(f"ca_key: {key_path} is not the key of the CA in {ca_path}")
         return cls(key, ca)

@@ -7,6 +7,7 @@ coordinator recognise each other. `user` is the name under which this process lo
 from __future__ import annotations
 
 import os
+import stat
 import time
 
 from cryptography.x509.oid import NameOID
@@ -24,34 +25,24 @@ def check_certificates(user: str, broker: BrokerConfig, identity: IdentityConfig
     Raises:
         ConfigError: A key is readable by everyone, or a certificate is unreadable, expired or issued to someone else.
     """
-    for key, path in (
-        ("broker.tls_key", broker.tls_key),
-        ("identity.key", identity.key if identity is not None else ""),
-    ):
-        if os.path.exists(path) and os.stat(path).st_mode & 0o004:
-            raise ConfigError(f"{key}: every user of this machine can read {path}; `chmod 600` it")
+    identity_key_path = identity.key if identity is not None else ""
+    for config_key, path in (("broker.tls_key", broker.tls_key), ("identity.key", identity_key_path)):
+        if os.path.exists(path) and os.stat(path).st_mode & stat.S_IROTH:
+            raise ConfigError(f"{config_key}: every user of this machine can read {path}; `chmod 600` it")
     expiry_times = []
     if identity is not None:
-        local_identity = Keyring.read(identity).local_holder
+        holder = Keyring.read(identity).local_holder
         expiry_times.append(
-            _check_certificate(
-                "identity.certificate", identity.certificate, user, [local_identity.name], local_identity.expires_at
-            )
+            _check_certificate("identity.certificate", identity.certificate, user, [holder.name], holder.expires_at)
         )
     if broker.tls_cert:
         certificate = read_certificate(broker.tls_cert, "broker.tls_cert")
         names = [str(name.value) for name in certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)]
         # Check the name only if the fleet's own CA issued it. A third-party broker may name its clients differently.
         issued_by_fleet = identity is not None and broker.tls_ca == identity.ca
-        expiry_times.append(
-            _check_certificate(
-                "broker.tls_cert",
-                broker.tls_cert,
-                user,
-                names if issued_by_fleet else [user],
-                certificate.not_valid_after_utc.timestamp(),
-            )
-        )
+        holder_names = names if issued_by_fleet else [user]
+        expires_at = certificate.not_valid_after_utc.timestamp()
+        expiry_times.append(_check_certificate("broker.tls_cert", broker.tls_cert, user, holder_names, expires_at))
     return f"of {user}, valid until {_format_date(min(expiry_times))}" if expiry_times else ""
 
 

@@ -90,10 +90,9 @@ class EnrolmentToken(Struct, frozen=True, array_like=True):
     @property
     def text(self) -> str:
         """The token as a line of letters, digits and `.-_`. The node's name is readable near its start."""
-        body = msgspec.msgpack.encode(msgspec.structs.astuple(self)[1:])
-        return (
-            f"{FORMAT}.{self.node}.{base64.urlsafe_b64encode(body + _checksum(self.node, body)).decode().rstrip('=')}"
-        )
+        body = msgspec.msgpack.encode(msgspec.structs.astuple(self)[1:])  # all fields but `node`
+        encoded_body = base64.urlsafe_b64encode(body + _checksum(self.node, body)).decode().rstrip("=")
+        return f"{FORMAT}.{self.node}.{encoded_body}"
 
 
 def parse_enrolment_token(line: str) -> EnrolmentToken:
@@ -113,7 +112,7 @@ def parse_enrolment_token(line: str) -> EnrolmentToken:
     try:
         body = base64.urlsafe_b64decode(encoded_body + "==")[:-CHECKSUM_BYTES]
         token = msgspec.convert([node, *msgspec.msgpack.decode(body, type=list)], EnrolmentToken)
-        if token.text == line:
+        if token.text == line:  # encoding it again verifies the checksum
             return token
     except (ValueError, RecursionError, msgspec.MsgspecError):
         pass

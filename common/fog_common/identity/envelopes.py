@@ -45,9 +45,8 @@ def open_envelope(
     if (signer.name, signer.kind) != sender:
         raise WireError(f"it is signed by {signer.kind} {signer.name}, not by {sender[0]}", "wrong_seal")
     context = msgspec.msgpack.encode((signer.public_key, *purpose))
-    if not keys.is_valid_signature(
-        _bytes_to_sign(keys.local_holder, context, envelope.wrapped), envelope.signature, signer
-    ):
+    statement = _bytes_to_sign(keys.local_holder, context, envelope.wrapped)
+    if not keys.is_valid_signature(statement, envelope.signature, signer):
         raise WireError("it was altered on its way, or is meant for another key", "wrong_seal")
     return keys.unwrap(envelope.wrapped, context)
 

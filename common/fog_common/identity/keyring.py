@@ -42,10 +42,8 @@ def verify_certificate(certificate: bytes, ca: x509.Certificate) -> CertificateH
     try:
         parsed = x509.load_der_x509_certificate(certificate)
         parsed.verify_directly_issued_by(ca)
-        (name,), (kind,) = (
-            parsed.subject.get_attributes_for_oid(oid)
-            for oid in (NameOID.COMMON_NAME, NameOID.ORGANIZATIONAL_UNIT_NAME)
-        )
+        (name,) = parsed.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
+        (kind,) = parsed.subject.get_attributes_for_oid(NameOID.ORGANIZATIONAL_UNIT_NAME)
         key = parsed.public_key()
     except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion):
         raise WireError("the certificate was not issued by this fleet's CA", "foreign_certificate") from None
@@ -86,7 +84,9 @@ class Keyring:
 
     def __init__(self, key: PrivateKey, certificate: bytes, ca: x509.Certificate) -> None:
         """Raise WireError unless the certificate belongs to this key and was issued by this CA."""
-        self._key, self._ca, self.certificate = key, ca, certificate
+        self._key = key
+        self._ca = ca
+        self.certificate = certificate
         self.local_holder = self.verify_certificate(certificate)
         if self.local_holder.public_key != encode_public_key(key.public_key()):
             raise WireError("the certificate belongs to another key", "bad_key")
@@ -94,7 +94,8 @@ class Keyring:
     @classmethod
     def read(cls, config: IdentityConfig) -> Self:
         """Load the keyring. Raise ConfigError if a file is unreadable, or the three files do not belong together."""
-        key, ca = read_key(config.key, "identity.key"), read_certificate(config.ca, "identity.ca")
+        key = read_key(config.key, "identity.key")
+        ca = read_certificate(config.ca, "identity.ca")
         try:
             return cls(key, read_certificate_der(config.certificate, "identity.certificate"), ca)
         except WireError as error:
@@ -109,9 +110,8 @@ class Keyring:
         return verify_certificate(certificate, self._ca)
 
     def derive_secret(self, purpose: str) -> bytes:
-        return PRIMITIVES.derive_key(
-            self._key.private_numbers().private_value.to_bytes(32), b"foglearn secret: " + purpose.encode()
-        )
+        private_bytes = self._key.private_numbers().private_value.to_bytes(32)
+        return PRIMITIVES.derive_key(private_bytes, b"foglearn secret: " + purpose.encode())
 
     def sign(self, statement: bytes) -> bytes:
         return sign_statement(self._key, statement)
@@ -126,23 +126,18 @@ class Keyring:
     def wrap(self, secret: bytes, recipient: CertificateHolder, context: bytes) -> bytes:
         ephemeral = generate_key()
         point = encode_public_key(ephemeral.public_key())
-        return point + _wrapping_cipher(ephemeral, recipient.public_key, point + recipient.public_key).encrypt(
-            _ZERO_NONCE, secret, context
-        )
+        cipher = _wrapping_cipher(ephemeral, recipient.public_key, point + recipient.public_key)
+        return point + cipher.encrypt(_ZERO_NONCE, secret, context)
 
     def unwrap(self, wrapped: bytes, context: bytes) -> bytes:
         point = wrapped[:POINT_BYTES]
         try:
-            return _wrapping_cipher(self._key, point, point + self.local_holder.public_key).decrypt(
-                _ZERO_NONCE, wrapped[POINT_BYTES:], context
-            )
+            cipher = _wrapping_cipher(self._key, point, point + self.local_holder.public_key)
+            return cipher.decrypt(_ZERO_NONCE, wrapped[POINT_BYTES:], context)
         except InvalidTag:
             raise WireError("the secret was wrapped for another key or purpose, or altered", "wrong_seal") from None
 
 
 def _wrapping_cipher(key: PrivateKey, peer_public_key: bytes, both_public_keys: bytes) -> ChaCha20Poly1305:
-    return ChaCha20Poly1305(
-        PRIMITIVES.derive_key(
-            key.exchange(ec.ECDH(), decode_public_key(peer_public_key)), b"foglearn wrap: " + both_public_keys
-        )
-    )
+    shared_secret = key.exchange(ec.ECDH(), decode_public_key(peer_public_key))
+    return ChaCha20Poly1305(PRIMITIVES.derive_key(shared_secret, b"foglearn wrap: " + both_public_keys))

@@ -25,14 +25,12 @@ _PEM: Final = re.compile(r"-----BEGIN CERTIFICATE-----([A-Za-z0-9+/=\s]+)-----EN
 
 def resolve_pem_paths(config: C, path: str | Path) -> C:
     """Return the configuration with absolute paths to its PEM files. `path` is the configuration's own file."""
-    sections: dict[str, Any] = {
-        name: section for name in PEM_KEYS_BY_SECTION if (section := getattr(config, name)) is not None
-    }
-    for name, section in sections.items():
-        sections[name] = replace(
-            section,
-            **{key: resolve_config_path(Path(path).parent, getattr(section, key)) for key in PEM_KEYS_BY_SECTION[name]},
-        )
+    sections: dict[str, Any] = {}
+    for name, keys in PEM_KEYS_BY_SECTION.items():
+        section = getattr(config, name)
+        if section is not None:
+            resolved_paths = {key: resolve_config_path(Path(path).parent, getattr(section, key)) for key in keys}
+            sections[name] = replace(section, **resolved_paths)
     return replace(config, **sections)
 
 

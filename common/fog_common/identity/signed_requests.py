@@ -29,18 +29,17 @@ class StampedReply(Struct, frozen=True):
 
 
 def sign_request(keys: IdentityKeys, session: str, request: Request, stamp: CoordinatorTimestamp) -> Request:
-    return replace(
-        request, proof=RequestProof(keys.certificate, keys.sign(_bytes_to_sign(session, request, stamp)), stamp)
-    )
+    signature = keys.sign(_bytes_to_sign(session, request, stamp))
+    return replace(request, proof=RequestProof(keys.certificate, signature, stamp))
 
 
 def is_signed_by(keys: IdentityKeys, operator: CertificateHolder, session: str, request: Request) -> bool:
     proof = request.proof
+    if proof is None:
+        return False
     try:
-        return proof is not None and keys.is_valid_signature(
-            _bytes_to_sign(session, request, proof.timestamp), proof.signature, operator
-        )
-    except RecursionError:
+        return keys.is_valid_signature(_bytes_to_sign(session, request, proof.timestamp), proof.signature, operator)
+    except RecursionError:  # the request's arguments are nested too deeply to encode
         return False
 
 
@@ -48,10 +47,8 @@ def seal_reply(
     keys: IdentityKeys, operator: CertificateHolder, session: str, request_id: str, content: StampedReply
 ) -> Reply:
     """Encrypt and sign the reply to the operator's request `request_id`."""
-    return Reply(
-        request_id,
-        envelope=seal_envelope(keys, operator, ("reply", session, request_id), msgspec.msgpack.encode(content)),
-    )
+    envelope = seal_envelope(keys, operator, ("reply", session, request_id), msgspec.msgpack.encode(content))
+    return Reply(request_id, envelope=envelope)
 
 
 def open_reply(keys: IdentityKeys, session: str, request_id: str, envelope: SealedEnvelope) -> StampedReply:

@@ -50,15 +50,15 @@ def compute_epsilon(charges: Iterable[Charge], delta: float) -> float:
         steps[charge.sigma, charge.sample_rate] += charge.steps
     if not steps.total():
         return 0.0
-    best = inf
+    epsilon = inf
     for order in ORDERS:
         rdp = fsum(count * step_rdp(sigma, sample_rate, order) for (sigma, sample_rate), count in steps.items())
         lower_bound = rdp + log1p(-1 / order) - log(order) / (order - 1)
         # The ε of this order is `lower_bound` plus a positive term for δ. The bound only grows with the order.
-        if lower_bound > best:
+        if lower_bound > epsilon:
             break
-        best = min(best, lower_bound - log(delta) / (order - 1))
-    return max(0.0, best)
+        epsilon = min(epsilon, lower_bound - log(delta) / (order - 1))
+    return max(0.0, epsilon)
 
 
 @lru_cache(maxsize=256)
@@ -70,9 +70,8 @@ def noise_multiplier(
     while high > low * (1 + 1e-6):
         # Bisect on a log scale. Approach from below, where ε needs few orders and is cheap to compute.
         middle = sqrt(low * high) if high < 1e9 else min(4 * low, sqrt(low * high))
-        low, high = (
-            (low, middle)
-            if compute_epsilon([Charge(middle, sample_rate, steps), *other_charges], delta) <= target_epsilon
-            else (middle, high)
-        )
+        if compute_epsilon([Charge(middle, sample_rate, steps), *other_charges], delta) <= target_epsilon:
+            high = middle
+        else:
+            low = middle
     return high

@@ -41,7 +41,8 @@ def max_rdp(sigma: float, sample_rate: float, epsilon: float, delta: float) -> t
         return None
     steps = 0.0
     for order in ORDERS:
-        if steps * (rdp := step_rdp(sigma, sample_rate, order)) > epsilon + 0.01:
+        rdp = step_rdp(sigma, sample_rate, order)
+        if steps * rdp > epsilon + 0.01:  # 0.01 is the most that the offset can subtract
             break  # RDP only grows with the order, so no higher order allows more steps
         steps = max(steps, (epsilon - _rdp_to_epsilon_offset(order, delta)) / rdp)
     if steps < 0.999:  # not even one step fits, allowing for rounding
@@ -75,13 +76,9 @@ def privacy_guarantee(account: LineageAccount, delta: float) -> tuple[float, flo
     """
     epsilon, total_delta = account.other_epsilon, account.other_delta
     if any(account.rdp):
-        epsilon += max(
-            0.0,
-            min(
-                rdp + _rdp_to_epsilon_offset(order, delta)
-                for order, rdp in zip(LINEAGE_ORDERS, account.rdp, strict=True)
-            ),
-        )
+        curve = zip(LINEAGE_ORDERS, account.rdp, strict=True)
+        curve_epsilon = min(rdp + _rdp_to_epsilon_offset(order, delta) for order, rdp in curve)
+        epsilon += max(0.0, curve_epsilon)
         total_delta += delta
     return min(_round_up(epsilon), MAX_SAFE_INTEGER), min(_round_up(total_delta), 1.0)
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+from codecs import BOM_UTF8
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
@@ -54,7 +55,7 @@ _decoder: Final = msgspec.json.Decoder(LedgerEntry)
 
 
 def epsilon_spent(entries: Iterable[LedgerEntry], delta: float) -> float:
-    return compute_epsilon((each.charge for each in entries), delta)
+    return compute_epsilon((entry.charge for entry in entries), delta)
 
 
 class LedgerStore(Protocol):
@@ -126,19 +127,21 @@ class FolderLedgerStore:
     def read(self, dataset: str) -> list[LedgerEntry] | None:
         path = self.path(dataset)
         try:
-            lines = _drop_torn_line(path.read_bytes()).removeprefix(b"\xef\xbb\xbf").splitlines()
+            lines = _drop_torn_line(path.read_bytes()).removeprefix(BOM_UTF8).splitlines()
         except FileNotFoundError:
             return None
         except OSError as error:
             raise Refused(
                 f"the privacy ledger {path} cannot be read: {error.strerror}; give it to the agent's user"
             ) from None
-        entries, line_number = [], 1
+        entries = []
+        line_number = 1
         try:
             if not lines or msgspec.json.decode(lines[0]) != HEADER:
                 raise ValueError
             for line_number, line in enumerate(lines[1:], 2):  # noqa: B007 - the error names it
-                entries += [_decoder.decode(line)] if line.strip() else []
+                if line.strip():
+                    entries.append(_decoder.decode(line))
         except (msgspec.MsgspecError, ValueError, RecursionError):
             raise Refused(
                 f"line {line_number} of the privacy ledger {path} is damaged, or of a newer foglearn; "
@@ -152,37 +155,35 @@ class FolderLedgerStore:
             complete_lines = _drop_torn_line(file.read())
             file.seek(len(complete_lines))
             file.truncate()
-            file.write(b"\n" * (not complete_lines.endswith(b"\n")) + msgspec.json.encode(entry) + b"\n")
+            separator = b"" if complete_lines.endswith(b"\n") else b"\n"
+            file.write(separator + msgspec.json.encode(entry) + b"\n")
             file.flush()
             os.fsync(file.fileno())
 
     def states(self, budgets: Mapping[str, PrivacyBudget]) -> tuple[PrivacyLedgerState, ...]:
         """Summarise each ledger. One that is damaged, or missing despite a budget, is reported with an error."""
         states: list[PrivacyLedgerState] = []
-        for dataset in sorted({*budgets, *(unquote(path.stem) for path in self.folder.glob("*.jsonl"))}):
-            limit, delta = (
-                (budgets[dataset].epsilon, budgets[dataset].delta) if dataset in budgets else (None, DEFAULT_DELTA)
-            )
+        datasets_with_ledger = [unquote(path.stem) for path in self.folder.glob("*.jsonl")]
+        for dataset in sorted({*budgets, *datasets_with_ledger}):
+            budget = budgets.get(dataset)
+            limit = None if budget is None else budget.epsilon
+            delta = DEFAULT_DELTA if budget is None else budget.delta
             try:
                 if (entries := self.read(dataset)) is None:
                     raise Refused(missing_ledger_message(dataset))
             except FogError as error:
                 states.append(PrivacyLedgerState(dataset, "row", 0.0, delta, 0, limit, str(error)))
                 continue
-            entries_by_unit: dict[Unit, list[LedgerEntry]] = {"row": []} if limit or not entries else {}
+            entries_by_unit: dict[Unit, list[LedgerEntry]] = {}
+            if limit or not entries:  # a budget, which is per row, or an empty ledger is reported even if unspent
+                entries_by_unit["row"] = []
             for entry in entries:
                 entries_by_unit.setdefault(entry.unit, []).append(entry)
             for unit, unit_entries in entries_by_unit.items():
-                states.append(
-                    PrivacyLedgerState(
-                        dataset,
-                        unit,
-                        min(epsilon_spent(unit_entries, delta), MAX_SAFE_INTEGER),
-                        delta,
-                        len({each.job for each in unit_entries}),
-                        limit if unit == "row" else None,
-                    )
-                )
+                epsilon = min(epsilon_spent(unit_entries, delta), MAX_SAFE_INTEGER)
+                job_count = len({entry.job for entry in unit_entries})
+                unit_limit = limit if unit == "row" else None
+                states.append(PrivacyLedgerState(dataset, unit, epsilon, delta, job_count, unit_limit))
         return tuple(states[:MAX_ITEMS])
 
 

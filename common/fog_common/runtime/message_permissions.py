@@ -191,10 +191,8 @@ def markdown_lines() -> Iterator[str]:
     yield "| message | who may send it | to | effect |"
     yield "|---|---|---|---|"
     for rule in RULES:
-        yield (
-            f"| `{rule.message.__name__}` | {' '.join(filter(None, (rule.sender, rule.condition)))} | "
-            f"{rule.receiver} | {rule.effect} |"
-        )
+        sender = f"{rule.sender} {rule.condition}" if rule.condition else rule.sender
+        yield f"| `{rule.message.__name__}` | {sender} | {rule.receiver} | {rule.effect} |"
 
 
 if __name__ == "__main__":

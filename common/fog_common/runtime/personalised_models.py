@@ -133,12 +133,12 @@ class ModelCollector(Struct):
         """Create a collector for the tasks in `peers`, live or not. Its first event must be `Started`."""
         owners = [peer for peer in peers if peer.role == policy.role]
         return cls(
-            policy,
-            finish,
-            now,
-            {peer.task: peer.slot for peer in owners},
-            {peer.task for peer in owners if not peer.live},
-            now,
+            policy=policy,
+            finish=finish,
+            started_at=now,
+            pending_slots={peer.task: peer.slot for peer in owners},
+            offline_tasks={peer.task for peer in owners if not peer.live},
+            left_at=now,
         )
 
     def step(self, event: Event, now: float) -> list[Command]:
@@ -178,13 +178,13 @@ class ModelCollector(Struct):
     def waiting(self, now: float) -> Waiting:
         received = len(self.models)
         return Waiting(
-            "the nodes' personalised models",
-            received,
-            received + len(self.pending_slots),
-            tuple(self.pending_slots),
-            self.started_at,
-            self._deadline(),
-            "finishes",
+            what="the nodes' personalised models",
+            have=received,
+            need=received + len(self.pending_slots),
+            who=tuple(self.pending_slots),
+            since=self.started_at,
+            until=self._deadline(),
+            then="finishes",
         )
 
     def _build_request(self, task: str = "") -> PersonalisedModelRequest:
@@ -216,8 +216,8 @@ class ModelCollector(Struct):
             self.collected_bytes += model.size
             heappush(self.size_heap, (-model.size, slot))
         while self.collected_bytes > self.policy.max_total_bytes:
-            negative_size, largest = heappop(self.size_heap)
-            self.models[largest] = "too_large"
+            negative_size, largest_slot = heappop(self.size_heap)
+            self.models[largest_slot] = "too_large"
             self.collected_bytes += negative_size
 
 
@@ -246,9 +246,9 @@ class ModelProvider(Struct):
             case OpCompleted((str(tag), "made", _), refs) if tag == _OP_TAG:
                 return self._send_or_keep(root, refs.get("own") or refs.get("weights"))
             case OpCompleted((str(tag), _, _)) | OpFailed((str(tag), _, _)) if tag == _OP_TAG:
-                return self._reply(
-                    root, PersonalisedModelReply("stays" if isinstance(event, OpCompleted) else "failed")
-                )
+                # The model has been written to the disk, or an op of either stage has failed.
+                reply = PersonalisedModelReply("stays" if isinstance(event, OpCompleted) else "failed")
+                return self._reply(root, reply)
         return None
 
     @property
@@ -270,10 +270,10 @@ class ModelProvider(Struct):
         assert self.request is not None
         if model is None or not self._stays_on_node:
             return self._reply(root, PersonalisedModelReply(model or "untrained"))
-        shared = (
-            {"shared": self.request.shared} if self.policy.overlays_shared and self.request.shared is not None else {}
-        )
-        return [RunOp(KEEP_MODEL_OP, {"own": model, **shared}, (_OP_TAG, "kept", self.request_count))]
+        inputs = {"own": model}
+        if self.policy.overlays_shared and self.request.shared is not None:
+            inputs["shared"] = self.request.shared
+        return [RunOp(KEEP_MODEL_OP, inputs, (_OP_TAG, "kept", self.request_count))]
 
     def _reply(self, root: str, reply: PersonalisedModelReply) -> list[Command]:
         self.request = None

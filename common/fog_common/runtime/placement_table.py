@@ -55,7 +55,8 @@ class PlacementTable:
         For an empty node name, return the view that all nodes are sent.
         """
         placement = self.placement
-        return placement.views.get(node, placement.view if placement.base_view is None else placement.base_view)
+        common_view = placement.view if placement.base_view is None else placement.base_view
+        return placement.views.get(node, common_view)
 
     def lag_of(self, node: str) -> int:
         """Return by how many views that node's table may be older than this one."""
@@ -124,12 +125,12 @@ class PlacementTable:
     @cached_property
     def downstream_peers(self) -> tuple[Peer, ...]:
         """One live task of each other node that learns from this node which checkpoint of the root is safe."""
-        nodes = {
+        peer_by_node = {
             peer.node: peer
             for peer in self.peers.values()
             if peer.live and peer.node != self._me.node and self.is_local(peer.parent or self.root)
         }
-        return tuple(nodes.values())
+        return tuple(peer_by_node.values())
 
     def broadcaster_nodes(self, role: str, may_broadcast: Callable[[str, str], bool]) -> set[str]:
         """Return the other nodes that may broadcast to the role.

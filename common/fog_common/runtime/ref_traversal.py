@@ -27,11 +27,12 @@ _REF_FREE_TYPES = frozenset({int, float, str, bytes, bool, type(None), Slots, Pe
 
 def _holds_refs(annotation: Any) -> bool:
     """Whether a value of this type may hold a ref."""
-    origin, parts = get_origin(annotation), get_args(annotation)
+    origin = get_origin(annotation)
+    type_args = get_args(annotation)
     if origin is Annotated:
-        return _holds_refs(parts[0])
+        return _holds_refs(type_args[0])
     if origin in (Union, UnionType, list, tuple, dict):
-        return any(_holds_refs(part) for part in parts if not isinstance(part, EllipsisType))
+        return any(_holds_refs(arg) for arg in type_args if not isinstance(arg, EllipsisType))
     return origin is not Literal and annotation not in _REF_FREE_TYPES
 
 
@@ -48,7 +49,8 @@ def _ref_fields(kind: type) -> tuple[str, ...]:
 
 def refs_in(value: Any) -> list[Ref]:
     """Return every `Blob` and `Handle` that is reachable from a struct, dict, list or tuple."""
-    refs, stack = [], [value]
+    refs = []
+    stack = [value]
     while stack:
         part = stack.pop()
         kind: type = type(part)
@@ -86,7 +88,9 @@ def map_refs(value: T, change: Callable[[Ref], Ref]) -> T:
         changed = {}
         for name in _ref_fields(kind):
             old = getattr(value, name)
-            if type(old) not in _REF_FREE_TYPES and (new := map_refs(old, change)) is not old:
+            if type(old) in _REF_FREE_TYPES:
+                continue
+            if (new := map_refs(old, change)) is not old:
                 changed[name] = new
         if changed:
             result = msgspec.structs.replace(result, **changed)

@@ -84,7 +84,9 @@ class BlobTable(Blobs):
 
         Return None unless the blob is both in memory and on the disk.
         """
-        if digest not in self._memory or (mapped := self._disk.read(digest)) is None:
+        if digest not in self._memory:
+            return None
+        if (mapped := self._disk.read(digest)) is None:
             return None
         self._memory[digest] = mapped
         return mapped
@@ -127,7 +129,7 @@ class RefStore:
         self._values: dict[tuple[str, str], Any] = {}
         self._encoded: dict[tuple[str, str], Blob] = {}
         self._transient: dict[tuple[str, str], tuple[int, Any]] = {}  # holds (epoch of the task, value)
-        self._prefix = one_time_prefix
+        self._one_time_prefix = one_time_prefix
         self._one_time_count = 0
         self._handle_count = 0
         self._size_after_gc = (0, 0)  # entries and bytes left by the last garbage collection
@@ -136,10 +138,12 @@ class RefStore:
     @property
     def needs_gc(self) -> bool:
         """Whether enough has been added or consumed since the last garbage collection to justify another."""
-        entries, size = self._size_after_gc
-        if self._garbage_estimate_bytes > (2 << 20) + (32 << 10) * entries:
+        entries_after_gc, bytes_after_gc = self._size_after_gc
+        # A collection takes longer the more entries there are, so it must free 2 MiB plus 32 KiB for each of them.
+        if self._garbage_estimate_bytes > (2 << 20) + (32 << 10) * entries_after_gc:
             return True
-        return len(self._values) + len(self.blobs) > 2 * entries + 8 or self.blobs.size_bytes > 1.5 * size + (8 << 20)
+        entries_have_doubled = len(self._values) + len(self.blobs) > 2 * entries_after_gc + 8
+        return entries_have_doubled or self.blobs.size_bytes > 1.5 * bytes_after_gc + (8 << 20)
 
     def record_consumed(self, refs: Iterable[Ref]) -> None:
         """Record that an op on these refs has ended, so that their bytes may now be garbage."""
@@ -197,7 +201,7 @@ class RefStore:
         content = self._codec.encode(self._values[key])
         if once:
             self._one_time_count += 1
-            digest = f"~{self._prefix}-{self._one_time_count}"
+            digest = f"~{self._one_time_prefix}-{self._one_time_count}"
         else:
             digest = content_digest(content)
         blob = Blob(digest, len(content))
@@ -211,7 +215,9 @@ class RefStore:
         blob = self.blob(task, ref)
         if not isinstance(self._codec, CompletingCodec):
             return blob
-        if (encoded := self.blobs.get(blob.digest)) is None or (content := self._codec.complete(encoded)) is None:
+        if (encoded := self.blobs.get(blob.digest)) is None:
+            return blob
+        if (content := self._codec.complete(encoded)) is None:
             return blob
         blob = Blob(content_digest(content), len(content))
         self.blobs.put(blob.digest, content)
@@ -256,8 +262,8 @@ class RefStore:
         for key in [key for key in list(self._values) if key not in handles]:
             self._values.pop(key, None)
             self._encoded.pop(key, None)
-        live = digests | {self._encoded[key].digest for key in handles if key in self._encoded}
-        self.blobs.keep_only(live)
+        needed_digests = digests | {self._encoded[key].digest for key in handles if key in self._encoded}
+        self.blobs.keep_only(needed_digests)
         self._garbage_estimate_bytes = 0
         self._size_after_gc = (len(self._values) + len(self.blobs) + peer_count // 8, self.blobs.size_bytes)
 

@@ -122,7 +122,8 @@ class ClosedRounds:
                 stored = _stored_rounds_decoder.decode(encoded)
             except (msgspec.MsgspecError, ValueError) as error:
                 raise WireError(f"rounds of a checkpoint: {error}") from None
-            self._pages, self._recent = stored.pages, _unpack_records(stored.recent)
+            self._pages = stored.pages
+            self._recent = _unpack_records(stored.recent)
 
     def add(self, record: RoundRecord) -> None:
         """Add a closed round. A round that is closed again replaces the older record."""
@@ -157,11 +158,14 @@ class ClosedRounds:
 
     def _merge_pages(self) -> None:
         """Merge the newest `PAGE_FAN_IN` pages into one for as long as they have the same level."""
-        while len(newest := self._pages[-PAGE_FAN_IN:]) == PAGE_FAN_IN and newest[0].level == newest[-1].level:
-            parts = [self._read_page(page) for page in newest]
-            records = [record for part in parts for record in part or ()]
-            if None in parts:
+        while len(self._pages) >= PAGE_FAN_IN:
+            newest = self._pages[-PAGE_FAN_IN:]
+            if newest[0].level != newest[-1].level:
+                return
+            records_by_page = [self._read_page(page) for page in newest]
+            if None in records_by_page:
                 return  # one page is unavailable at the moment, so none is merged
+            records = [record for page_records in records_by_page for record in page_records or ()]
             self._pages = (*self._pages[:-PAGE_FAN_IN], self._write_page(records, newest[0].level + 1))
 
     @property
@@ -174,19 +178,19 @@ class ClosedRounds:
         `safe_round` is the round of the root's newest replicated checkpoint.
         """
         records: list[RoundRecord] = []
-        size = 0
-        parts: list[_Page | list[RoundRecord]] = [*self._pages, self._recent]
-        for part in parts:
-            rows = self._read_page(part) if isinstance(part, _Page) else part
-            if rows is None:
+        size_bytes = 0
+        batches: list[_Page | list[RoundRecord]] = [*self._pages, self._recent]
+        for batch in batches:
+            batch_records = self._read_page(batch) if isinstance(batch, _Page) else batch
+            if batch_records is None:
                 return tuple(records), True
-            for record in rows:
+            for record in batch_records:
                 if record.round <= self._acked_round:
                     continue
                 if record.round > safe_round:
                     return tuple(records), False
-                size += _record_bytes(record)
-                if records and (len(records) >= MAX_REPORT_ROUNDS or size > MAX_REPORT_BYTES):
+                size_bytes += _record_bytes(record)
+                if records and (len(records) >= MAX_REPORT_ROUNDS or size_bytes > MAX_REPORT_BYTES):
                     return tuple(records), True
                 records.append(record)
         return tuple(records), False
@@ -223,22 +227,22 @@ def _record_bytes(record: RoundRecord) -> int:
 
 def _pack_records(records: list[RoundRecord]) -> bytes:
     names = sorted({tuple(record.numbers) for record in records})
-    index = {each: position for position, each in enumerate(names)}
+    index_by_names = {metric_names: index for index, metric_names in enumerate(names)}
     rows = tuple(
         _Row(
-            each.round,
-            each.closed_at,
-            each.updates,
-            each.examples,
-            index[tuple(each.numbers)],
-            tuple(each.numbers.values()),
-            each.slots,
-            each.unchosen,
+            record.round,
+            record.closed_at,
+            record.updates,
+            record.examples,
+            index_by_names[tuple(record.numbers)],
+            tuple(record.numbers.values()),
+            record.slots,
+            record.unchosen,
         )
-        for each in records
+        for record in records
     )
-    orders = tuple(each.order for each in records)
-    pairs = tuple(each.pairs for each in records)
+    orders = tuple(record.order for record in records)
+    pairs = tuple(record.pairs for record in records)
     if any(pairs):
         return _encoder.encode(_RowsWithPairs(tuple(names), rows, orders, pairs))
     if any(orders):

@@ -33,8 +33,8 @@ def labels_to_keep(labels: Iterable[int], written_label: int, root_safe_label: i
     retained = tuple(sorted({label for label in labels if label <= written_label} | {written_label}))
     if root_safe_label is None:
         return retained[-KEPT_CHECKPOINTS:]
-    covered_index = max((index for index, label in enumerate(retained) if label <= root_safe_label), default=0)
-    first_index = max(0, min(covered_index - 1, len(retained) - KEPT_CHECKPOINTS))
+    safe_index = max((index for index, label in enumerate(retained) if label <= root_safe_label), default=0)
+    first_index = max(0, min(safe_index - 1, len(retained) - KEPT_CHECKPOINTS))
     retained = retained[first_index:]
     if len(retained) <= MAX_LOCKSTEP_CHECKPOINTS:
         return retained
@@ -53,11 +53,10 @@ class CheckpointIndex:
         self._replica_tasks: set[str] = set()
 
     def add(self, record: CheckpointRecord, replica: bool) -> None:
-        labels = self._records.setdefault(record.task, {})
-        labels[record.label] = record
-        self._records[record.task] = {
-            label: labels[label] for label in labels_to_keep(labels, record.label, record.root_safe_label)
-        }
+        record_by_label = self._records.setdefault(record.task, {})
+        record_by_label[record.label] = record
+        kept_labels = labels_to_keep(record_by_label, record.label, record.root_safe_label)
+        self._records[record.task] = {label: record_by_label[label] for label in kept_labels}
         if replica:
             self._replica_tasks.add(record.task)
         else:
@@ -66,8 +65,8 @@ class CheckpointIndex:
     def convert(self, transform: Callable[[CheckpointRecord], CheckpointRecord]) -> None:
         """Replace every record by `transform(record)`, which must have the same task and label."""
         self._records = {
-            task: {label: transform(record) for label, record in labels.items()}
-            for task, labels in self._records.items()
+            task: {label: transform(record) for label, record in record_by_label.items()}
+            for task, record_by_label in self._records.items()
         }
 
     def newest(self, task: str, at_most: int | None = None) -> CheckpointRecord | None:
@@ -94,15 +93,17 @@ class CheckpointIndex:
 
     def total_bytes_with(self, record: CheckpointRecord, tasks: set[str]) -> int:
         """Return the total size of the distinct blobs in these tasks' checkpoints once `record` has been added."""
-        labels = labels_to_keep(self._records.get(record.task, {}), record.label, record.root_safe_label)
-        other_tasks_records = [each for task in tasks - {record.task} for each in self._records.get(task, {}).values()]
+        kept_labels = labels_to_keep(self._records.get(record.task, {}), record.label, record.root_safe_label)
+        other_tasks_records = [
+            stored for task in tasks - {record.task} for stored in self._records.get(task, {}).values()
+        ]
         same_task_records = [
-            each
-            for label, each in self._records.get(record.task, {}).items()
-            if label in labels and label != record.label
+            stored
+            for label, stored in self._records.get(record.task, {}).items()
+            if label in kept_labels and label != record.label
         ]
         records = (*other_tasks_records, *same_task_records, record)
-        size_by_digest = {blob.digest: blob.size for each in records for blob in each.blobs}
+        size_by_digest = {blob.digest: blob.size for stored in records for blob in stored.blobs}
         return sum(size_by_digest.values())
 
     def local_tasks(self) -> set[str]:

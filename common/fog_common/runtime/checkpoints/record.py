@@ -187,15 +187,13 @@ class MethodCodec:
         Every ref in `machine`, `pending_commands` and `spool` must already be a blob or a transient handle. `rounds`
         comes from `ClosedRounds.to_checkpoint`, and `spool` and `spool_pages` come from `Spool.to_checkpoint`.
         """
-        blobs = {
-            blob.digest: blob
-            for blob in refs_in((machine, pending_commands, spool, rounds[1], spool_pages))
-            if isinstance(blob, Blob)
-        }
+        encoded_rounds, round_pages = rounds
+        refs = refs_in((machine, pending_commands, spool, round_pages, spool_pages))
+        blobs = {ref.digest: ref for ref in refs if isinstance(ref, Blob)}
         replica_machine = machine.state_for_replica()
         local_only_blobs: tuple[Blob, ...] = ()
         if replica_machine is not None:
-            replica_refs = refs_in((replica_machine, pending_commands, spool, rounds[1], spool_pages))
+            replica_refs = refs_in((replica_machine, pending_commands, spool, round_pages, spool_pages))
             omitted_blobs = set(blobs.values()).difference(replica_refs)
             local_only_blobs = tuple(sorted(omitted_blobs, key=lambda blob: blob.digest))
         return CheckpointRecord(
@@ -208,7 +206,7 @@ class MethodCodec:
             spool=_encoder.encode(spool),
             blobs=tuple(blobs[digest] for digest in sorted(blobs)),
             wake_at=wake_at,
-            rounds=rounds[0],
+            rounds=encoded_rounds,
             spool_pages=spool_pages,
             root_safe_label=root_safe_label,
             replica_machine=None if replica_machine is None else _encoder.encode(replica_machine),

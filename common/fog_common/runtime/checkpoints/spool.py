@@ -77,7 +77,8 @@ class Spool:
         if not isinstance(send.message, ExpiringMessage):
             return
         # Walk from the newest message to the oldest, and let each one of this type say what remains of it.
-        newer_count, retained = 0, []
+        newer_count = 0
+        retained = []
         for entry in reversed(self._recent):
             if type(entry.send.message) is type(send.message):
                 message = entry.send.message.expired_form(newer_count, entry.send.keep or 0)
@@ -125,11 +126,13 @@ class Spool:
 
     def to_checkpoint(self) -> tuple[list[Send], tuple[Blob, ...]]:
         """Return the messages for a checkpoint record, and the pages with older ones, whose content is in `blobs`."""
-        while len(self._recent) >= 2 * MESSAGES_PER_PAGE and not refs_in(
-            [entry.send for entry in self._recent[:MESSAGES_PER_PAGE]]
-        ):
-            page, self._recent = self._recent[:MESSAGES_PER_PAGE], self._recent[MESSAGES_PER_PAGE:]
-            content = _encoder.encode([entry.send for entry in page])
+        while len(self._recent) >= 2 * MESSAGES_PER_PAGE:
+            page = self._recent[:MESSAGES_PER_PAGE]
+            sends = [entry.send for entry in page]
+            if refs_in(sends):
+                break
+            self._recent = self._recent[MESSAGES_PER_PAGE:]
+            content = _encoder.encode(sends)
             blob = Blob(str(blake3(content).hexdigest()), len(content))
             self._blobs.put(blob.digest, content)
             self._pages.append((blob, page))

@@ -32,7 +32,7 @@ class RowPermissions:
         """Group the nodes into classes. `sharers` gives the node of each slot, and `sharing` is what the job allows."""
         allow_lists = [
             allow_list
-            for terms in {each.terms for each in sharers.values()}
+            for terms in {sharer.terms for sharer in sharers.values()}
             for allow_list in (terms.rows_to, terms.rows_from)
             if allow_list
         ]
@@ -41,33 +41,33 @@ class RowPermissions:
             named_nodes.update(sharing)
         self._sharing = sharing
         self._class_by_slot = {
-            slot: each if each.node in named_nodes else replace(each, node="") for slot, each in sharers.items()
+            slot: sharer if sharer.node in named_nodes else replace(sharer, node="") for slot, sharer in sharers.items()
         }
         """The class of each slot, which is its node with the name blanked unless an allow list mentions it."""
-        self._slot_by_node = {each.node: slot for slot, each in sharers.items()}
+        self._slot_by_node = {sharer.node: slot for slot, sharer in sharers.items()}
         self._slots_by_class: dict[SharingNode, list[int]] = {}
         for slot, sharer_class in self._class_by_slot.items():
             self._slots_by_class.setdefault(sharer_class, []).append(slot)
         self._owners_by_class: dict[SharingNode, frozenset[int]] = {}
 
     def __call__(self, owner: int, receiver: int) -> bool:
-        return {owner, receiver} <= self._class_by_slot.keys() and (
-            owner == receiver or owner in self.allowed_owners(receiver)
-        )
+        if owner not in self._class_by_slot or receiver not in self._class_by_slot:
+            return False
+        return owner == receiver or owner in self.allowed_owners(receiver)
 
     def allowed_owners(self, receiver: int) -> frozenset[int]:
         """Return the slots whose rows may go to the receiver. The receiver's slot may be among them."""
-        sharer_class = self._class_by_slot.get(receiver)
-        if sharer_class is None:
+        receiver_class = self._class_by_slot.get(receiver)
+        if receiver_class is None:
             return frozenset()
-        if sharer_class not in self._owners_by_class:
-            self._owners_by_class[sharer_class] = frozenset(
+        if receiver_class not in self._owners_by_class:
+            self._owners_by_class[receiver_class] = frozenset(
                 slot
-                for owner, slots in self._slots_by_class.items()
-                if self._is_allowed(owner, sharer_class)
+                for owner_class, slots in self._slots_by_class.items()
+                if self._is_allowed(owner_class, receiver_class)
                 for slot in slots
             )
-        return self._owners_by_class[sharer_class]
+        return self._owners_by_class[receiver_class]
 
     def _is_allowed(self, owner: SharingNode, receiver: SharingNode) -> bool:
         """Whether nodes of the class `owner` may send rows to other nodes of the class `receiver`.
@@ -82,7 +82,10 @@ class RowPermissions:
     def all_owners_allow(self, owners: Iterable[int], node: str) -> bool:
         """Whether the rows of all these slots may go to that node, which must hold a slot itself."""
         receiver = self._slot_by_node.get(node)
-        return receiver is not None and set(owners) - self.allowed_owners(receiver) <= {receiver}
+        if receiver is None:
+            return False
+        refusing_owners = set(owners) - self.allowed_owners(receiver)
+        return refusing_owners <= {receiver}  # a slot needs no consent for its own rows
 
 
 class RowConsentGate:
@@ -94,7 +97,9 @@ class RowConsentGate:
         `policy` is this node's policy for the job's data set. It takes precedence over what the placement table says
         about this node.
         """
-        self._node, self._sharing, self._policy = node, sharing, policy
+        self._node = node
+        self._sharing = sharing
+        self._policy = policy
         self._cached: tuple[PlacementTable, RowPermissions] | None = None
 
     def refusal_reason(self, table: PlacementTable, message: Any, sender: str, receiver: str) -> str | None:
@@ -113,13 +118,18 @@ class RowConsentGate:
 
     def row_permissions(self, table: PlacementTable) -> RowPermissions:
         """Return the permissions between slots under this table. The job's training code uses them too."""
-        if self._cached is None or self._cached[0] is not table:
-            sharers = {peer.slot: self._sharer(table, peer.node) for peer in table.placement.tasks if peer.slot >= 0}
-            self._cached = table, RowPermissions(self._sharing, sharers)
-        return self._cached[1]
+        if self._cached is not None:
+            cached_table, permissions = self._cached
+            if cached_table is table:
+                return permissions
+        sharers = {peer.slot: self._sharer(table, peer.node) for peer in table.placement.tasks if peer.slot >= 0}
+        permissions = RowPermissions(self._sharing, sharers)
+        self._cached = table, permissions
+        return permissions
 
     def _sharer(self, table: PlacementTable, node: str) -> SharingNode:
-        address, terms = table.address_of(node), table.placement.terms.get(node, RowTerms())
+        address = table.address_of(node)
+        terms = table.placement.terms.get(node, RowTerms())
         if node == self._node:
             terms = self._policy.to_terms(terms.sees)
         return SharingNode(node, "" if address is None else address.site, terms)

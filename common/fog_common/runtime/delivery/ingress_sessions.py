@@ -55,7 +55,8 @@ class IngressSessions:
     """Tracks the current call of each session, and bounds the number of sessions and the memory that they use."""
 
     def __init__(self, endpoint: Endpoint, outbox: HostOutbox) -> None:
-        self._endpoint, self._outbox = endpoint, outbox
+        self._endpoint = endpoint
+        self._outbox = outbox
         self._calls: dict[str, _Call] = {}
         """The current call of each session, least recently active first."""
         self._size_bytes = 0
@@ -77,7 +78,8 @@ class IngressSessions:
             if call_number < self._calls[name].number:
                 return "overtaken"
             self._end_call(name, close_session=False)
-        call = self._calls[name] = self._calls.pop(name, _Call(call_number))
+        call = self._calls.pop(name, _Call(call_number))
+        self._calls[name] = call  # now the most recently active
         call.last_frame_at = now
         call.size_bytes += len(payload)
         self._size_bytes += len(payload)
@@ -92,7 +94,7 @@ class IngressSessions:
             peer in self._calls
             or sum(send.to == peer for _, _, send in self._outbox.pending_sends()) >= MAX_UNACKED_REPLIES
         )
-        if drop_older_replies and self._outbox.abandon_messages_to(peer, peer, ""):
+        if drop_older_replies and self._outbox.abandon_messages_to(node=peer, task=peer, role=""):
             self._endpoint.forget_peer(peer)
         return peer in self._calls or SESSION_SEPARATOR not in peer
 
@@ -116,6 +118,6 @@ class IngressSessions:
 
     def _end_call(self, name: str, close_session: bool) -> None:
         self._size_bytes -= self._calls.pop(name).size_bytes
-        self._outbox.abandon_messages_to(name, name, "")
+        self._outbox.abandon_messages_to(node=name, task=name, role="")
         self._outbox.messaged_nodes.discard(name)
         self._endpoint.reset_peer(name, permanently=close_session)

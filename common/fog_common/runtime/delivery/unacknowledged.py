@@ -27,6 +27,7 @@ from fog_common.runtime.ref_traversal import refs_in
 from fog_common.telemetry.metrics import ACK_SUM_COUNTER, ack_counter
 from fog_common.transfer.endpoint import Endpoint
 from fog_common.transfer.messages import Address, BlobMeta, MessageContent
+from fog_common.wire.byte_counters import ByteUse
 
 MIN_BANDWIDTH_SAMPLE_BYTES: Final = 256 * 1024
 """The smallest message whose transfer time is used to estimate the link's bandwidth."""
@@ -118,7 +119,7 @@ class HostOutbox:
         key = self._register(task, send, send.latest, send.to)
         if send.newest:
             self._keep_newest(key, send)
-        content = self._build_content(now, key, task, send.to, send.message, send.defer_s > 0.0)
+        content = self._build_content(now, key, task, send.to, send.message, deferred=send.defer_s > 0.0)
         description = f"{type(send.message).__name__} to {send.to}"
         self._try_send(key, task, description, partial(self.endpoint.send, now, to, content, defer_s=send.defer_s))
 
@@ -214,33 +215,34 @@ class HostOutbox:
         blob_metas = tuple(BlobMeta(blob.digest, blob.size) for blob in blobs.values())
         # The traffic statistics count a full model for a task that has joined or fallen behind as "joiners".
         is_catch_up = isinstance(message, CatchUpMessage) and message.is_catch_up
-        return MessageContent(
-            sender,
-            to,
-            self._codec.encode_message(message),
-            blob_metas,
-            "joiners" if is_catch_up else "result" if is_result else "payload",
-            inline_bytes,
-        )
+        use: ByteUse
+        if is_catch_up:
+            use = "joiners"
+        elif is_result:
+            use = "result"
+        else:
+            use = "payload"
+        return MessageContent(sender, to, self._codec.encode_message(message), blob_metas, use, inline_bytes)
 
     # -- obsolete --------------------------------------------------------------------------
 
     def cancel_superseded(self, task: str, message: Any, targets: set[str]) -> None:
         """Cancel the task's earlier `latest` messages of this type to `targets`, which are tasks or roles."""
         kind = type(message).__name__
-        superseded = [
-            self._latest_keys.pop((task, kind, target))
-            for target in targets
-            if (task, kind, target) in self._latest_keys
-        ]
+        superseded = []
+        for target in targets:
+            if (task, kind, target) in self._latest_keys:
+                superseded.append(self._latest_keys.pop((task, kind, target)))
         for key in sorted(superseded):
             self.cancel(key)
 
     def _keep_newest(self, key: MessageKey, send: Send) -> None:
         """Cancel all but the `send.newest` newest messages of this type to this receiver."""
-        kind = key[0], type(send.message).__name__, send.to
-        keys = [*(older for older in self._newest_keys.get(kind, ()) if older in self._sent), key]
-        self._newest_keys[kind] = keys[-send.newest :]
+        task, _ = key
+        group = task, type(send.message).__name__, send.to
+        keys = [older for older in self._newest_keys.get(group, ()) if older in self._sent]
+        keys.append(key)
+        self._newest_keys[group] = keys[-send.newest :]
         for older in keys[: -send.newest]:
             self.cancel(older)
 
@@ -251,7 +253,9 @@ class HostOutbox:
     def cancel_task(self, task: str) -> None:
         for key in [key for key, (sender, _) in self._sent.items() if sender == task]:
             self.cancel(key)
-        self._latest_keys = {latest_key: key for latest_key, key in self._latest_keys.items() if latest_key[0] != task}
+        self._latest_keys = {
+            (sender, kind, target): key for (sender, kind, target), key in self._latest_keys.items() if sender != task
+        }
         self.send_errors.pop(task, None)
 
     def abandon_messages_to(self, node: str, task: str, role: str) -> list[tuple[str, Send]]:
@@ -273,10 +277,10 @@ class HostOutbox:
 
     def is_sending(self, send: Send) -> bool:
         """Whether this message is in flight and has not been refused."""
-        return any(old == send and self.endpoint.is_pending(key) for key, (_, old) in self._sent.items())
+        return any(command == send and self.endpoint.is_pending(key) for key, (_, command) in self._sent.items())
 
     def cancel_same(self, send: Send) -> None:
-        for key in [key for key, (_, old) in self._sent.items() if old == send]:
+        for key in [key for key, (_, command) in self._sent.items() if command == send]:
             self.cancel(key)
 
     def _forget(self, key: MessageKey) -> None:
@@ -287,13 +291,11 @@ class HostOutbox:
 
     def digests(self) -> set[str]:
         """Return the blobs of refused messages, which are still needed for the retry under a later table."""
-        return {
-            ref.digest
-            for key in self._refused
-            if key in self._sent
-            for ref in refs_in(self._sent[key][1].message)
-            if isinstance(ref, Blob)
-        }
+        return {blob.digest for key in self._refused if key in self._sent for blob in self._blobs_of(key)}
+
+    def _blobs_of(self, key: MessageKey) -> list[Blob]:
+        _, command = self._sent[key]
+        return [ref for ref in refs_in(command.message) if isinstance(ref, Blob)]
 
     def has_in_flight(self, task: str) -> bool:
         """Whether any message of the task is unacknowledged."""
@@ -342,7 +344,8 @@ class HostOutbox:
 
     def predates_table(self, key: MessageKey) -> bool:
         """Whether the message first left under an older table than the present one."""
-        return key[1] <= self._last_of_older_tables
+        _, number = key
+        return number <= self._last_of_older_tables
 
     def take_refused(self) -> Iterator[tuple[MessageKey, str, Send | Broadcast, list[str]]]:
         """Yield (key, task, command, refusing nodes) for each refused message.
@@ -367,7 +370,6 @@ class HostOutbox:
     def is_broadcasting_to(self, node: str, digests: set[str]) -> bool:
         """Whether a broadcast with one of these blobs is in flight to `node`."""
         return any(
-            node in nodes
-            and any(isinstance(ref, Blob) and ref.digest in digests for ref in refs_in(self._sent[key][1].message))
+            node in nodes and any(blob.digest in digests for blob in self._blobs_of(key))
             for key, nodes in self._unacked_members.items()
         )

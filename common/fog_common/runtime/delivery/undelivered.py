@@ -42,21 +42,21 @@ class UndeliveredMessages:
         With `latest`, it replaces the sender's earlier `latest` messages of its type. With `newest=n`, only the n
         newest of its type stay. One with `keep` is not buffered, because the sender's durable resend queue holds it.
         """
-        waiting = self._waiting[send.to][1]
+        _, waiting = self._waiting[send.to]
         if send.latest:
-            kind = type(send.message)
+            message_type = type(send.message)
             waiting[:] = [
-                (name, old)
-                for name, old in waiting
-                if not (name == sender and old.latest and type(old.message) is kind)
+                (old_sender, old_send)
+                for old_sender, old_send in waiting
+                if not (old_sender == sender and old_send.latest and type(old_send.message) is message_type)
             ]
         if send.keep is None and (sender, send) not in waiting:
             waiting.append((sender, send))
         if send.newest:
             same_type_indexes = [
                 index
-                for index, (name, old) in enumerate(waiting)
-                if name == sender and type(old.message) is type(send.message)
+                for index, (old_sender, old_send) in enumerate(waiting)
+                if old_sender == sender and type(old_send.message) is type(send.message)
             ]
             for index in reversed(same_type_indexes[: -send.newest]):
                 del waiting[index]
@@ -79,11 +79,11 @@ class UndeliveredMessages:
     def forget_sender(self, sender: str) -> None:
         """Drop the messages of a task that has left this node or rolled back."""
         for _, waiting in self._waiting.values():
-            waiting[:] = [(name, send) for name, send in waiting if name != sender]
+            waiting[:] = [(origin, send) for origin, send in waiting if origin != sender]
 
     def sent_by(self, sender: str) -> list[Send]:
         """Return the buffered messages from `sender`, whose tensors must not be garbage-collected."""
-        return [send for _, waiting in self._waiting.values() for name, send in waiting if name == sender]
+        return [send for _, waiting in self._waiting.values() for origin, send in waiting if origin == sender]
 
 
 def _same_assignment(old_peer: Peer, new_peer: Peer) -> bool:

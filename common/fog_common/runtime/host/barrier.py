@@ -127,13 +127,13 @@ class CheckpointBarrier:
                 case Respond() | ServedVersions():
                     self._serving.perform(command)
                 case Cancel(tag):
-                    stale = [
+                    serials_to_cancel = [
                         serial
                         for serial, compute in task.running_ops.items()
                         if compute.tag == tag and serial not in task.cancelled_ops
                     ]
-                    task.cancelled_ops.update(stale)
-                    for serial in stale:
+                    task.cancelled_ops.update(serials_to_cancel)
+                    for serial in serials_to_cancel:
                         host_state.emit(WithdrawCompute(serial))
                 case SetTimer(when):
                     task.wake_at = when
@@ -145,16 +145,17 @@ class CheckpointBarrier:
                     return
                 case CloseRound(record):
                     task.closed_rounds.add(record)
-                case ReportMetric(name, value, ""):
+                case ReportMetric(name, value, reason=""):
                     host_state.reported_metrics[name] = value
-                case ReportMetric(name, value, reason):
+                case ReportMetric(name, value, reason):  # a count of items that were refused for this reason
                     host_state.count(refused_counter(reason, name), value)
 
     # -- checkpoints -----------------------------------------------------------------------
 
     def _checkpoint(self, now: float, task: RunningTask, label: int, later_commands: list[Command]) -> None:
         """Build the record of a checkpoint, and begin or defer its write. `later_commands` follow it in the step."""
-        refs, name = self._host_state.refs, task.peer.task
+        refs = self._host_state.refs
+        name = task.peer.task
 
         def to_durable(ref: Ref) -> Ref:
             return ref if is_transient(ref) else refs.blob(name, ref)
@@ -174,7 +175,9 @@ class CheckpointBarrier:
         reduced_state = task.machine.state_for_checkpoint()
         machine = map_refs(reduced_state or task.machine, to_durable)
         commands: list[Command] = []
-        for command in () if reduced_state else later_commands:
+        # A reduced state is stored without the commands and the spool (see `Machine.state_for_checkpoint`).
+        commands_to_store = [] if reduced_state else later_commands
+        for command in commands_to_store:
             if isinstance(command, RollBack) and command.label >= label:
                 break  # performing it after a restore would only lead back to this checkpoint
             if isinstance(command, RunOpOnMessage):
@@ -235,7 +238,8 @@ class CheckpointBarrier:
         if it starts from scratch. If that checkpoint is still being written, it is the last write anyway. Otherwise it
         is written again, which makes the disk, and then the replica holder, drop the newer ones.
         """
-        task.pending_writes, task.writes_begun = previous.pending_writes, len(previous.pending_writes)
+        task.pending_writes = previous.pending_writes
+        task.writes_begun = len(previous.pending_writes)
         if record is None:
             record = CheckpointRecord(
                 task=task.peer.task,

@@ -39,7 +39,7 @@ def collect_garbage(host_state: HostState) -> None:
         digests |= {page.digest for page in (*task.closed_rounds.pages, *task.spool.pages)}
         if task.deferred_checkpoint is not None:
             digests |= task.deferred_checkpoint.digests()
-        roots: list[Any] = [
+        ref_holders: list[Any] = [
             task.machine,
             task.spool.recent,
             task.pending_result,
@@ -48,9 +48,9 @@ def collect_garbage(host_state: HostState) -> None:
             task.model_provider,
             [command for _, command in task.held_commands],
         ]
-        roots.append(host_state.undelivered.sent_by(name))
-        roots += [[compute.refs, compute.into] for compute in task.running_ops.values()]
-        for ref in refs_in(roots):
+        ref_holders.append(host_state.undelivered.sent_by(name))
+        ref_holders += [[compute.refs, compute.into] for compute in task.running_ops.values()]
+        for ref in refs_in(ref_holders):
             if isinstance(ref, Handle):
                 handles.add((name, ref.name))
             else:

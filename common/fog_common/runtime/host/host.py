@@ -78,6 +78,7 @@ def task_states(host_state: HostState, now: float) -> tuple[TaskState, ...]:
     for name, task in host_state.tasks.items():
         job_now = task.job_now(now)
         history, has_more = host_state.rounds_to_report(task) if name == host_state.table.root else ((), False)
+        has_pending_work = bool(task.running_ops or task.pending_writes or task.held_commands or task.pending_result)
         states.append(
             TaskState(
                 task=name,
@@ -90,8 +91,7 @@ def task_states(host_state: HostState, now: float) -> tuple[TaskState, ...]:
                 finished=task.finished and not has_more,
                 reason=task.failure_reason,
                 status_note="" if task.finished else task.machine.status_note(),
-                busy=bool(task.running_ops or task.pending_writes or task.held_commands or task.pending_result)
-                or host_state.outbox.has_in_flight(name),
+                busy=has_pending_work or host_state.outbox.has_in_flight(name),
                 op_failure=host_state.op_faults[name].worst_failure if name in host_state.op_faults else None,
                 refusing_holders=host_state.replication.refusing_holders(name),
                 serving=None if task.finished else task.machine.serving(),
@@ -116,7 +116,8 @@ def _store_outputs(
             if name == "result" and compute.argument is not None:
                 result = value
                 continue
-            refs[name] = handle = compute.into.get(name) or host_state.refs.new_handle()
+            handle = compute.into.get(name) or host_state.refs.new_handle()
+            refs[name] = handle
             if name not in compute.into:
                 host_state.refs.store(compute.task, handle, value)
     return OpCompleted(compute.tag, refs, metrics, seconds, result)
@@ -126,7 +127,9 @@ def _end_op(host_state: HostState, compute: Compute, event: OpCompleted | OpFail
     """Record an op's outcome and queue its event, unless the task has cancelled the op or has rolled back."""
     host_state.refs.record_consumed(compute.refs.values())
     task = host_state.tasks.get(compute.task)
-    if task is None or task.epoch != compute.epoch or task.running_ops.pop(compute.serial, None) is None:
+    if task is None or task.epoch != compute.epoch:
+        return
+    if task.running_ops.pop(compute.serial, None) is None:
         return
     if compute.serial in task.cancelled_ops:
         task.cancelled_ops.discard(compute.serial)
@@ -227,7 +230,8 @@ class Host:
 
         An older view is ignored, and the current view starts or stops no task.
         """
-        host_state, view = self._host_state, desired.placement.view
+        host_state = self._host_state
+        view = desired.placement.view
         if view < host_state.table.view:
             return
         if view == host_state.table.view:
@@ -298,9 +302,8 @@ class Host:
         """
         task = self._host_state.tasks.get(compute.task)
         if task is not None and compute.serial in task.running_ops:
-            task.running_ops[compute.serial] = replace(
-                compute, refs={name: ref for name, ref in compute.refs.items() if not isinstance(ref, Blob)}
-            )
+            handles: dict[str, Ref] = {name: ref for name, ref in compute.refs.items() if not isinstance(ref, Blob)}
+            task.running_ops[compute.serial] = replace(compute, refs=handles)
             collect_garbage(self._host_state)
 
     def on_op_completed(
@@ -404,7 +407,8 @@ class Host:
         if checkpoint_timer < (math.inf if earliest is None else earliest):
             earliest = checkpoint_timer
         for task in self._host_state.tasks.values():
-            if (wake_time := task.wake_at_host_time) is not None and (earliest is None or wake_time < earliest):
+            wake_time = task.wake_at_host_time
+            if wake_time is not None and (earliest is None or wake_time < earliest):
                 earliest = wake_time
         return earliest
 
@@ -528,7 +532,8 @@ class Host:
             writes_before = task.writes_begun
             self._stepper.step(now, task, event)
             # Values that were sent before a checkpoint should be freed now, not when its write has finished.
-            sent_before_checkpoint |= task.writes_begun > writes_before and not task.held_commands
+            if task.writes_begun > writes_before and not task.held_commands:
+                sent_before_checkpoint = True
             if task.pending_rollback is not None:
                 self._placement_handler.roll_back(now, task)
         self._serving.clean_up()

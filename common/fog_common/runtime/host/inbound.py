@@ -73,8 +73,10 @@ class InboundRouter:
 
         This decides only where the blobs are put. The message itself is checked when it has arrived.
         """
-        table, program = self._host_state.table, self._host_state.program
-        sender, receiver = table.peers.get(offer.sender), table.peers.get(offer.to)
+        table = self._host_state.table
+        program = self._host_state.program
+        sender = table.peers.get(offer.sender)
+        receiver = table.peers.get(offer.to)
         if offer.to == HOST_ADDRESSEE:
             holds_replicas = any(
                 peer.node == node and table.holds_replicas_of(peer.task) for peer in table.peers.values()
@@ -89,10 +91,12 @@ class InboundRouter:
 
     def on_message(self, now: float, envelope: ReceivedMessage) -> None:
         """Check a message's origin against the table, and deliver, park or refuse it."""
-        host_state, content, table = self._host_state, envelope.content, self._host_state.table
+        host_state = self._host_state
+        content = envelope.content
+        table = host_state.table
         if table.is_ingress(content.sender) and content.sender == envelope.node:
             if table.may_send_request(content.sender, content.to):
-                self._deliver(envelope, "")
+                self._deliver(envelope, role="")
             else:
                 host_state.refuse(envelope, "not_placed")
             return
@@ -112,9 +116,12 @@ class InboundRouter:
             self._on_host_message(now, envelope)
             return
         sender = table.peers.get(content.sender)
-        if stale and not (host_state.program.serves and sender is not None and envelope.view >= sender.since):
-            host_state.refuse(envelope, "stale_view")
-            return
+        if stale:
+            # In a serving job, any view since the one in which the sender was placed is still valid.
+            is_still_valid = host_state.program.serves and sender is not None and envelope.view >= sender.since
+            if not is_still_valid:
+                host_state.refuse(envelope, "stale_view")
+                return
         if sender is None or sender.node != envelope.node or sender.incarnation != envelope.incarnation:
             host_state.refuse(envelope, "not_placed")
             return
@@ -125,14 +132,16 @@ class InboundRouter:
 
         `role` is the sender's role, and is empty for an ingress peer.
         """
-        host_state, content = self._host_state, envelope.content
+        host_state = self._host_state
+        content = envelope.content
         peer = host_state.table.peers.get(content.to)
         targets = [content.to] if peer is not None else host_state.table.local_tasks_of_role(content.to)
         targets = [target for target in targets if host_state.table.is_local(target)]
         if not targets:
             host_state.refuse(envelope, "no_such_task")
             return
-        if role and not host_state.program.may_send(role, content.to if peer is None else peer.role):
+        receiver_role = content.to if peer is None else peer.role  # a broadcast is addressed to a role
+        if role and not host_state.program.may_send(role, receiver_role):
             host_state.refuse(envelope, "wrong_role")
             return
         if host_state.faults_by_node.get(envelope.node, 0) >= MAX_FAULTS_PER_NODE:
@@ -239,7 +248,8 @@ class InboundRouter:
 
         An answer to a `Fetch` is allowed even if it left before the newest table.
         """
-        host_state, peer = self._host_state, self._host_state.table.peers.get(name)
+        host_state = self._host_state
+        peer = host_state.table.peers.get(name)
         if not isinstance(message, Fetch) and host_state.fetches.is_answer(envelope, name):
             return None
         if envelope.view < host_state.table.view_of(envelope.node):
@@ -281,10 +291,10 @@ class InboundRouter:
             self._refuse_replica(now, envelope, record.task, "malformed")
             return
         max_bytes = max(MAX_REPLICA_BYTES_PER_NODE, host_state.program.max_replica_bytes)
-        tasks = {peer.task for peer in host_state.table.peers.values() if peer.node == envelope.node}
+        sender_tasks = {peer.task for peer in host_state.table.peers.values() if peer.node == envelope.node}
         if (
             not host_state.fetches.is_answer(envelope, record.task)
-            and host_state.checkpoint_index.total_bytes_with(record, tasks) > max_bytes
+            and host_state.checkpoint_index.total_bytes_with(record, sender_tasks) > max_bytes
         ):
             host_state.refuse(
                 envelope, "copies_full", f"holds at most {max_bytes >> 20} MB of checkpoints for one node"
@@ -319,28 +329,30 @@ class InboundRouter:
         """Send the task's newest checkpoint, even one that is still being written, or the next one above `after`."""
         host_state = self._host_state
         records = [record for record in reversed(host_state.persisting) if record.task == name]
-        records += filter(None, [host_state.checkpoint_index.newest(name)])
+        if newest_on_disk := host_state.checkpoint_index.newest(name):
+            records.append(newest_on_disk)
         newest = max(records, key=lambda record: record.label, default=None)
         older = None
         if newest and after is not None:
             older = host_state.checkpoint_index.oldest_between(name, after, newest.label)
         chosen = older or newest
-        blobs, label = (chosen.blobs, chosen.label) if chosen else ((), -1)
+        blobs = chosen.blobs if chosen else ()
+        label = chosen.label if chosen else -1
         address = host_state.table.address_of(envelope.node)
         if address is None:
             host_state.refuse(envelope, "not_placed")
             return
-        previous_label, key = self._fetch_replies.get((envelope.node, name), (-1, None))
+        previous_label, previous_key = self._fetch_replies.get((envelope.node, name), (-1, None))
         # A node that asks repeatedly has only one answer in flight.
-        if key is None or previous_label != label or not host_state.endpoint.is_pending(key):
+        if previous_key is None or previous_label != label or not host_state.endpoint.is_pending(previous_key):
             if not host_state.refs.blobs.pin(blobs):
                 host_state.endpoint.postpone(envelope)  # a newer checkpoint has just replaced its blobs
                 return
             reply: Replica | Missing = Replica(chosen, more=older is not None) if chosen else Missing(name)
             reply_key = host_state.outbox.send_to_host(now, address, reply, blobs)
             self._fetch_replies[envelope.node, name] = (label, reply_key)
-            if key is not None:
-                host_state.outbox.cancel(key)
+            if previous_key is not None:
+                host_state.outbox.cancel(previous_key)
         host_state.endpoint.accept(envelope)
 
 

@@ -58,28 +58,25 @@ class OutboundRouter:
         return with_blobs
 
     def send(self, now: float, task: RunningTask, send: Send) -> None:
-        host_state, name = self._host_state, task.peer.task
+        host_state = self._host_state
+        name = task.peer.task
         if send.keep is not None:
             if send.keep <= host_state.root_safe_label:
                 task.spool.remove(send)  # the root's checkpoint came to cover it while it was held back
                 return
             send = self.add_to_spool(task, send)
         peer = host_state.table.peers.get(send.to)
-        if (
-            host_state.table.is_ingress(send.to)
-            and (address := host_state.table.address_of(send.to)) is not None
-            and host_state.sessions.prepare_reply(send.to)
-        ):
-            self._send_remote(
-                now, name, map_refs(send, lambda ref: host_state.refs.blob(name, ref, send.once)), address
-            )
-            return
+        if host_state.table.is_ingress(send.to):
+            address = host_state.table.address_of(send.to)
+            if address is not None and host_state.sessions.prepare_reply(send.to):
+                self._send_remote(now, name, self._with_blobs(name, send), address)
+                return
         if peer is None or not peer.live:
             host_state.count("sends_without_receiver_total")  # a spooled message leaves once the receiver is placed
             if send.to in host_state.undelivered and send.keep is None:
-                host_state.undelivered.add(name, map_refs(send, lambda ref: host_state.refs.blob(name, ref, send.once)))
+                host_state.undelivered.add(name, self._with_blobs(name, send))
             return
-        with_blobs: Send = map_refs(send, lambda ref: host_state.refs.blob(name, ref, send.once))
+        with_blobs = self._with_blobs(name, send)
         if peer.node == host_state.me.node:
             host_state.post(send.to, Delivered(name, with_blobs.message))
             return
@@ -88,9 +85,14 @@ class OutboundRouter:
         else:
             self._send_remote(now, name, with_blobs, host_state.table.address(peer))
 
+    def _with_blobs(self, name: str, send: Send) -> Send:
+        """Return a message of the task `name` with its handles replaced by blobs."""
+        return map_refs(send, lambda ref: self._host_state.refs.blob(name, ref, send.once))
+
     def send_spooled(self, now: float, task: RunningTask, to: str) -> None:
         """Send the next spooled messages to a task on another node, up to the limit on messages in flight."""
-        host_state, name = self._host_state, task.peer.task
+        host_state = self._host_state
+        name = task.peer.task
         peer = host_state.table.peers.get(to)
         if peer is not None and peer.live and peer.node != host_state.me.node:
             free_window = MAX_SPOOLED_IN_FLIGHT - host_state.outbox.count_spooled_in_flight(name, to)
@@ -118,7 +120,8 @@ class OutboundRouter:
                 self._host_state.outbox.cancel(key)
 
     def _broadcast(self, now: float, task: RunningTask, broadcast: Broadcast) -> None:
-        host_state, name = self._host_state, task.peer.task
+        host_state = self._host_state
+        name = task.peer.task
         peers = [
             peer
             for peer in host_state.table.peers.values()
@@ -149,22 +152,20 @@ class OutboundRouter:
 
     def _finish(self, now: float, task: RunningTask, finish: Finish) -> None:
         """End the task. A root first collects the nodes' personalised models, if the job has any."""
-        host_state, name = self._host_state, task.peer.task
-        if (
-            host_state.program.collection_policy is not None
-            and name == host_state.table.root
-            and not finish.why
-            and not (task.collector and task.collector.finished)
-        ):
+        host_state = self._host_state
+        name = task.peer.task
+        policy = host_state.program.collection_policy
+        has_failed = bool(finish.why)  # `why` is the reason for a failure
+        has_collected = task.collector is not None and task.collector.finished
+        if policy is not None and name == host_state.table.root and not has_failed and not has_collected:
             if task.collector is None:
-                task.collector = ModelCollector.of(
-                    host_state.program.collection_policy, finish, host_state.table.peers.values(), task.job_now(now)
-                )
+                task.collector = ModelCollector.of(policy, finish, host_state.table.peers.values(), task.job_now(now))
                 host_state.post(name, Started())
                 host_state.mark_report_changed(urgent=True)
             return
         finish = msgspec.structs.replace(finish, why=printable(finish.why))
-        task.finished, task.failure_reason = True, finish.why
+        task.finished = True
+        task.failure_reason = finish.why
         task.wake_at = None
         if task.peer.task == self._host_state.table.root:
             models_by_round = task.machine.kept_models() if finish.refs else {}
@@ -178,44 +179,50 @@ class OutboundRouter:
 
         Waiting ensures that a finished job cannot close its last round a second time.
         """
-        host_state, finish, name = self._host_state, task.pending_result, task.peer.task
-        if finish is not None and (finish.why or task.checkpoint_label <= host_state.root_safe_label):
-            task.pending_result, task.submitted_result = None, finish
-            blobs = {key: host_state.refs.full_model_blob(name, ref) for key, ref in finish.refs.items()}
-            personalised_models = {} if task.collector is None or finish.why else task.collector.models
-            models = dict.fromkeys(
-                model
-                for model in personalised_models.values()
-                if isinstance(model, Blob) and model not in blobs.values()
-            )
-            result = Result(
-                host_state.job,
-                name,
-                finish.numbers,
-                blobs,
-                task.closed_rounds.all_unacknowledged(),
-                finish.why,
-                personalised_models or UNSET,
-            )
-            to = Address(COORDINATOR, CLOUD_SITE, "cloud", host_state.me.kind)
-            message_key = host_state.outbox.send_encoded(
-                now,
-                name,
-                RESULT_ADDRESSEE,
-                _encoder.encode(result),
-                (*blobs.values(), *models),
-                to,
-                command=Send(RESULT_ADDRESSEE, result),
-            )
-            if message_key is None and models:  # try again without the personalised models
-                personalised_models |= {
-                    slot: "too_large" for slot, model in personalised_models.items() if isinstance(model, Blob)
-                }
-                task.pending_result = finish
-                self.submit_result(now, task)
-            elif message_key is None and not finish.why:  # the job must end, without its model
-                task.pending_result = Finish(numbers=finish.numbers, why=host_state.outbox.send_errors[name])
-                self.submit_result(now, task)
+        host_state = self._host_state
+        finish = task.pending_result
+        name = task.peer.task
+        if finish is None:
+            return
+        has_failed = bool(finish.why)
+        if not has_failed and task.checkpoint_label > host_state.root_safe_label:
+            return
+        task.pending_result = None
+        task.submitted_result = finish
+        blobs = {key: host_state.refs.full_model_blob(name, ref) for key, ref in finish.refs.items()}
+        personalised_models = {} if task.collector is None or has_failed else task.collector.models
+        personalised_blobs = dict.fromkeys(  # an ordered set
+            model for model in personalised_models.values() if isinstance(model, Blob) and model not in blobs.values()
+        )
+        result = Result(
+            job=host_state.job,
+            task=name,
+            metrics=finish.numbers,
+            refs=blobs,
+            history=task.closed_rounds.all_unacknowledged(),
+            reason=finish.why,
+            personalised_models=personalised_models or UNSET,
+        )
+        coordinator = Address(COORDINATOR, CLOUD_SITE, "cloud", host_state.me.kind)
+        message_key = host_state.outbox.send_encoded(
+            now,
+            name,
+            RESULT_ADDRESSEE,
+            _encoder.encode(result),
+            (*blobs.values(), *personalised_blobs),
+            coordinator,
+            command=Send(RESULT_ADDRESSEE, result),
+        )
+        if message_key is None and personalised_blobs:  # try again without the personalised models
+            # This updates the collector's own dict, which the next call reads.
+            personalised_models |= {
+                slot: "too_large" for slot, model in personalised_models.items() if isinstance(model, Blob)
+            }
+            task.pending_result = finish
+            self.submit_result(now, task)
+        elif message_key is None and not has_failed:  # the job must end, without its model
+            task.pending_result = Finish(numbers=finish.numbers, why=host_state.outbox.send_errors[name])
+            self.submit_result(now, task)
 
     # -- resending -------------------------------------------------------------------------
 
@@ -276,9 +283,10 @@ class OutboundRouter:
                     host_state.outbox.keep_for_retry(key, node)
                 continue
             for peer in refusing_peers:
-                retry = (
-                    command if isinstance(command, Send) else Send(peer.task, command.message, latest=command.latest)
-                )
+                if isinstance(command, Send):
+                    retry = command
+                else:
+                    retry = Send(peer.task, command.message, latest=command.latest)
                 self.perform(now, host_state.tasks[name], retry)
             host_state.outbox.mark_retried(key, nodes)
 

@@ -55,8 +55,10 @@ class PlacementHandler:
 
     def apply_placement(self, now: float, desired: DesiredJob) -> None:
         """Apply a table with a newer view. The module docstring explains the numbered steps."""
-        host_state, placement = self._host_state, desired.placement
-        old_table, host_state.table = host_state.table, PlacementTable(host_state.me, host_state.incarnation, placement)
+        host_state = self._host_state
+        placement = desired.placement
+        old_table = host_state.table
+        host_state.table = PlacementTable(host_state.me, host_state.incarnation, placement)
         host_state.outbox.on_new_table()
         peers = host_state.table.peers
         host_state.clock_anchor = (now, desired.age_s)
@@ -71,7 +73,8 @@ class PlacementHandler:
         ]
         root_restarted = any(peer.task == placement.root for peer in joined)
         if old_table.root_since != host_state.table.root_since:
-            host_state.rollbacks, host_state.acked_round_at_rollback = 0, None
+            host_state.rollbacks = 0
+            host_state.acked_round_at_rollback = None
         if root_restarted or (
             old_table.upstream_nodes != host_state.table.upstream_nodes
             and not host_state.table.is_local(placement.root)
@@ -111,9 +114,8 @@ class PlacementHandler:
         for name in running:
             # The messages of a task that has returned were refused while the table counted it as gone.
             has_returned = any(peer.task == name for peer in joined)
-            self._outbound.resend_spooled(
-                now, name, {peer.task for peer in (placement.tasks if has_returned else joined)}
-            )
+            receivers = placement.tasks if has_returned else joined
+            self._outbound.resend_spooled(now, name, {peer.task for peer in receivers})
         self._outbound.retry_refused(now)
         for peer in joined:
             self._outbound.send_undelivered(now, peer)
@@ -129,16 +131,14 @@ class PlacementHandler:
 
     def _abandon_messages(self, departed: list[Peer]) -> None:
         """Stop sending to departed instances, and buffer the messages of those that are merely silent."""
-        host_state, peers = self._host_state, self._host_state.table.peers
+        host_state = self._host_state
+        peers = host_state.table.peers
         for old_peer in departed:
-            host_state.undelivered.on_task_silent(
-                old_peer,
-                peers.get(old_peer.task),
-                host_state.outbox.abandon_messages_to(old_peer.node, old_peer.task, old_peer.role),
-            )
+            unacked = host_state.outbox.abandon_messages_to(old_peer.node, old_peer.task, old_peer.role)
+            host_state.undelivered.on_task_silent(old_peer, peers.get(old_peer.task), unacked)
         host_state.undelivered.forget_moved(peers)
-        live = {(peer.node, peer.incarnation) for peer in peers.values() if peer.live}
-        lost_nodes = {peer.node for peer in departed if (peer.node, peer.incarnation) not in live}
+        live_workers = {(peer.node, peer.incarnation) for peer in peers.values() if peer.live}
+        lost_nodes = {peer.node for peer in departed if (peer.node, peer.incarnation) not in live_workers}
         for node in sorted(lost_nodes - {host_state.me.node}):
             host_state.endpoint.forget_peer(node)
 
@@ -147,12 +147,13 @@ class PlacementHandler:
         host_state = self._host_state
         host_state.sessions.close_unlisted(host_state.table)
         for name in [name for name in old_table.placement.ingress if not host_state.table.is_ingress(name)]:
-            host_state.outbox.abandon_messages_to(name, name, "")
+            host_state.outbox.abandon_messages_to(node=name, task=name, role="")
             if not host_state.table.incarnation(name):
                 host_state.endpoint.forget_peer(name)
 
     def _post_membership_events(self, running: list[str], departed: list[Peer], joined: list[Peer]) -> None:
-        host_state, table = self._host_state, self._host_state.table
+        host_state = self._host_state
+        table = host_state.table
         for name in running:
             for peer in departed:
                 if peer.task != name:
@@ -201,7 +202,8 @@ class PlacementHandler:
         state.
         """
         host_state = self._host_state
-        root, reason = host_state.table.root, host_state.table.placement.stop
+        root = host_state.table.root
+        reason = host_state.table.placement.stop
         task = host_state.tasks.get(root) if reason else None
         if task is None or task.stopping or task.finished or task.collector is not None:
             return
@@ -209,23 +211,29 @@ class PlacementHandler:
         # With a minimum interval between writes, the disk may be many rounds behind, so a pending write counts too.
         pending_writes = task.pending_writes if host_state.program.checkpoint_interval_s else []
         record = pending_writes[-1] if pending_writes else host_state.checkpoint_index.newest(root)
-        record = record if record is not None and record.label >= 0 else None
+        if record is not None and record.label < 0:  # it only marks a rollback to the start, and has no state
+            record = None
         host_state.drop_task(root)
-        machine = host_state.codec.decode_machine(record) if record is not None else task.machine
-        time_origin = task.time_origin if record is None else now - record.job_now
-        closed_rounds = task.closed_rounds if record is None else host_state.load_closed_rounds(root, record)
+        if record is None:
+            machine = task.machine
+            time_origin = task.time_origin
+            closed_rounds = task.closed_rounds
+        else:
+            machine = host_state.codec.decode_machine(record)
+            time_origin = now - record.job_now
+            closed_rounds = host_state.load_closed_rounds(root, record)
         task = host_state.tasks[root] = RunningTask(
             task.peer, machine, time_origin, host_state.next_epoch(), closed_rounds, Spool(host_state.refs.blobs)
         )
         task.stopping = True
-        task.pending_writes, task.writes_begun = pending_writes, len(pending_writes)
-        if record is not None:
-            task.checkpoint_label = record.label
-            if not pending_writes:
-                self._barrier.replicate(now, record)
+        task.pending_writes = pending_writes
+        task.writes_begun = len(pending_writes)
         if record is None:
             self._barrier.perform(now, task, [Finish(why=f"{reason}; there was no model yet")])
         else:
+            task.checkpoint_label = record.label
+            if not pending_writes:
+                self._barrier.replicate(now, record)
             self._barrier.perform(now, task, machine.stop(reason, host_state.table.live_peers(), task.job_now(now)))
 
     # -- starting a task -------------------------------------------------------------------
@@ -256,9 +264,11 @@ class PlacementHandler:
         if not host_state.fetches.record_failure(name, node, timed_out):
             return False
         lacks_checkpoint = host_state.table.is_local(name) and host_state.checkpoint_index.newest(name) is None
-        if lacks_checkpoint and (other := host_state.fetches.next_source(name, host_state.table.replica_holder(name))):
-            self.fetch_checkpoint(now, name, other)
-            return False
+        if lacks_checkpoint:
+            next_source = host_state.fetches.next_source(name, host_state.table.replica_holder(name))
+            if next_source:
+                self.fetch_checkpoint(now, name, next_source)
+                return False
         return self.on_fetch_finished(now, name)
 
     def expire_fetches(self, now: float) -> bool:
@@ -267,7 +277,8 @@ class PlacementHandler:
         for name, node in self._host_state.fetches.timeouts.take_expired(now):
             self._host_state.problems[name] = f"{node} does not send the latest checkpoint of {name}"
             self._host_state.mark_report_changed(urgent=True)
-            task_started |= self.on_fetch_failed(now, name, node, timed_out=True)
+            if self.on_fetch_failed(now, name, node, timed_out=True):
+                task_started = True
         return task_started
 
     def on_fetch_finished(self, now: float, name: str) -> bool:
@@ -289,21 +300,24 @@ class PlacementHandler:
 
         The new instance starts from the newest checkpoint at or below the label, even one that is still being written.
         """
-        host_state, name, rollback = self._host_state, task.peer.task, task.pending_rollback
+        host_state = self._host_state
+        name = task.peer.task
+        rollback = task.pending_rollback
         assert rollback is not None
         host_state.undo_writes(task, rollback.label)
-        record = (
-            task.pending_writes[-1] if task.pending_writes else host_state.checkpoint_index.newest(name, rollback.label)
-        )
-        if record is not None and not task.pending_writes and not host_state.refs.blobs.pin(record.blobs):
-            record = None  # a newer checkpoint has just taken its place on the disk
+        record: CheckpointRecord | None
+        if task.pending_writes:
+            record = task.pending_writes[-1]
+        else:
+            record = host_state.checkpoint_index.newest(name, rollback.label)
+            if record is not None and not host_state.refs.blobs.pin(record.blobs):
+                record = None  # a newer checkpoint has just taken its place on the disk
         host_state.drop_task(name)
         if name == host_state.table.root:
             host_state.root_safe_label = -1
             host_state.rollbacks += 1
-            host_state.acked_round_at_rollback = (
-                host_state.acked_round if record is None or record.label < host_state.acked_round else None
-            )
+            undoes_acked_rounds = record is None or record.label < host_state.acked_round
+            host_state.acked_round_at_rollback = host_state.acked_round if undoes_acked_rounds else None
             host_state.update_endpoint_header(now)
         self._restore_task(now, task.peer, record, task)
         host_state.mark_report_changed(urgent=True)
@@ -315,7 +329,8 @@ class PlacementHandler:
 
         `previous` is the instance that has rolled back. It is None at the first start, and after a crash or a move.
         """
-        host_state, name = self._host_state, peer.task
+        host_state = self._host_state
+        name = peer.task
         epoch = host_state.next_epoch()  # numbers this instance, so that events for earlier ones are ignored
         host_state.checkpoint_index.drop_above(name, -1 if record is None else record.label)
         spool = Spool(host_state.refs.blobs)
@@ -353,10 +368,8 @@ class PlacementHandler:
             host_state.post_early_events(name)
             return
         # Send the spooled messages again. The older ones are stored in pages, which are blobs beside the record.
-        pages = [
-            content for page in record.spool_pages if (content := host_state.refs.blobs.get(page.digest)) is not None
-        ]
-        paged_sends = [send for page in pages for send in host_state.codec.decode_sends(page)]
+        pages = [host_state.refs.blobs.get(page.digest) for page in record.spool_pages]
+        paged_sends = [send for page in pages if page is not None for send in host_state.codec.decode_sends(page)]
         for send in paged_sends + host_state.codec.decode_spool(record):
             self._outbound.perform(now, task, send)
         self._barrier.perform(now, task, host_state.codec.decode_pending_commands(record))

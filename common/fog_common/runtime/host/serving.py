@@ -72,7 +72,8 @@ class ServingHandler:
 
     def notify_shutdown(self, placement: Placement | None = None) -> bool:
         """Tell the task that it is about to end, unless the new placement keeps it here. Return whether it was told."""
-        host_state, task = self._host_state, self._task
+        host_state = self._host_state
+        task = self._task
         if task is None:
             return False
         if placement is not None:
@@ -84,7 +85,8 @@ class ServingHandler:
 
     def perform(self, command: Respond | ServedVersions) -> None:
         if isinstance(command, ServedVersions):
-            self.served_versions, self._versions_changed = command, True
+            self.served_versions = command
+            self._versions_changed = True
             self._host_state.mark_report_changed(urgent=True)
         elif command.request_id in self._open_requests:
             self._open_requests.remove(command.request_id)
@@ -92,7 +94,8 @@ class ServingHandler:
 
     def clean_up(self) -> None:
         """Fail the open requests of a task that has ended or left, and free the versions that are no longer served."""
-        host_state, task = self._host_state, self._task
+        host_state = self._host_state
+        task = self._task
         if task is not None and (task.finished or host_state.tasks.get(task.peer.task) is not task):
             for request_id in sorted(self._open_requests):
                 self.perform(Respond(request_id, None))

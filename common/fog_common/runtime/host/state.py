@@ -132,7 +132,8 @@ class ParkedMessages:
 
     def take(self) -> list[ReceivedMessage]:
         """Remove and return all messages, oldest first."""
-        messages, self._messages, self._usage_by_node = self._messages, [], {}
+        messages, self._messages = self._messages, []
+        self._usage_by_node = {}
         return messages
 
     def __iter__(self) -> Iterator[ReceivedMessage]:
@@ -316,9 +317,8 @@ class HostState:
         After a rollback, the rounds below the coordinator's old count are reported first, so that the count changes.
         """
         if self.acked_round_at_rollback is not None:
-            earlier_rounds, _ = root.closed_rounds.next_report(
-                min(self.root_safe_label, self.acked_round_at_rollback - 1)
-            )
+            last_round = min(self.root_safe_label, self.acked_round_at_rollback - 1)
+            earlier_rounds, _ = root.closed_rounds.next_report(last_round)
             if earlier_rounds:
                 return earlier_rounds, True
         return root.closed_rounds.next_report(self.root_safe_label)
@@ -370,7 +370,7 @@ class HostState:
         self.outbox.cancel_task(name)
         self.replication.drop(name)
         self.undelivered.forget_sender(name)
-        self.queue = deque(item for item in self.queue if item[0] != name)
+        self.queue = deque((receiver, epoch, event) for receiver, epoch, event in self.queue if receiver != name)
 
     def address_of(self, node: str) -> Address | None:
         """Return the address of a node's host according to the current table. The endpoint calls this."""
@@ -408,7 +408,10 @@ class HostState:
 
         The wait ends even if the holder does not take the replica, because the coordinator then replaces the holder.
         """
-        if not self.program.replicate_first or not (holder := self.table.replica_holder(name)):
+        if not self.program.replicate_first:
+            return False
+        holder = self.table.replica_holder(name)
+        if not holder:
             return False
         return self.replication.has_unconfirmed(name) or holder in self.replication.refusing_holders(name)
 
@@ -444,7 +447,7 @@ class HostState:
                 violations.append(f"{name}: its spool holds what the root has saved (up to {self.root_safe_label})")
             if task.pending_result is not None and not task.finished:
                 violations.append(f"{name}: has a result and is not finished")
-        newest = max((task.epoch for task in self.tasks.values()), default=0)
-        if newest > self._last_epoch or len({task.epoch for task in self.tasks.values()}) != len(self.tasks):
+        newest_epoch = max((task.epoch for task in self.tasks.values()), default=0)
+        if newest_epoch > self._last_epoch or len({task.epoch for task in self.tasks.values()}) != len(self.tasks):
             violations.append("epochs of tasks are not unique")
         return violations
