@@ -28,6 +28,8 @@ MAX_PROBED_MESSAGES = 512
 """The maximum number of messages in one probe."""
 SLOW_LINK_STALL_FACTOR = 3
 """Extends `stall_s`, the silence before a probe, on a slow link, where Acks are seconds apart."""
+_PROBE_BYTES_PER_BLOB = 16
+"""A probe asks about at most one blob for this many bytes of a frame."""
 
 
 class Sender:
@@ -74,9 +76,8 @@ class Sender:
         """
         blobs, has_overflow = self.outbox.pack(content)
         connection = self.outbox.connection_to(to)
-        message = OutgoingMessage(
-            connection, connection.stream, ("", connection.stream.next_seq()), key, content, blobs
-        )
+        message_id = ("", connection.stream.next_seq())
+        message = OutgoingMessage(connection, connection.stream, message_id, key, content, blobs)
         message.has_overflow = has_overflow
         message.inline = defer_s <= 0.0 and self.outbox.fits_inline(
             content, blobs, has_overflow, connection.peer_info.down_bytes_per_s
@@ -85,9 +86,8 @@ class Sender:
         for flow in message.flows:
             if defer_s <= 0.0:
                 flow.deferred_until = 0.0
-                flow.ask_first = flow.ask_first or (
-                    flow.ref_count == 1 and self._should_ask_first(connection, flow.blob)
-                )
+                if not flow.ask_first:
+                    flow.ask_first = flow.ref_count == 1 and self._should_ask_first(connection, flow.blob)
             elif flow.ref_count == 1 and frames.is_hash(flow.blob.digest):
                 # A blob that an earlier message is already sending is not held back.
                 flow.defer(now, defer_s)
@@ -112,14 +112,17 @@ class Sender:
         blobs, has_overflow = outbox.pack(content)
         stream = outbox.stream(stream_name)
         broadcast = OutgoingBroadcast((stream_name, stream.next_seq()), stream, topic, blobs, content.use, len(members))
-        slowest = min(filter(None, (outbox.connection_to(to).peer_info.down_bytes_per_s for to in members)), default=0)
+        member_rates = (outbox.connection_to(to).peer_info.down_bytes_per_s for to in members)
+        slowest_rate = min(filter(None, member_rates), default=0)  # a rate of 0 stands for a fast link
         broadcast.has_overflow = has_overflow
-        broadcast.inline = outbox.fits_inline(content, blobs, has_overflow, slowest)
+        broadcast.inline = outbox.fits_inline(content, blobs, has_overflow, slowest_rate)
         passes = {blob.digest: BroadcastPass(broadcast, blob) for blob in blobs if blob.size and not broadcast.inline}
         for to in members:
             connection = outbox.connection_to(to)
             message = OutgoingMessage(connection, stream, broadcast.id, key, content, blobs)
-            message.broadcast, message.has_overflow, message.inline = broadcast, has_overflow, broadcast.inline
+            message.broadcast = broadcast
+            message.has_overflow = has_overflow
+            message.inline = broadcast.inline
             outbox.add(message)
             broadcast.members[connection.peer] = message
             for flow in message.flows:
@@ -155,16 +158,17 @@ class Sender:
         """
         outbox = self.outbox
         is_newer_view = view > outbox.view
-        outbox.view, outbox.root_safe_label, outbox.rollbacks = view, root_safe_label, rollbacks
+        outbox.view = view
+        outbox.root_safe_label = root_safe_label
+        outbox.rollbacks = rollbacks
         for connection in outbox.connections.values():
             for message in list(connection.messages.values()):
                 if message.refused_view is not None and message.refused_view < outbox.view:
                     outbox.requeue(message)
             # A peer ignores nodes that its placement lacks, but it may have received the newer placement by now.
             if is_newer_view and self._online and connection.unanswered_offers:
-                self._send_probe(
-                    connection, [connection.messages[message_id] for message_id in connection.unanswered_offers]
-                )
+                unanswered = [connection.messages[message_id] for message_id in connection.unanswered_offers]
+                self._send_probe(connection, unanswered)
 
     def connected(self, now: float) -> None:
         """Probe the receivers of all offered messages, because frames may have been lost in the outage."""
@@ -232,8 +236,10 @@ class Sender:
         if not self._online or now < outbox.next_deadline:
             return
         for connection in outbox.take_overdue(now):
-            slow = outbox.up_bytes_per_s or connection.peer_info.down_bytes_per_s
-            stall_s = min(outbox.limits.stall_max_s, outbox.limits.stall_s * (SLOW_LINK_STALL_FACTOR if slow else 1))
+            # A link's rate is set only if the link is slow.
+            is_slow_link = outbox.up_bytes_per_s or connection.peer_info.down_bytes_per_s
+            stall_factor = SLOW_LINK_STALL_FACTOR if is_slow_link else 1
+            stall_s = min(outbox.limits.stall_max_s, outbox.limits.stall_s * stall_factor)
             if stalled := list(connection.take_stalled(now, stall_s, outbox.limits.stall_max_s)):
                 self._send_probe(connection, stalled)
             outbox.push_deadline(connection)
@@ -263,12 +269,13 @@ class Sender:
 
     def _encode_probe(self, connection: PeerConnection, messages: list[OutgoingMessage]) -> bytearray:
         flows = {flow.blob.number: flow for message in messages for flow in message.flows}
-        blob_numbers = tuple(flows)[: min(MAX_STATES, self.outbox.limits.chunk_bytes // 16)]
+        blob_numbers = tuple(flows)[: min(MAX_STATES, self.outbox.limits.chunk_bytes // _PROBE_BYTES_PER_BLOB)]
         connection.probe_positions = {
             number: flow.broadcast_pass.next_index
             for number in blob_numbers
             if (flow := flows[number]).broadcast_pass is not None
         }
+        # The lowest outstanding sequence number of each stream, by the stream's name.
         bases = tuple({message.id[0]: message.stream.base for message in messages}.items())
         message_ids = tuple(message.id for message in messages)
         limits = self.outbox.limits
@@ -341,10 +348,10 @@ class Sender:
             return False
         if connection.chunks_in_flight >= window:
             return False
-        found = connection.next_chunk()
-        if found is None:
+        next_chunk = connection.next_chunk()
+        if next_chunk is None:
             return False
-        flow, index = found
+        flow, index = next_chunk
         flow.record_sent(index)
         frame = flow.blob.frame(index, limits, self._incarnation, window)
         self.outbox.outputs.append(
@@ -430,10 +437,10 @@ class Sender:
             if not message.offer_received and message.refused_view is None:
                 self._record_offer(now, message)
                 self.outbox.ready_connections[message.connection.peer] = message.connection
-        first = next(iter(broadcast.members.values()))
+        first_message = next(iter(broadcast.members.values()))
         ask_first = any(flow.ask_first for message in broadcast.members.values() for flow in message.flows)
         frame = self._encode_offer(
-            first.content,
+            first_message.content,
             broadcast.id,
             broadcast.stream.base,
             broadcast.blobs,
@@ -442,7 +449,7 @@ class Sender:
             ask_first,
         )
         self.outbox.outputs.append(
-            PublishFrame(broadcast.topic, frame, "cast", broadcast.use, _inline_tensor_bytes(first))
+            PublishFrame(broadcast.topic, frame, "cast", broadcast.use, _inline_tensor_bytes(first_message))
         )
 
     def _encode_offer(
@@ -462,13 +469,14 @@ class Sender:
         the body did not fit into the offer, and travels as an extra blob.
         """
         outbox = self.outbox
+        stream_name, seq = message_id
         inline_flags = [inline or not blob.size for blob in blobs]
         offer = Offer(
             incarnation=self._incarnation,
             view=outbox.view,
             root_safe_label=outbox.root_safe_label,
-            stream=message_id[0],
-            seq=message_id[1],
+            stream=stream_name,
+            seq=seq,
             base=base,
             sender=content.sender,
             to=content.to,

@@ -40,7 +40,8 @@ class UnknownSender:
 
     def drop_frame(self) -> int:
         """Drop one frame, and return the number of bytes freed."""
-        _, payload = (self.chunks if len(self.chunks) > 1 or not self.messages else self.messages).popleft()
+        queue = self.chunks if len(self.chunks) > 1 or not self.messages else self.messages
+        _, payload = queue.popleft()
         self.size_bytes -= len(payload) + FRAME_OVERHEAD_BYTES
         return len(payload) + FRAME_OVERHEAD_BYTES
 
@@ -62,20 +63,24 @@ class UnknownSenderBuffer:
         Return False if the frame is too large, or if it is a chunk from a node that has offered nothing.
         """
         sender = self._nodes.get(route.sender)
-        if (view is None and sender is None) or len(payload) + FRAME_OVERHEAD_BYTES > max_bytes // 4:
+        frame_bytes = len(payload) + FRAME_OVERHEAD_BYTES
+        max_sender_bytes = max_bytes // 4
+        is_chunk = view is None
+        if (is_chunk and sender is None) or frame_bytes > max_sender_bytes:
             return False
         if sender is None:
             sender = self._nodes[route.sender] = UnknownSender()
         sender.view = max(sender.view, view or 0)
-        sender.add(route, payload, is_chunk=view is None)
-        self.size_bytes += len(payload) + FRAME_OVERHEAD_BYTES
-        while sender.size_bytes > max_bytes // 4:
+        sender.add(route, payload, is_chunk=is_chunk)
+        self.size_bytes += frame_bytes
+        while sender.size_bytes > max_sender_bytes:
             self.size_bytes -= sender.drop_frame()
         while self.size_bytes > max_bytes:
-            exceeds_fair_share = sender.size_bytes * len(self._nodes) > self.size_bytes  # then no search is needed
-            self._drop_frame(
-                route.sender if exceeds_fair_share else max(self._nodes, key=lambda node: self._nodes[node].size_bytes)
-            )
+            exceeds_average = sender.size_bytes * len(self._nodes) > self.size_bytes
+            if exceeds_average:  # saves the search for the largest sender
+                self._drop_frame(route.sender)
+            else:
+                self._drop_frame(max(self._nodes, key=lambda node: self._nodes[node].size_bytes))
         return True
 
     def _drop_frame(self, node: str) -> None:

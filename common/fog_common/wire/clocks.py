@@ -7,6 +7,8 @@ from typing import Final
 MAX_CLOCK_SKEW_S: Final = 60.0
 """The largest skew at which two clocks count as agreeing. It allows for the time that a reading spends in transit."""
 DAY_S: Final = 86_400.0
+_MINUTES_PER_DAY: Final = 1440
+_DAYS_PER_400_YEARS: Final = 146_097
 
 
 def format_utc(timestamp: float) -> str:
@@ -14,9 +16,10 @@ def format_utc(timestamp: float) -> str:
 
     The calendar is computed here because the project's import rules keep `datetime` out of code that is free of I/O.
     """
-    days, minutes = divmod(int(timestamp // 60), 1440)
-    cycles, days = divmod(days, 146_097)  # the calendar repeats every 400 years
-    year, month = 1970 + 400 * cycles, 0
+    days, minutes = divmod(int(timestamp // 60), _MINUTES_PER_DAY)
+    cycles, days = divmod(days, _DAYS_PER_400_YEARS)  # the calendar repeats every 400 years
+    year = 1970 + 400 * cycles
+    month = 0
     while days >= (month_days := _days_in_month(year, month)):
         days -= month_days
         if month == 11:
@@ -28,7 +31,8 @@ def format_utc(timestamp: float) -> str:
 def _days_in_month(year: int, month: int) -> int:
     """Return the length of a month, where January is 0."""
     is_leap = year % 4 == 0 and (year % 100 != 0 or year % 400 == 0)
-    return (31, 28 + is_leap, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31)[month]
+    february_days = 29 if is_leap else 28
+    return (31, february_days, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31)[month]
 
 
 def format_clock_skew(skew_s: float) -> str:

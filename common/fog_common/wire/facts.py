@@ -159,5 +159,5 @@ class LinkMatrix:
 
 def _broker_hop(link: NodeLink, default: NodeLink) -> tuple[float, float]:
     """Return (round-trip seconds, bytes per second) of a link to the broker, with `default` for unknown values."""
-    rtt_s = link.rtt_s if link.rtt_s is not None else default.rtt_s or 0.0
+    rtt_s = link.rtt_s if link.rtt_s is not None else (default.rtt_s or 0.0)
     return rtt_s, link.bandwidth_bytes_s or default.bandwidth_bytes_s or math.inf

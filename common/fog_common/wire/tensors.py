@@ -91,11 +91,11 @@ def pack(
         ValueError: A name is repeated or reserved, a dtype is unknown, or a buffer does not fit its shape.
     """
     views = [(name, dtype, list(shape), _byte_view(buffer)) for name, dtype, shape, buffer in entries]
-    header_bytes, sizes = _build_header((entry[:3] for entry in views), metadata)
+    header_bytes, sizes = _build_header(((name, dtype, shape) for name, dtype, shape, _ in views), metadata)
     for (name, dtype, shape, view), size in zip(views, sizes, strict=True):
         if size != len(view):
             raise ValueError(f"tensor {name!r}: {dtype} {shape} is {size} B, its buffer has {len(view)} B")
-    return bytearray().join((header_bytes, *(entry[3] for entry in views)))
+    return bytearray().join((header_bytes, *(view for _, _, _, view in views)))
 
 
 def zeros(
@@ -122,7 +122,8 @@ def _build_header(
 ) -> tuple[bytes, list[int]]:
     """Return the bytes that precede the buffers, and the size of each buffer."""
     header: dict[str, Any] = {} if metadata is None else {METADATA_KEY: metadata}
-    sizes, end = [], 0
+    sizes = []
+    end = 0
     for name, dtype, lengths in entries:
         shape = list(lengths)
         if name in header or name == METADATA_KEY:
@@ -163,7 +164,7 @@ def _tensor_slices(header_json: bytes, data_bytes: int) -> tuple[tuple[str, str,
     """Validate a header against the `data_bytes` that follow it, and return each (name, dtype, shape, slice)."""
     header = _decode_header(header_json)
     entries: list[tuple[int, int, str, _HeaderEntry]] = []
-    _parse_metadata(header)
+    _parse_metadata(header)  # only to validate it
     for name, value in header.items():
         if name == METADATA_KEY:
             continue
@@ -180,7 +181,7 @@ def _tensor_slices(header_json: bytes, data_bytes: int) -> tuple[tuple[str, str,
                 "shape",
             )
         entries.append((start, stop, name, entry))
-    entries.sort(key=lambda entry: entry[:2])
+    entries.sort(key=lambda entry: entry[:2])  # by (start, stop)
     previous_stop = 0
     for start, stop, name, _ in entries:
         if start != previous_stop:

@@ -35,7 +35,10 @@ def mask_paths_and_numbers(text: str) -> str:
 
 def format_list(names: Sequence[str], max_names: int = 5) -> str:
     """Join names into a list of limited length, such as 'pi-1, pi-2 and 10 more'."""
-    return ", ".join(names[:max_names]) + (f" and {len(names) - max_names} more" if len(names) > max_names else "")
+    listed = ", ".join(names[:max_names])
+    if len(names) > max_names:
+        return f"{listed} and {len(names) - max_names} more"
+    return listed
 
 
 def group_nodes_by_text(node_texts: Iterable[tuple[str, str]], max_names: int = 3) -> list[str]:

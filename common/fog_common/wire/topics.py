@@ -36,7 +36,8 @@ class Topic:
 
     def format(self, **parts: str) -> str:
         """Return the topic with its levels filled in. Raise ValueError if a part is not a valid topic level."""
-        if invalid_parts := [part for part in parts.values() if not part or "+" in part or "#" in part or "/" in part]:
+        invalid_parts = [part for part in parts.values() if not part or "+" in part or "#" in part or "/" in part]
+        if invalid_parts:
             raise ValueError(f"not a topic level: {invalid_parts[0]!r}")
         return self.template.format(**parts)
 

@@ -70,10 +70,11 @@ def round_to_json(entry: RoundInfo) -> dict[str, Any]:
     return _flatten_round(_to_builtins(entry))
 
 
-def _flatten_round(entry: dict[str, Any]) -> dict[str, Any]:
-    for key in OVERRIDABLE_ROUND_FIELDS & entry["numbers"].keys():
-        entry.pop(key, None)
-    return _flatten_key(entry, "numbers")
+def _flatten_round(fields: dict[str, Any]) -> dict[str, Any]:
+    metrics = fields["numbers"]
+    for key in OVERRIDABLE_ROUND_FIELDS & metrics.keys():
+        fields.pop(key, None)
+    return _flatten_key(fields, "numbers")
 
 
 def _to_builtins(body: Struct) -> dict[str, Any]:
@@ -81,6 +82,6 @@ def _to_builtins(body: Struct) -> dict[str, Any]:
     return fields
 
 
-def _flatten_key(entry: dict[str, Any], key: str) -> dict[str, Any]:
+def _flatten_key(fields: dict[str, Any], key: str) -> dict[str, Any]:
     """Move the entries under `key` up into the dictionary itself. Its existing keys take precedence."""
-    return {**entry.pop(key), **entry}
+    return {**fields.pop(key), **fields}

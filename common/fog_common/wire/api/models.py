@@ -55,7 +55,9 @@ def split_reference(text: str) -> tuple[str, int | str]:
     if match is None:
         raise ConfigError(f"model {text[:80]!r}: expected {_REFERENCE_HELP}")
     name, number, tag = match.groups()
-    return name, int(number) if number else tag or LATEST
+    if number:
+        return name, int(number)
+    return name, tag or LATEST
 
 
 class Provenance(Struct, frozen=True, kw_only=True):

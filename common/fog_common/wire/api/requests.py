@@ -453,5 +453,7 @@ class ReadTree(ApiRequest[TreeReply], frozen=True):
     spec: dict[str, Any] | None = None
 
 
-API_REQUESTS: Final[dict[str, type[ApiRequest[Any]]]] = {each.command: each for each in ApiRequest.__subclasses__()}
+API_REQUESTS: Final[dict[str, type[ApiRequest[Any]]]] = {
+    request_type.command: request_type for request_type in ApiRequest.__subclasses__()
+}
 """Maps each command to its request class."""

@@ -138,8 +138,10 @@ class ControlCodec:
         encoded = self._add_part(sender, kind, message)
         if encoded is None:
             return None
-        if sender != COORDINATOR and (size := _builtins_bytes(encoded)) > MAX_BUILTINS_BYTES:
-            raise TooLarge(size, MAX_BUILTINS_BYTES, "job files in a control message")
+        if sender != COORDINATOR:
+            size = _builtins_bytes(encoded)
+            if size > MAX_BUILTINS_BYTES:
+                raise TooLarge(size, MAX_BUILTINS_BYTES, "job files in a control message")
         reassembled = messages.decode(encoded, MAX_MESSAGE_BYTES)
         if isinstance(reassembled, MessagePart):
             raise WireError("a part within a part", "bad_part")
@@ -155,7 +157,7 @@ class ControlCodec:
             self._remove_message(sender, kind)
             partial = _PartialMessage(part.id, part.count)
         elif not partial.count or partial.parts.get(part.index) == part.data:
-            return None  # a repeated part
+            return None  # the message is already complete, or this part is a duplicate
         elif partial.count != part.count or part.index in partial.parts:
             self._remove_message(sender, kind)
             raise WireError(
@@ -191,8 +193,9 @@ class ControlCodec:
         while sender.size > MAX_MESSAGE_BYTES or len(sender.messages) > MAX_MESSAGES_PER_SENDER:
             self._remove_message(sender, next(iter(sender.messages)))
         while self.pending_bytes > MAX_PENDING_BYTES:
-            largest = max(self._senders.values(), key=lambda each: each.size)
-            self._remove_message(largest, next(kind for kind, message in largest.messages.items() if message.size))
+            largest = max(self._senders.values(), key=lambda buffer: buffer.size)
+            oldest_kind = next(kind for kind, message in largest.messages.items() if message.size)
+            self._remove_message(largest, oldest_kind)
         while len(self._senders) > MAX_SENDERS:
             oldest = self._senders.pop(next(iter(self._senders)))
             self.pending_bytes -= oldest.size
@@ -200,8 +203,9 @@ class ControlCodec:
 
 def _validate_part(part: MessagePart) -> None:
     """Raise WireError if a part has an index, count, id or size that `ControlCodec.encode` never produces."""
-    max_parts = -(-MAX_MESSAGE_BYTES // MIN_PART_BYTES)
-    if not 1 < part.count <= max_parts or not 0 <= part.index < part.count or not 0 < len(part.id) <= MAX_ID_LENGTH:
+    max_parts = -(-MAX_MESSAGE_BYTES // MIN_PART_BYTES)  # rounded up
+    has_valid_position = 1 < part.count <= max_parts and 0 <= part.index < part.count
+    if not has_valid_position or not 0 < len(part.id) <= MAX_ID_LENGTH:
         raise WireError(f"part {part.index} of {part.count}, its id has {len(part.id)} characters", "bad_part")
     is_last = part.index == part.count - 1
     if len(part.data) < (1 if is_last else MIN_PART_BYTES):

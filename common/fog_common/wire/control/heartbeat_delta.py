@@ -49,7 +49,8 @@ class DeltaWriter:
             data = compressor.compress(encoded) + compressor.flush()
             self._shortest_bytes = min(self._shortest_bytes, len(data))
             self._growth_bytes += len(data) - self._shortest_bytes
-            if self._growth_bytes < len(encoded) and 2 * len(self._keyframe) > len(encoded):
+            has_doubled_since_keyframe = len(encoded) >= 2 * len(self._keyframe)
+            if self._growth_bytes < len(encoded) and not has_doubled_since_keyframe:
                 return HeartbeatDelta(data, heartbeat.site)
         self._keyframe = encoded
         self._shortest_bytes = len(encoded)

@@ -48,7 +48,8 @@ class OpFailureTracker:
         self._succeeded_ops.add(op)
         if (failure := self._failures.get(op)) is not None:
             recovered_in_round = self._last_failed_round.pop(op, None) == round_number
-            self._failures[op] = OpFailure(failure.rounds - recovered_in_round, failure.reason, never_succeeded=False)
+            lost_rounds = failure.rounds - 1 if recovered_in_round else failure.rounds
+            self._failures[op] = OpFailure(lost_rounds, failure.reason, never_succeeded=False)
 
     @property
     def worst_failure(self) -> OpFailure | None:

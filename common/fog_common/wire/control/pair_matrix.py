@@ -30,8 +30,10 @@ def pack_pair_matrix(matrix: Sequence[Sequence[float]]) -> bytes:
 
 def unpack_pair_matrix(pairs: bytes) -> tuple[tuple[float, ...], ...]:
     """Return the symmetric matrix with 1 on its diagonal, or an empty tuple if the bytes are not a packed matrix."""
+    # Solve n * (n - 1) / 2 = len(pairs) for the number of slots n.
     slot_count = (1 + isqrt(1 + 8 * len(pairs))) // 2
-    if not pairs or slot_count * (slot_count - 1) // 2 != len(pairs) or max(pairs) > 2 * QUANTISATION_STEPS:
+    is_full_triangle = slot_count * (slot_count - 1) // 2 == len(pairs)
+    if not pairs or not is_full_triangle or max(pairs) > 2 * QUANTISATION_STEPS:
         return ()
 
     def value(high_slot: int, low_slot: int) -> float:

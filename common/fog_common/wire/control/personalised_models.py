@@ -38,5 +38,6 @@ def overlay_tensors(personalised: tensors.Buffer, shared: tensors.Buffer | None)
 
     Both are in the safetensors format. Raise WireError if one is malformed.
     """
-    layers = (personalised,) if shared is None else (shared, personalised)
-    return list({tensor.name: tensor for layer in layers for tensor in tensors.unpack(layer)}.values())
+    # Of two tensors with the same name, the later one wins.
+    contents = (personalised,) if shared is None else (shared, personalised)
+    return list({tensor.name: tensor for content in contents for tensor in tensors.unpack(content)}.values())

@@ -49,7 +49,7 @@ class Slots(Struct, frozen=True, array_like=True):
     @staticmethod
     def in_bits(slot: int, bits: bytes) -> bool:
         """Whether the bitmap contains the slot. This takes constant time, since another node may send a long bitmap."""
-        return slot // 8 < len(bits) and bool(bits[slot // 8] >> slot % 8 & 1)
+        return slot // 8 < len(bits) and bool((bits[slot // 8] >> (slot % 8)) & 1)
 
     @classmethod
     def from_bits(cls, bits: bytes) -> Slots:

@@ -50,8 +50,10 @@ def encode_delta(old: Placement | None, new: Placement) -> bytes:
         if (index := old_indices.get(peer)) is None:
             index = len(old.tasks) + len(new_rows)
             new_rows.append(peer)
+        start = index
         extends_last_range = order and order[-1][1] == index
-        start = order.pop()[0] if extends_last_range else index
+        if extends_last_range:
+            start, _ = order.pop()
         order.append((start, index + 1))
     all_columns = {
         name: [None if (value := getattr(peer, name)) is UNSET else value for peer in new_rows]
@@ -94,16 +96,14 @@ def _changed_entries(old: dict[str, Any], new: dict[str, Any]) -> dict[str, Any]
 def _apply_delta(job: DesiredJob, old: Placement) -> Placement:
     try:
         change = msgspec.msgpack.decode(zlib.decompressobj().decompress(job.delta, MAX_UNPACKED_BYTES), type=_Delta)
-        fields = (
+        new_row_fields = (
             dict(zip(change.columns, values, strict=True)) for values in zip(*change.columns.values(), strict=True)
         )
-        rows = (
-            *old.tasks,
-            *(
-                msgspec.convert({name: value for name, value in row.items() if value is not None}, Peer)
-                for row in fields
-            ),
+        new_rows = (
+            msgspec.convert({name: value for name, value in fields.items() if value is not None}, Peer)
+            for fields in new_row_fields
         )
+        rows = (*old.tasks, *new_rows)
         ranges_are_valid = all(0 <= start < end <= len(rows) for start, end in change.order)
         if not ranges_are_valid or sum(end - start for start, end in change.order) > len(rows):
             raise ValueError("it names rows that it does not have")

@@ -37,11 +37,11 @@ class Usage(Struct, frozen=True, array_like=True):
 
     def merge_earlier(self, earlier: Usage) -> Usage:
         """Return this report with the snapshots of the previous one, which was never forwarded."""
-        return replace(
-            self,
-            snapshots=(*earlier.snapshots[:-1], *self.snapshots),
-            first_index=self.first_index - len(earlier.snapshots[:-1]),
-        ).keep_newest(MAX_ITEMS)
+        final_snapshots = earlier.snapshots[:-1]  # without the provisional one
+        merged = replace(
+            self, snapshots=(*final_snapshots, *self.snapshots), first_index=self.first_index - len(final_snapshots)
+        )
+        return merged.keep_newest(MAX_ITEMS)
 
     def keep_newest(self, count: int) -> Usage:
         """Return this report with only the newest `count` snapshots."""

@@ -39,8 +39,9 @@ class DatasetContents(Struct, frozen=True):
         counts = ", ".join(f"{name}: {count}" for name, count in self.counts.items())
         if self.classes > len(self.counts):
             counts += " …"
-        more = " …" if len(self.shape) == 1 and self.shape[0] > len(self.columns) else ""
-        columns = f", columns {', '.join(self.columns)}{more}" if self.columns else ""
+        has_more_columns = len(self.shape) == 1 and self.shape[0] > len(self.columns)
+        ellipsis = " …" if has_more_columns else ""
+        columns = f", columns {', '.join(self.columns)}{ellipsis}" if self.columns else ""
         rows = f"{self.rows} training and {self.test_rows} test samples"
         summary = f"{self.name}: {rows}, shape {list(self.shape)}{columns}, {self.classes} classes"
         if self.counts:

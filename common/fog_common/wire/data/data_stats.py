@@ -38,6 +38,7 @@ MAX_CATEGORIES: Final = 50
 """The most categories that are reported for a column other than the label."""
 MAX_STATS_BYTES: Final = 2_000_000
 """The size limit of one node's statistics."""
+_MAX_ENCRYPTED_STATS_BYTES: Final = MAX_STATS_BYTES + 100
 
 ReportedCount = Annotated[int, Meta(ge=MIN_REPORTED_COUNT, le=1 << 53)]
 BinEdge = Annotated[int, Meta(ge=0, le=HISTOGRAM_BINS + 2)]
@@ -114,7 +115,7 @@ class StatsAnswer(Struct, frozen=True, tag="StatsAnswer"):
     """Why there are no statistics. The text reveals nothing about the data."""
 
     def __post_init__(self) -> None:
-        if isinstance(self.figures, SealedEnvelope) and len(self.figures.wrapped) > MAX_STATS_BYTES + 100:
+        if isinstance(self.figures, SealedEnvelope) and len(self.figures.wrapped) > _MAX_ENCRYPTED_STATS_BYTES:
             raise ValueError("the figures are too long")
 
     @property
@@ -156,11 +157,12 @@ class DatasetSummary(Struct, frozen=True, omit_defaults=True):
     """Why the files cannot be read."""
 
     def __post_init__(self) -> None:
-        if self.values_per_channel > 1 << 40 or not self.values_per_channel or (self.columns and self.rows is None):
+        has_impossible_shape = self.values_per_channel > 1 << 40 or not self.values_per_channel
+        if has_impossible_shape or (self.columns and self.rows is None):
             raise ValueError("the columns have no rows, or an impossible shape")
         for name, column in self.columns.items():
             edges = [edge for first, end, _ in column.bin_runs for edge in (first, end)]
-            total_count = max(sum(column.category_counts.values()), sum(run[2] for run in column.bin_runs))
+            total_count = max(sum(column.category_counts.values()), sum(count for _, _, count in column.bin_runs))
             has_bad_bins = edges != sorted(edges) or any(first == end for first, end, _ in column.bin_runs)
             if total_count > self.value_count(name) or has_bad_bins:
                 raise ValueError("the counts of a column do not fit its rows")

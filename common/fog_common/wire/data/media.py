@@ -42,9 +42,9 @@ class ImageInput(Struct, frozen=True):
     """
 
     def __post_init__(self) -> None:
-        if self.resize is not None and (
-            self.fit == "pad" or self.resize[0] < self.size[0] or self.resize[1] < self.size[1]
-        ):
+        if self.resize is None:
+            return
+        if self.fit == "pad" or self.resize[0] < self.size[0] or self.resize[1] < self.size[1]:
             raise ValueError("resize is at least size, and does not go with fit: pad")
 
     @property
@@ -75,21 +75,22 @@ class DeclaredImage(ImageInput, frozen=True):
     @property
     def value_range(self) -> tuple[float, float]:
         """The smallest and the largest value that an image can give."""
-        channels = zip(self.mean or (0.0,) * self.channels, self.std or (1.0,) * self.channels, strict=True)
-        extremes = [(end - mean) / std for mean, std in channels for end in self.scale]
+        means = self.mean or (0.0,) * self.channels
+        stds = self.std or (1.0,) * self.channels
+        extremes = [(limit - mean) / std for mean, std in zip(means, stds, strict=True) for limit in self.scale]
         return min(extremes), max(extremes)
 
     @property
     def units(self) -> str:
         """A description of the tensor's values. Two models accept the same tensors if their descriptions are equal."""
         normalisation = [
-            f"{key} {', '.join(f'{each:g}' for each in values)}"
+            f"{key} {', '.join(f'{value:g}' for value in values)}"
             for key, values in (("mean", self.mean), ("std", self.std))
             if values
         ]
-        return "; ".join(
-            [f"{'BGR ' if self.bgr else ''}pixels from {self.scale[0]:g} to {self.scale[1]:g}", *normalisation]
-        )
+        channel_order = "BGR " if self.bgr else ""
+        pixel_range = f"{channel_order}pixels from {self.scale[0]:g} to {self.scale[1]:g}"
+        return "; ".join([pixel_range, *normalisation])
 
 
 class SoundInput(Struct, frozen=True):

@@ -65,4 +65,6 @@ class Windowing(Struct, frozen=True, omit_defaults=True):
 
 def is_same_rate(period: float, other: float) -> bool:
     """Whether two periods count as the same; one that is not measured (0) fits any."""
-    return not (period and other) or max(period, other) <= MAX_PERIOD_RATIO * min(period, other)
+    if not period or not other:
+        return True
+    return max(period, other) <= MAX_PERIOD_RATIO * min(period, other)

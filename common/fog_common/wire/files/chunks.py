@@ -17,6 +17,8 @@ from fog_common.wire.types import Hash, NonNegativeInt, decode_checked
 MIN_CHUNK_BYTES: Final = 16 << 10
 MAX_CHUNK_BYTES: Final = 4 << 20
 MAX_QUERY_BYTES: Final = 512
+_MSGPACK_FIXMAP: Final = 0x8
+"""The upper four bits of the first byte of a msgpack map with at most 15 entries."""
 
 ChunkRefusalReason = Literal["missing", "damaged", "too_often", "sealed_only"]
 """`too_often` means that the file was sent too often in the last few minutes. `sealed_only` means that it is sent only
@@ -62,7 +64,7 @@ def decode(payload: bytes) -> ChunkMessage | None:
     Raises:
         WireError: The payload is such a map, but is too long or is neither message.
     """
-    if not payload or payload[0] >> 4 != 0x8:
+    if not payload or payload[0] >> 4 != _MSGPACK_FIXMAP:
         return None
     if len(payload) > MAX_QUERY_BYTES:
         raise TooLarge(len(payload), MAX_QUERY_BYTES, "message about a file")

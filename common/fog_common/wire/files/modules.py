@@ -88,13 +88,13 @@ def pinned_modules(spec: Mapping[str, Any]) -> dict[str, ShippedModule]:
     """
     groups = spec.get("models")
     parent_sections = {**(groups if isinstance(groups, dict) else {}), "": spec}
-    sections = {
+    model_sections = {
         name: parent_section.get("model")
         for name, parent_section in parent_sections.items()
         if isinstance(parent_section, Mapping)
     }
     return {
         name: module
-        for name, model in sections.items()
+        for name, model in model_sections.items()
         if isinstance(model, dict) and (module := pinned_module(model)) is not None
     }

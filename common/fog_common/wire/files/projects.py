@@ -62,7 +62,8 @@ class ShippedProject(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     @property
     def title(self) -> str:
         """A name for display, such as 'train:Mine (3b1f09c2a7de)'."""
-        return f"{self.entry.partition(' ')[2]} ({self.digest[:12]})"
+        _, _, import_path = self.entry.partition(" ")
+        return f"{import_path} ({self.digest[:12]})"
 
 
 class LearnerFiles(Struct, frozen=True):
@@ -77,7 +78,8 @@ class LearnerFiles(Struct, frozen=True):
 
     @property
     def files(self) -> tuple[StoredFile, ...]:
-        return (*([self.shipped.file] if self.shipped else []), *self.weight_files.values())
+        archives = [self.shipped.file] if self.shipped else []
+        return (*archives, *self.weight_files.values())
 
     def is_needed_by(self, roles: Collection[str]) -> bool:
         return not self.roles or any(role in self.roles for role in roles)

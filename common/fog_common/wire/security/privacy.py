@@ -35,7 +35,9 @@ class PrivacyLedgerState(Struct, frozen=True):
     @property
     def text(self) -> str:
         limit = "" if self.budget is None else f" of {self.budget:g}"
-        return self.problem or (
+        if self.problem:
+            return self.problem
+        return (
             f"{self.data}: ε {self.epsilon_spent:.3g}{limit} spent per {self.unit} (δ {self.delta:g}), "
             f"by {self.jobs} job(s)"
         )

@@ -81,7 +81,7 @@ class FileState(Struct, frozen=True):
         name = f"file {self.file.digest[:12]}"
         if self.reason:
             return f"cannot fetch {name}: {self.reason}"
-        return f"fetching {name}: {self.received_bytes / 1000000.0:.1f} of {self.file.size_bytes / 1000000.0:.1f} MB"
+        return f"fetching {name}: {self.received_bytes / 1e6:.1f} of {self.file.size_bytes / 1e6:.1f} MB"
 
 
 class TensorSpec(Struct, frozen=True):
@@ -94,7 +94,10 @@ class TensorSpec(Struct, frozen=True):
 
     def concrete_shape(self, rows: int, length: int) -> list[int]:
         """Return the shape with `rows` for a dynamic first axis, and `length` for the other dynamic axes."""
-        return [size if size >= 0 else (rows if axis == 0 else length) for axis, size in enumerate(self.shape)]
+        shape = [size if size >= 0 else length for size in self.shape]
+        if shape and self.shape[0] < 0:
+            shape[0] = rows
+        return shape
 
 
 class ServedColumn(Struct, frozen=True):
@@ -218,7 +221,8 @@ class Signature(Struct, frozen=True):
         if any(spec.shape[:1] != (1,) or -1 in spec.shape[2:] for spec in (*self.inputs, *self.outputs)):
             return {}
         lengths = {spec.name: spec.name + LENGTH_SUFFIX for spec in self.outputs if -1 in spec.shape}
-        return lengths if all(TensorSpec(name, "INT64", (1,)) in self.outputs for name in lengths.values()) else {}
+        has_all_lengths = all(TensorSpec(name, "INT64", (1,)) in self.outputs for name in lengths.values())
+        return lengths if has_all_lengths else {}
 
     @property
     def has_strings(self) -> bool:
@@ -322,7 +326,9 @@ class Export(Struct, frozen=True):
 
     def session_bytes(self, rows: int) -> int:
         """Return the estimated memory of a session with batches of `rows` rows."""
-        return self.memory.for_batch(rows if self.signature.batches else 1) if self.memory else self.memory_bytes
+        if not self.memory:
+            return self.memory_bytes
+        return self.memory.for_batch(rows if self.signature.batches else 1)
 
 
 class Release(Struct, frozen=True):
@@ -346,8 +352,9 @@ class Release(Struct, frozen=True):
 
     def files_of(self, blocks: Iterable[int]) -> tuple[StoredFile, ...]:
         """Return the files of these blocks, and of their exit heads that are enabled."""
-        export, names = self.export, list(self.export.blocks)
-        exit_files = {each.block: (export.exits[each.block].file,) for each in self.exits}
+        export = self.export
+        names = list(export.blocks)
+        exit_files = {early_exit.block: (export.exits[early_exit.block].file,) for early_exit in self.exits}
         return tuple(
             file for index in blocks for file in (export.blocks[names[index]], *exit_files.get(names[index], ()))
         )
@@ -396,7 +403,9 @@ class Deployment(Struct, frozen=True):
     @property
     def releases(self) -> tuple[Release, ...]:
         """The releases that the node loads, the most urgent first."""
-        return (self.active, *(() if self.standby is None else (self.standby,)), *self.other_releases)
+        if self.standby is None:
+            return (self.active, *self.other_releases)
+        return (self.active, self.standby, *self.other_releases)
 
 
 class ShadowCounts(Struct, frozen=True):

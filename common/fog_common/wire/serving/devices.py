@@ -45,7 +45,9 @@ class DeviceTable(Struct, frozen=True, omit_defaults=True):
         """Return a user's site, or the empty string if the table lacks the user. `user` may be untrusted text."""
         if not is_id(user):
             return ""
-        site = self.pages.get(_page_number(user), "").partition(f",{user}:")[2].partition(",")[0]
+        page = self.pages.get(_page_number(user), "")
+        _, _, text_after_user = page.partition(f",{user}:")
+        site, _, _ = text_after_user.partition(",")
         return site if is_id(site) else ""
 
     def delta_since(self, previous: DeviceTable | None) -> DeviceTable:
@@ -72,9 +74,8 @@ class DeviceTable(Struct, frozen=True, omit_defaults=True):
             return update
         if update.base_digest != self.digest:
             raise WireError("the change is of a table of devices that this node does not have")
-        return DeviceTable(
-            update.digest, {page_number: page for page_number, page in (self.pages | update.pages).items() if page}
-        )
+        merged_pages = self.pages | update.pages
+        return DeviceTable(update.digest, {page_number: page for page_number, page in merged_pages.items() if page})
 
 
 def _page_number(user: str) -> int:
