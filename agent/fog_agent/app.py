@@ -1,6 +1,8 @@
 """The command `fog-agent`, with the subcommands run, check, join, install, ledger and capture.
 
-This is where the daemon's objects are built and wired together. It uses argparse to keep the daemon small.
+`run` builds and starts the daemon, which connects this machine to the coordinator over MQTT and starts a worker process
+for each job. The other subcommands run once, for the machine's owner. The module uses argparse and late imports to keep
+the daemon's memory small.
 """
 
 from __future__ import annotations
@@ -45,10 +47,13 @@ log = logging.getLogger(__name__)
 def run(config: AgentConfig, config_warnings: Sequence[str] = (), empty_keys: Sequence[str] = ()) -> int:
     """Run the daemon until SIGTERM, and return its exit code.
 
+    `AgentCore` makes the decisions, `AgentMessaging` encodes its messages, and `Daemon` does the I/O.
+
     Args:
         config: The agent's configuration.
         config_warnings: Warnings about the configuration file, which are logged.
-        empty_keys: The keys that restrict nothing because they have no value. The node reports them as a warning.
+        empty_keys: The configuration keys that were written without a value, and so restrict nothing. The node reports
+            them as a warning.
     """
     log_to_stderr(config.log_level, f"agent {config.node}")
     for text in config_warnings:
@@ -68,7 +73,7 @@ def run(config: AgentConfig, config_warnings: Sequence[str] = (), empty_keys: Se
             config, state_folder.folder, dataset_paths, sampler.meter.source, battery=sampler.battery()
         )
 
-    nonce = secrets.token_hex(6)
+    nonce = secrets.token_hex(6)  # tells this process apart from other runs of the agent
     limits = AgentLimits(
         heartbeat_s=config.heartbeat_s,
         metered=config.link == "metered",
@@ -79,6 +84,7 @@ def run(config: AgentConfig, config_warnings: Sequence[str] = (), empty_keys: Se
         probe_bytes=config.link_probe_kb * 1024,
         chunk_bytes=config.chunk_bytes,
         policy=config.policy,
+        # A node with a certificate takes only sealed (end-to-end encrypted) jobs, unless its owner opts out.
         sealed_only=config.identity is not None and not config.broker.insecure,
     )
     core = AgentCore(
@@ -86,7 +92,7 @@ def run(config: AgentConfig, config_warnings: Sequence[str] = (), empty_keys: Se
         nonce,
         measure_profile(),
         limits,
-        state_folder.read_incarnations(),
+        state_folder.read_incarnations(),  # for each job, the start number of its last worker
         seed=secrets.randbits(32),
         now=time.monotonic(),
         submitted=state_folder.submission_times,
@@ -113,6 +119,7 @@ def run(config: AgentConfig, config_warnings: Sequence[str] = (), empty_keys: Se
             f"{config.node}_agent",
             inbox.put,
             will=messaging.last_will,
+            # If two agents connect under this name, they find out on this topic, and the older one gives way.
             claim_topic=topics.connection_claim(config.fleet, config.node),
         ),
         state_dir=state_folder,
@@ -173,12 +180,13 @@ def _run_capture_command(arguments: argparse.Namespace) -> int:
     from fog_agent.commands.capture import run_capture
 
     data, lines = run_capture(state_dir(_read_service_config(arguments)), arguments)
-    with contextlib.suppress(BrokenPipeError):  # as behind `| head`
+    with contextlib.suppress(BrokenPipeError):  # the reader may stop early, as `| head` does
         print(json_envelope.success_json(msgspec.to_builtins(data)) if arguments.json else "\n".join(lines))  # noqa: T201
     return 0
 
 
 def _run_ledger_command(arguments: argparse.Namespace) -> int:
+    """Create and show the ledgers, which record how much of each data set's differential privacy budget is spent."""
     config = _read_service_config(arguments)
     privacy_ledgers.create(config, arguments.create)
     states = privacy_ledgers.PrivacyLedgerReader(config, state_dir(config)).states()
@@ -193,6 +201,7 @@ def _run_ledger_command(arguments: argparse.Namespace) -> int:
 
 
 def _run_join_command(arguments: argparse.Namespace) -> int:
+    """Enrol this node with the one-line token that an operator got from `fogctl`, the fleet's command-line client."""
     from fog_agent.commands import install
     from fog_agent.commands.join import join
     from fog_common.identity.enrolment_token import parse_enrolment_token
@@ -218,6 +227,8 @@ def _run_join_command(arguments: argparse.Namespace) -> int:
 
 
 class _Parser(argparse.ArgumentParser):
+    """A parser that raises ConfigError instead of exiting, so that usage errors are reported like all others."""
+
     def error(self, message: str) -> NoReturn:
         raise ConfigError(f"{message}; see `{self.prog} --help`")
 

@@ -1,6 +1,8 @@
 """`fog-agent capture` lists, labels and erases the inference requests that a node has captured.
 
-It works directly on the files, whether or not the agent is running.
+A node that serves a model may keep some of the examples in its requests, so that they can be labelled and trained on.
+Each model has one store, in which a `CapturedRow` is one example. The command works directly on the stores in the
+agent's state folder, whether or not the agent is running.
 """
 
 from __future__ import annotations
@@ -91,7 +93,7 @@ def _format_cells(row: CapturedRow) -> tuple[str, ...]:
 
 
 def import_labels(store: CaptureStore, file: Path, overwrite: bool = False) -> CommandOutput:
-    """Store the labels from a table file.
+    """Store the labels from a table file, such as a CSV. With `overwrite`, they replace earlier labels.
 
     Raises ConfigError if a class is unknown, if a label conflicts with an earlier one, or if no row is accepted. The
     valid labels are stored even then.
@@ -119,7 +121,11 @@ def import_labels(store: CaptureStore, file: Path, overwrite: bool = False) -> C
 
 
 def _read_label_file(file: Path, classes: Sequence[str], overwrite: bool) -> list[tuple[str, Feedback]]:
-    """Return each label with its location in the file. Rows without a label are skipped."""
+    """Return each label with its location in the file. Rows without a label are skipped.
+
+    The column `id` names an example by the id of its request, and the column `key` by its key in the store. The
+    optional `row` is the example's index in a request with several, and `device` is the client that sent it.
+    """
     source = open_table([file], TableFormat(not_missing=tuple(classes)), ("id", "key", "label"))
     names = [name.strip().lower() for name in source.names]
     column_names = {"id": "key" if "key" in names else "id", "label": "label", "row": "row", "device": "device"}

@@ -1,6 +1,7 @@
-"""`fog-agent check` runs every check that is possible without the daemon, and reports all problems together.
+"""`fog-agent check` tells a node's owner whether the agent's configuration will work on this machine.
 
-Each check returns what to print, or raises a FogError.
+It runs every check that is possible without the agent's daemon, and reports all problems together. Each check returns
+what to print, or raises a FogError.
 """
 
 from __future__ import annotations
@@ -106,7 +107,7 @@ def _check_state_dir(config: AgentConfig) -> str:
     folder = state_dir(config)
     try:
         StateDir(folder).close()
-    except Refused as error:  # the daemon of this configuration runs
+    except Refused as error:  # a running daemon holds the folder's lock, which is no problem
         return str(error).partition(";")[0]
     free = hardware_probes.disk_free_bytes(folder)
     return f"{folder}, free space unknown" if free is None else f"{folder}, {free / 1e9:.1f} GB free"
@@ -137,6 +138,10 @@ def _check_weights(config: AgentConfig) -> list[str]:
 
 
 def _check_workers(config: AgentConfig) -> str:
+    """Check what the workers (one process for each job) need: memory, the allowed modules, the spawner and torch.
+
+    A warm spawner is a process that has already imported torch, and from which workers are forked.
+    """
     total, _ = hardware_probes.memory_bytes()
     if config.memory_mb * 1_000_000 > total > 0:
         raise ConfigError(f"memory_mb: {config.memory_mb} MB is more than the {total // 1000000} MB of this machine")
@@ -166,10 +171,12 @@ def _check_workers(config: AgentConfig) -> str:
 
 
 def _check_policy(config: AgentConfig, sampler: NodeSampler) -> str:
+    """Check the policy, in which the owner limits the node's jobs, daily usage and differential privacy budgets."""
     if config.policy.methods:
         from fog_learning.core.registry import METHODS
 
         known_methods = sorted({*METHODS, *config.methods})
+        # Besides learning methods, the policy may allow "stats": queries for the statistics of a data set.
         if unknown := [name for name in config.policy.methods if name not in (*known_methods, "stats")]:
             raise ConfigError(
                 f"policy.methods: {unknown[0]!r} is not a learning method of this node, "
@@ -206,7 +213,7 @@ def _check_http(config: AgentConfig) -> str:
 
 
 def take_first_sample(config: AgentConfig, root: Path = Path("/")) -> tuple[NodeSampler, dict[str, float]]:
-    """Return a sampler like the daemon's, and its first readings.
+    """Return a sampler of the machine's load and sensors, like the daemon's, and its first readings.
 
     Unlike the daemon, this waits until each sensor has answered or is considered stuck.
     """
@@ -223,6 +230,7 @@ def check_energy_source(config: AgentConfig, sampler: NodeSampler) -> str:
     Raises ConfigError if the sensor that `energy.reader` names cannot be read.
     """
     meter, name = sampler.meter, config.energy.reader
+    # ON_MAINS is no fault. It means that a battery cannot measure consumption while the machine is plugged in.
     if (reason := meter.sensor_failures.get(name, ON_MAINS)) != ON_MAINS:
         raise ConfigError(
             f"energy.reader: this machine has no readable {name} ({reason}); "
@@ -241,7 +249,10 @@ def _describe_sensors(config: AgentConfig, sampler: NodeSampler, readings: dict[
 
 
 def _withheld_errors(config: AgentConfig) -> list[WithheldError]:
-    """Return the full text of the errors that jobs could not report. They are past, so they do not fail the check."""
+    """Return the full text of the job errors that were kept on this node because they may quote its data.
+
+    They are past, so they do not fail the check.
+    """
     folders = {state_dir(config)} if config.state_dir else {state_dir(config), SERVICE_STATE_DIR}
     errors = []
     for folder in sorted(folders):
@@ -258,6 +269,7 @@ def _with_newest_certificate(config: AgentConfig) -> AgentConfig:
 
 
 def _check_identity(config: AgentConfig) -> str:
+    """Check the node's certificate and key, which it needs for sealed (end-to-end encrypted) jobs."""
     from fog_common.identity.certificate_check import check_certificates
 
     config = _with_newest_certificate(config)
@@ -266,7 +278,7 @@ def _check_identity(config: AgentConfig) -> str:
 
 
 def _check_broker(config: AgentConfig) -> str:
-    """Connect as this node and subscribe to its own inbox, which checks name, password and access list."""
+    """Connect as this node and subscribe to its inbox topics, which tests name, password and access list."""
     events: queue.SimpleQueue[BusEvent] = queue.SimpleQueue()
     config = _with_newest_certificate(config)
     bus = MqttBus(config.broker, f"{config.node}_check", events.put)

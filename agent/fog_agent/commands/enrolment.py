@@ -1,7 +1,8 @@
 """The node's side of enrolment, in which it exchanges a one-time key for a certificate.
 
-The key is part of the enrolment token, which `fogctl enroll` prints as one line. Error messages therefore call the
-token "the line".
+`fog-agent join` uses this to add a new machine to a fleet, by sending a request to the coordinator through the MQTT
+broker. The one-time key is part of the enrolment token, which an operator prints as one line with `fogctl enroll`.
+Error messages therefore call the token "the line".
 """
 
 from __future__ import annotations
@@ -49,7 +50,8 @@ REFUSAL_MESSAGES: Final[dict[EnrolRefusal, str]] = {
 def one_time_broker(token: EnrolmentToken) -> Iterator[BrokerConfig]:
     """Yield the settings for connecting to the broker as the token's one-time user.
 
-    They trust only the broker's own certificate, after it has been verified against the token's CA.
+    They trust only the broker's own certificate, after it has been verified against the token's CA. The one-time user
+    logs in at `token.password_port`. `token.port` is where the node will later log in with its certificate.
 
     Raises:
         Refused: The server is not a broker of the token's fleet.
@@ -64,7 +66,7 @@ def one_time_broker(token: EnrolmentToken) -> Iterator[BrokerConfig]:
             "its certificate is not a broker certificate from that fleet's CA. Nothing was sent to it; "
             "check the address, or ask the operator for a new line"
         )
-    _connect(token.host, token.port).close()
+    _connect(token.host, token.port).close()  # fail before the token is used up if this port is unreachable
     with tempfile.NamedTemporaryFile("w", suffix=".crt") as pinned_ca_file:
         pinned_ca_file.write(certificate_pem(certificate))
         pinned_ca_file.flush()
@@ -103,7 +105,8 @@ def _fetch_certificate(host: str, port: int) -> bytes:
 class EnrolmentClient:
     """A connection to the broker for one enrolment, used as a context manager.
 
-    `user` and `site` identify the inbox in which the coordinator's answer arrives.
+    `key` is the node's new private key, and `token.key` is the one-time key. The broker user `user` and its `site` (its
+    group of nodes on one local network) are part of the topic on which the coordinator's answer arrives.
     """
 
     def __init__(self, token: EnrolmentToken, key: PrivateKey, broker: BrokerConfig, user: str, site: str) -> None:

@@ -1,4 +1,8 @@
-"""`fog-agent install` validates the configuration, and installs it with the systemd unit and its drop-ins."""
+"""`fog-agent install` sets up a node's agent as a systemd service.
+
+It validates the configuration, and installs it with the unit file and the drop-ins (files that override settings of the
+unit) which this machine needs.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +24,7 @@ CREDENTIAL_KEYS: Final = (
     "http.tls_cert",
     "http.tls_key",
 )
+"""The configuration keys that name certificates, keys and other secret files, which are installed with the service."""
 
 
 def install(config_path: Path, prefix: Path = Path("/"), start: bool = True, print_only: bool = False) -> int:
@@ -42,7 +47,7 @@ def plan_files(config: AgentConfig, config_path: Path, prefix: Path = Path("/"))
         raise ConfigError(
             f"{config_path}: state_dir: leave it out for a service, systemd gives it /var/lib/foglearn-agent"
         )
-    if config.spawner:
+    if config.spawner:  # the socket of an external process from which workers are forked
         raise ConfigError(
             f"{config_path}: spawner: a service starts its own workers; leave it out, or set `warm_spawner: true`"
         )

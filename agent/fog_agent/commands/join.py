@@ -1,6 +1,8 @@
 """`fog-agent join` turns an enrolment token into a private key, a certificate and a configuration.
 
-`fogctl enroll` prints the token as one line, so error messages call it "the line".
+It is run once on a new machine, to make it a node of a fleet. An operator gets the token from `fogctl enroll`, which
+prints it as one line, so error messages call it "the line". The token holds the broker's address and a one-time login,
+`token.key`, with which the node asks the coordinator for its certificate.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ def join(token: EnrolmentToken, path: Path, keep_broker: bool = False, prefix: P
     """Enrol this node, and write its configuration, key and certificates.
 
     Args:
-        token: The enrolment token, which can be used for only one key.
+        token: The enrolment token, which can get a certificate for only one private key.
         path: The configuration file to create or complete. The key and certificates are written next to it.
         keep_broker: Whether to enrol at the broker that the file already names, and keep those settings.
         prefix: The root directory in which the service will be installed afterwards, if it will. The installation is
@@ -54,6 +56,7 @@ def join(token: EnrolmentToken, path: Path, keep_broker: bool = False, prefix: P
         Unreachable: The broker or the coordinator does not answer.
     """
     logging.getLogger().addHandler(logging.NullHandler())  # bus errors are raised, so do not log them too
+    # A token without a port for its one-time login works only with a broker user that the node already has.
     keep_broker = keep_broker or not token.password_port
     text = _read_existing_text(path)
     keys = parse_mapping(text, str(path))
@@ -65,6 +68,7 @@ def join(token: EnrolmentToken, path: Path, keep_broker: bool = False, prefix: P
         if keep_broker:
             broker, user, site = existing_config.broker, token.node, existing_config.site
         else:
+            # The node has no site (group of nodes on one local network) yet, so it uses the coordinator's.
             broker, user, site = stack.enter_context(one_time_broker(token)), token.key.user, CLOUD_SITE
         pending_key_path = path.absolute().with_name(f"{path.stem}.key.{token.key.user}")
         is_new = not os.path.exists(pending_key_path)
@@ -121,7 +125,7 @@ def _check_installable(existing_config: AgentConfig, path: Path, prefix: Path) -
 
 
 def _load_or_create_key(pending_key_path: Path) -> PrivateKey:
-    """Return the private key, which is stored before the token is used so that a retry has the same key."""
+    """Return the node's private key. It is stored as pending before the token is used, so that a retry has it too."""
     with _translate_file_errors(pending_key_path):
         if not pending_key_path.exists():
             pending_key_path.parent.mkdir(parents=True, exist_ok=True)
@@ -143,7 +147,7 @@ def _enrolled_settings(
         broker = {key: value for key, value in broker.items() if key not in (*PASSWORD_KEYS, "host", "hosts")}
         broker |= {"hosts": token.host.split(",")} if "," in token.host else {"host": token.host}
         broker |= {"port": token.port, "tls_ca": names["ca"], "tls_cert": names["certificate"], "tls_key": names["key"]}
-    if answer.insecure:
+    if answer.insecure:  # the fleet does not encrypt its jobs end to end
         broker = {**broker, "insecure": True}
     return {
         "node": token.node,

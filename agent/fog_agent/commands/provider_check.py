@@ -1,4 +1,4 @@
-"""Finds out which ONNX Runtime execution providers work on this node.
+"""Finds out which ONNX Runtime execution providers work on this node, for `fog-agent check`.
 
 A child process tries them, because the agent imports neither numpy nor onnxruntime.
 """
@@ -35,6 +35,7 @@ def check_providers(configured: Sequence[str] | None) -> str:
         raise ConfigError(f"providers: onnxruntime cannot be tried: {failure}; install it again ({DOCS_HINT})")
     if failure:
         return f"unknown: onnxruntime cannot be tried: {failure}"
+    # The child's last line maps each accelerator to its error, which is empty if it works.
     error_by_provider = msgspec.json.decode(output.splitlines()[-1], type=dict[str, str])
     failures = "; ".join(f"{name} does not work: {reason}" for name, reason in error_by_provider.items() if reason)
     if failures and configured:

@@ -1,9 +1,9 @@
-"""Decides what is stored of the node's assignments, so that it can resume them after a restart (ADR 54).
+"""Decides what a node's agent stores about the jobs assigned to it, so that it can resume them after a restart.
 
-An assignment is stored as a *table*: the `DesiredJob` that the coordinator last sent, with the job's spec and
-placement. A table is written only when it changes in substance, because many nodes run on SD cards. A serving job's new
-table replaces the stored one only when its model is on disk, so a power cut during a download leaves the node with a
-version that it can serve.
+An assignment is stored as a *table*: the `DesiredJob` that the coordinator last sent, with the job's spec and the
+placement of its tasks on nodes. A table is written only when it changes in substance, because many nodes run on SD
+cards. A serving job's new table replaces the stored one only when its model is on disk, so a power cut during a
+download leaves the node with a version that it can serve.
 """
 
 from __future__ import annotations
@@ -25,7 +25,10 @@ WRITE_RETRY_S: Final = 30.0
 
 
 class StoredAssignments(Struct, frozen=True):
-    """What a starting agent finds on disk: tables, records of ended jobs, and the highest coordinator term."""
+    """What a starting agent finds on disk: tables, records of ended jobs, and the highest coordinator term.
+
+    The term is a number that rises with each start or takeover of a coordinator.
+    """
 
     tables: tuple[DesiredJob, ...] = ()
     job_ends: tuple[JobEnd, ...] = ()
@@ -33,15 +36,21 @@ class StoredAssignments(Struct, frozen=True):
 
 
 def is_serving_entry(table: DesiredJob) -> bool:
-    """Return whether this node takes requests for the job, which it can do without any other node."""
+    """Return whether this node takes inference requests for the job, which it can do without any other node.
+
+    A helper takes none: it only computes some layers of the model for other nodes.
+    """
     return table.deployment is not None and not table.deployment.is_helper and table.pause is UNSET
 
 
 class AssignmentTracker:
-    """Mirrors the stored tables in memory, and emits the effects that update them on disk."""
+    """Mirrors the stored tables in memory, and emits effects (requests for I/O) that update them on disk."""
 
     def __init__(self, effects: list[Effect], has_release_files: Callable[[Release], bool]) -> None:
-        """Create a tracker that appends to `effects`. `has_release_files` says whether a model version is on disk."""
+        """Create a tracker that appends to `effects`.
+
+        `has_release_files` says whether the files of a release (one version of a served model) are on disk.
+        """
         self.tables: dict[str, DesiredJob] = {}
         """The stored tables by job, without the flags that say which files are present on this node."""
         self.job_ends: tuple[JobEnd, ...] = ()
@@ -58,7 +67,10 @@ class AssignmentTracker:
         self._drop_ended((end.job, end.submitted_at) for end in self.job_ends)
 
     def retained_jobs(self, running_jobs: Collection[str]) -> tuple[RetainedJob, ...]:
-        """Return a summary of each stored table whose job is not in `running_jobs`."""
+        """Return, for the heartbeat, a summary of each stored table whose job is not in `running_jobs`.
+
+        It has the placement's version (`view`), whether the table lists only some tasks (`partial`), and its MAC.
+        """
         other_tables = (table for name, table in self.tables.items() if name not in running_jobs)
         return tuple(
             RetainedJob(table.job, table.submitted_at, table.placement.view, table.placement.partial, table.mac)
@@ -72,10 +84,12 @@ class AssignmentTracker:
     def on_desired(
         self, desired: Desired, tables: Collection[DesiredJob], devices: DeviceTable, draining: bool
     ) -> None:
-        """Update the stored tables and records of ended jobs from a `Desired` message.
+        """Update what is stored from a `Desired` message, the coordinator's list of this node's jobs.
 
-        `tables` are the message's tables, with deltas expanded. While the agent is `draining`, the coordinator
-        withdraws all its jobs, so their tables are kept for the next start.
+        `tables` are the message's tables, with deltas expanded, and `devices` lists the clients that may send inference
+        requests. The message's `untouched_jobs` have no table in it, and continue as they are. While the agent is
+        `draining` (handing over its work before it exits), the coordinator withdraws all its jobs, so their tables are
+        kept for the next start.
         """
         # A coordinator with an older journal may assign a job that is recorded here as ended. It counts as live again.
         live_jobs = {(table.job, table.submitted_at) for table in tables}
@@ -153,6 +167,7 @@ class AssignmentTracker:
             return False
         new, old = table.deployment, stored_table.deployment
         assert new is not None and old is not None
+        # With `falls_back`, the standby version answers requests if the active one cannot be loaded.
         usable_releases = (new.active, new.standby) if new.falls_back and new.standby is not None else (new.active,)
         return not any(
             release.files == old.active.files or self._has_release_files(release) for release in usable_releases
@@ -162,7 +177,9 @@ class AssignmentTracker:
 def _stable_fields(table: DesiredJob) -> tuple[object, ...]:
     """Return the parts of a table whose change is worth a write.
 
-    Of the grant, only the wrapped job key counts, because it changes when the node gets a new key.
+    Left out are the bounds for the worker's incarnation (its start number), the job's progress and its memory estimate.
+    The grant delivers the job's encryption key to this node. Only the wrapped key in it counts, because that changes
+    when the node gets a new key.
     """
     stable = replace(
         table, min_incarnation=0, stale_incarnation=0, stored_rounds=0, age_s=0.0, memory_bytes=0, grant=None

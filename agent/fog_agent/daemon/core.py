@@ -1,7 +1,8 @@
 """The agent's decisions, as a state machine that does no I/O.
 
-The agent is the daemon on each node of a fleet. `AgentCore` receives events through its `on_…` methods and answers with
-effects, which describe the I/O to perform. A driver performs them: `service.Daemon` on a real node, or the simulator.
+The agent is the daemon on each node of a fleet. It runs a worker process for each job that the coordinator assigns.
+`AgentCore` receives events through its `on_…` methods and answers with effects, which describe the I/O to perform. A
+driver performs them: `service.Daemon` on a real node, or the simulator.
 """
 
 from __future__ import annotations
@@ -65,7 +66,7 @@ MAX_CACHED_ANSWERS: Final = 4
 
 
 class StatsQueryHandler:
-    """Answers queries for statistics of the node's data sets.
+    """Answers operators' queries for statistics of the node's data sets.
 
     One data set is measured at a time. There is no queue: a query gets an empty answer until its result is ready, and
     the client repeats it.
@@ -100,7 +101,9 @@ class StatsQueryHandler:
 
 
 MAX_INCARNATION_FLOOR: Final = MAX_SAFE_INTEGER // 2
-"""The highest `min_incarnation` that a job may ask for. It leaves room for the incarnations that follow."""
+"""The highest `min_incarnation` that a job may ask for. An incarnation is the start number of a job's worker, and this
+limit leaves room for those that follow.
+"""
 IDLE_HEARTBEATS_PER_REPORT: Final = 4
 SERVING_HEARTBEATS_PER_REPORT: Final = 2
 """While only measurements and counters change, an idle or serving node sends one full heartbeat in this many. The
@@ -169,7 +172,7 @@ class AgentCore:
             node: The node's name.
             nonce: A random id that distinguishes this process from other runs of the agent.
             profile: The facts about the node that it announces.
-            limits: The settings from the agent's configuration.
+            limits: The settings from the agent's configuration, including its owner's policy on what the node may do.
             incarnations: For each job, the highest incarnation that was ever started here.
             seed: The seed for the jitter of timers.
             now: The time at which the agent started.
@@ -184,7 +187,7 @@ class AgentCore:
         rng = Random(seed)
         self._heartbeats = HeartbeatScheduler(node, nonce, profile.site, limits.heartbeat_s, rng, self._effects)
         self.privacy_ledgers: tuple[PrivacyLedgerState, ...] = ()
-        """The state of the node's privacy ledgers, as the driver last read them."""
+        """How much of each data set's differential privacy budget is spent, as the driver last read it."""
         self._withheld_statistics = limits.policy.withhold
         self._link_prober = LinkProber(limits.probe_bytes, limits.chunk_bytes, self._effects)
         self._supervisor = Supervisor(
@@ -204,13 +207,14 @@ class AgentCore:
         self._devices = DeviceTable()
         self._coordinator_nonce = ""
         self._superseded_nonces: tuple[str, ...] = ()
+        """The random ids of the last few coordinator processes that have been replaced."""
         self._requested_tables: set[str] = set()
         """The jobs whose tables the coordinator has asked for. The next announcement carries them."""
         self._warnings: dict[str, str] = {}
         self.link = LinkMonitor(limits.policy)
         self._coordinator_link_kind: LinkKind | UnsetType | None = None
-        """The `link` of the last `Desired`. It is None before the first, and UNSET if the coordinator is too old to
-        send it.
+        """Whether the last `Desired` called the link "normal" or "metered". It is None before the first, and UNSET if
+        the coordinator is too old to send it.
         """
         self._connected_at = self._rate_announced_at = now
 
@@ -273,7 +277,7 @@ class AgentCore:
 
     @property
     def sends_deltas(self) -> bool:
-        """Whether the coordinator is known to understand a HeartbeatDelta."""
+        """Whether the coordinator is known to understand a `HeartbeatDelta`, which carries only what has changed."""
         return isinstance(self._coordinator_link_kind, str)
 
     @property
@@ -290,7 +294,8 @@ class AgentCore:
     def on_start(self, stored: StoredAssignments, now: float) -> None:
         """Restore what the previous process has stored. Call this before any message is delivered.
 
-        Jobs that need other nodes are not resumed until the coordinator asks for them.
+        Only the jobs for which this node is a serving entry (it takes inference requests itself) are resumed. The
+        others need other nodes, and wait until the coordinator asks for them.
         """
         self._assignments.restore(stored)
         self._term = stored.term
@@ -401,7 +406,7 @@ class AgentCore:
                 self._on_files_changed(now)
 
     def on_unsealed(self, digest: str, reason: str | None, now: float) -> None:
-        """Handle the outcome of an `UnsealChunks`. `reason` says why decryption failed, and is None if it succeeded."""
+        """Handle the outcome of decrypting a download (`UnsealChunks`). `reason` says why it failed, or is None."""
         if (file_cache := self._supervisor.file_cache) is not None and file_cache.on_unsealed(now, digest, reason):
             self._on_files_changed(now)
 
@@ -469,6 +474,7 @@ class AgentCore:
         """Announce what the node's data sets contain, except for what its policy keeps private."""
         if "class_counts" in self._withheld_statistics:
             contents = tuple(replace(dataset, counts={}) for dataset in contents)
+        # With `open`, the `problem` does not keep jobs from using the data set.
         private_placeholder = DatasetContents(
             "", problem="it has a privacy budget, so only `fog-agent check` on the node shows what it holds", open=True
         )
@@ -493,7 +499,7 @@ class AgentCore:
             self._heartbeats.on_profile_changed(now)
 
     def _on_link_changed(self, now: float) -> None:
-        """Enforce the monthly limit, announce a changed bandwidth, and probe the broker if a transfer is stuck."""
+        """Enforce the monthly traffic limit, announce a changed bandwidth, and probe the broker if a transfer stalls."""
         if (refusal := self.link.traffic_counter.refusal) != self._supervisor.monthly_limit_refusal:
             self._supervisor.on_monthly_limit(refusal, now)
             self.on_warning("month", refusal, now)
@@ -609,7 +615,11 @@ class AgentCore:
         return SERVING_HEARTBEATS_PER_REPORT if running else IDLE_HEARTBEATS_PER_REPORT
 
     def _apply_desired(self, desired: Desired, now: float) -> None:
-        """Apply the coordinator's desired state, unless the message is outdated."""
+        """Apply the coordinator's desired state, unless the message is outdated.
+
+        Besides the jobs to run, the message has `retained_jobs`, the tables of paused jobs that are only to be stored,
+        and `untouched_jobs`, the names of jobs that continue with the tables they have.
+        """
         if desired.term is not UNSET and desired.term != self._term:
             self._heartbeats.on_state_changed(now)  # the heartbeat tells every coordinator the current term
             if desired.term < self._term:
@@ -677,7 +687,7 @@ class AgentCore:
         self._heartbeats.on_state_changed(now)
 
     def _with_devices(self, job: DesiredJob) -> DesiredJob:
-        """Attach the table of client devices to a job for which this node takes requests."""
+        """Attach the list of clients that may send inference requests to a job for which this node takes them."""
         return replace(job, devices=self._devices) if is_serving_entry(job) else job
 
     def _ensure_file_cache(self, desired_jobs: dict[str, DesiredJob], now: float) -> None:
@@ -710,6 +720,7 @@ class AgentCore:
 
     def _stats_refusal(self, query: StatsQuery) -> str | None:
         limits = self._supervisor.limits
+        # The answer is sealed (end-to-end encrypted) for the holder of the certificate in the request.
         if limits.sealed_only and not query.request.certificate:
             return "this node sends statistics only sealed, which needs `identity:` in fogctl.yaml"
         return (
@@ -732,7 +743,10 @@ class AgentCore:
         return False
 
     def _on_own_presence(self, presence: Presence, now: float) -> None:
-        """Measure the round trip from the echo of this node's presence message, and probe the link if necessary."""
+        """Measure the round trip from the echo of this node's presence, and probe the link if necessary.
+
+        The presence is the retained MQTT message that says whether the node is online.
+        """
         rtt_s = self._heartbeats.on_presence(presence, now, self._supervisor.shutting_down)
         if rtt_s is not None:
             self._link_prober.record_rtt(rtt_s)

@@ -1,4 +1,8 @@
-"""The effects that the agent's core emits. Each describes I/O that the daemon or the simulator performs, in order."""
+"""The effects: requests for I/O that `AgentCore`, the state machine of a node's agent, returns instead of doing it.
+
+The daemon performs them in order, or the simulator does. They concern the node's disk, its connection to the
+coordinator over MQTT, and its workers, of which each job has one process.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,10 @@ class SaveIncarnation(Struct, frozen=True, tag=True):
 
 
 class StoreTable(Struct, frozen=True, tag=True):
-    """Replace a job's stored table, which is its spec and placement. The outcome goes to `AgentCore.on_stored`."""
+    """Replace a job's stored table, which is its spec and the placement of its tasks on nodes.
+
+    The outcome goes to `AgentCore.on_stored`.
+    """
 
     job: str
     table: DesiredJob | None
@@ -69,7 +76,7 @@ class KillWorker(Struct, frozen=True, tag=True):
 
 
 class DeleteJobFiles(Struct, frozen=True, tag=True):
-    """Delete the checkpoints, blobs and log of a job, and store the core's current incarnations."""
+    """Delete the checkpoints, stored tensors and log of a job, and store the core's current incarnations."""
 
     job: str
 
@@ -87,7 +94,7 @@ class PublishPresence(Struct, frozen=True, tag=True):
 
 
 class ProbeLink(Struct, frozen=True, tag=True):
-    """Publish a probe to this node's own inbox, to measure the link's rate."""
+    """Send a probe message through the broker to this node itself, to measure the link's rate."""
 
     probe: Probe
 
@@ -99,7 +106,7 @@ class SendFileFrame(Struct, frozen=True, tag=True):
 
 
 class UnsealChunks(Struct, frozen=True, tag=True):
-    """Decrypt the downloaded chunks of a file. The outcome goes to `AgentCore.on_unsealed`."""
+    """Decrypt the sealed (end-to-end encrypted) chunks of a download. The outcome goes to `AgentCore.on_unsealed`."""
 
     digest: str
 

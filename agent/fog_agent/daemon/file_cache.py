@@ -1,6 +1,8 @@
 """Decides which files a node downloads, verifies again and deletes, for all of its jobs.
 
-The agent imports this module when a job first needs a file. Apart from the file store, it does no I/O.
+The files, such as models and user code, come from the coordinator and are named by their digests. The node's agent
+imports this module when a job first needs one. Apart from the file store, it does no I/O: it emits effects, which ask
+the daemon to do it. A `FileFetch` is one attempt to verify a file on disk or to download it.
 """
 
 from __future__ import annotations
@@ -34,6 +36,8 @@ NO_TRAFFIC_BACKOFF_MAX_S: Final = 60.0
 
 @dataclass(slots=True)
 class _CacheEntry:
+    """One file that a job needs. `state` is what heartbeats report while it is missing."""
+
     state: FileState
     fetch: FileFetch | None = None
     next_attempt_at: float | None = None
@@ -56,11 +60,13 @@ class FileCache:
         (end-to-end encrypted) chunks, and `sealed_only` makes it refuse all others.
         """
         self._store, self._effects = store or MemoryFileStore(), effects
+        # Sealed chunks are spooled: kept on disk as they are, until a child process decrypts them.
         self._chunk_policy = ChunkPolicy(allow_plaintext=not sealed_only, spool_sealed=has_identity)
         self._unsealing: set[str] = set()
         """The digests of the files whose downloaded chunks are being decrypted."""
         self._entries: dict[StoredFile, _CacheEntry] = {}
         self._job_attempts: dict[str, tuple[float, int]] = {}
+        """The submission time and rollout number of each job, by which a new job or rollout is recognised."""
         self._active_entry: _CacheEntry | None = None
         """The file that is being downloaded. Other files may be verified at the same time."""
         self.max_payload_bytes = 0
@@ -110,7 +116,7 @@ class FileCache:
         return "checking its files" if is_rechecking else None, False
 
     def with_file_presence(self, job: DesiredJob) -> DesiredJob:
-        """Return the job with each `Release.is_stored` set according to the files on this node."""
+        """Return the job with each release (version of its served model) marked as present on this node or not."""
         if (deployment := job.deployment) is None:
             return job
         active, *others = (
@@ -134,7 +140,10 @@ class FileCache:
     # -- in ----------------------------------------------------------------------------------
 
     def on_desired(self, now: float, jobs: Sequence[DesiredJob]) -> None:
-        """Set the jobs whose files are needed. A new job or rollout has its files verified and their failures reset."""
+        """Set the jobs whose files are needed.
+
+        A new job, or one that begins a new rollout of a model version, has its files verified and their failures reset.
+        """
         self._set_needed_files(now, [file for job in jobs for file in job.all_files])
         attempts = {
             job.job: (job.submitted_at, job.deployment.attempt if job.deployment is not None else 0) for job in jobs
@@ -160,7 +169,7 @@ class FileCache:
                 entry.next_attempt_at = None
 
     def on_connected(self, now: float) -> None:
-        """Resume the download. Call this after announcing, as the coordinator sends nothing to an offline node."""
+        """Resume the download. Call this after the node has announced itself, as an offline node is sent nothing."""
         if self._offline and (download := self.download) is not None:
             download.on_connected(now)
         self._offline = False
@@ -184,7 +193,7 @@ class FileCache:
         return self._process_fetch(now, entry, entry.fetch)
 
     def on_unsealed(self, now: float, digest: str, reason: str | None) -> bool:
-        """Handle the outcome of an `UnsealChunks`, and return whether an attempt has ended."""
+        """Handle the outcome of decrypting a file's chunks, and return whether an attempt has ended."""
         self._unsealing.discard(digest)
         ended = False
         for file, entry in self._entries.items():

@@ -1,4 +1,4 @@
-"""Decides when a node sends its announcements, heartbeats and presence messages.
+"""Decides when a node's agent sends its announcements, heartbeats and presence messages.
 
 An announcement describes the node to the coordinator, and a heartbeat reports its current state. The presence is a
 retained MQTT message that says whether the node is online.
@@ -37,7 +37,11 @@ class HeartbeatScheduler:
     def __init__(
         self, node: str, nonce: str, site: str, heartbeat_s: float, rng: Random, effects: list[Effect]
     ) -> None:
-        """Create a scheduler with `heartbeat_s` between heartbeats, which appends its effects to `effects`."""
+        """Create a scheduler with `heartbeat_s` between heartbeats.
+
+        `nonce` is the random id of this agent process, and `site` is the node's group on one local network. Messages to
+        publish or log are appended to `effects`, for the daemon to carry out.
+        """
         self.node, self.nonce, self.site = node, nonce, site
         self.connected = False
         self.has_connected = False
@@ -104,7 +108,7 @@ class HeartbeatScheduler:
         self.schedule_heartbeat(now + COALESCE_S)
 
     def on_profile_changed(self, now: float) -> None:
-        """Send an announcement soon, with all changes until then."""
+        """Send an announcement soon, with all changes to the profile (the node's description) until then."""
         if self.connected:
             self.schedule_announcement(now + COALESCE_S)
 
@@ -122,7 +126,10 @@ class HeartbeatScheduler:
         return self.connected and self._heartbeat_at is not None and now >= self._heartbeat_at
 
     def can_send_empty_heartbeat(self, heartbeats_per_report: int) -> bool:
-        """Return whether the next heartbeat may be empty. Each change is reported twice, in case one is lost."""
+        """Return whether the next heartbeat may be empty, and so only show that the node is alive.
+
+        Each change is reported twice, in case one is lost. After that, one in `heartbeats_per_report` is a full report.
+        """
         return self._heartbeats_since_change > 1 and (self._heartbeats_since_change - 1) % heartbeats_per_report != 0
 
     def publish_presence(self, now: float) -> None:

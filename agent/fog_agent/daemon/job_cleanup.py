@@ -1,4 +1,8 @@
-"""Decides when the checkpoints and logs that jobs leave on this node's disk are deleted."""
+"""Decides when the checkpoints and logs that jobs leave on this node's disk are deleted.
+
+It is part of the node's agent, and does no I/O itself: it appends effects, which ask the daemon to do it. A name can be
+used again by a later job, so jobs are told apart by their submission times.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,9 @@ from fog_agent.daemon.effects import DeleteJobFiles, Effect, Log, SaveIncarnatio
 from fog_common.wire.control.messages import DesiredJob
 
 UNASSIGNED_RETENTION_S: Final = 3600.0
-"""How long a job must be missing from the desired state, on one unbroken connection, before its files are deleted."""
+"""How long a job must be missing from the coordinator's list of jobs for this node, on one unbroken connection, before
+its files are deleted.
+"""
 
 
 class JobFileCleanup:
@@ -41,7 +47,7 @@ class JobFileCleanup:
     def on_desired(self, now: float, assigned_jobs: Collection[str], removed: Mapping[str, float]) -> None:
         """Record which jobs the coordinator wants here.
 
-        `assigned_jobs` are those that run here, are paused, or may still be adopted by a restarted coordinator.
+        `assigned_jobs` are those that run here, are paused, or may still be taken over by a restarted coordinator.
         `removed` maps the names of removed jobs to their submission times.
         """
         self._unassigned_since = {
@@ -72,7 +78,8 @@ class JobFileCleanup:
     def delete_unassigned(self, now: float, supervised_jobs: Collection[str]) -> None:
         """Delete the files of jobs whose retention has run out, except for `supervised_jobs`.
 
-        A job stays assigned to a drained node until its successor has the checkpoints, so none is deleted too early.
+        When a job is moved off this node, it stays assigned here until the new node has the checkpoints, so none is
+        deleted too early.
         """
         for name in [name for name, since in self._unassigned_since.items() if now >= since + UNASSIGNED_RETENTION_S]:
             del self._unassigned_since[name]

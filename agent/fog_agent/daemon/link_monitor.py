@@ -1,4 +1,8 @@
-"""Combines the statistics of the agent's and the workers' connections into one view of the node's link."""
+"""Measures a node's link to the MQTT broker, for the heartbeats that its agent sends to the coordinator.
+
+The agent and each of its workers (one process for each job) have their own connections. Their statistics are combined
+here. A transfer is one large message or file that travels in chunks.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +25,7 @@ class LinkMonitor:
     """Tracks the node's traffic, bandwidth, outages and transfers for the heartbeat's `LinkReport`."""
 
     def __init__(self, policy: Policy) -> None:
+        """Create a monitor. `policy` has the owner's limits on the node's monthly traffic and on its rate."""
         self.traffic_counter = TrafficCounter(policy.month)
         self.absence_reason = ""
         """Why the node was last offline, or an empty string if it has not been."""
@@ -60,7 +65,7 @@ class LinkMonitor:
 
     @property
     def bandwidth_bytes_per_s(self) -> float | None:
-        """The harmonic mean of the upload and download rates, which is what a probe would measure.
+        """The harmonic mean of the upload and download rates, which is what a message echoed by the broker would show.
 
         It is None until an upload has saturated the link, because uploads are usually the slower direction.
         """
@@ -75,7 +80,10 @@ class LinkMonitor:
         return largest_remaining(state for tracker in self._transfer_trackers.values() for state in tracker.states(now))
 
     def report(self, metered: bool, transfers: tuple[TransferState, ...] = ()) -> LinkReport | None:
-        """Return the report for a heartbeat, or None before the first statistics of the agent's connection."""
+        """Return the report for a heartbeat, or None before the first statistics of the agent's connection.
+
+        `metered` says whether the link is paid by the byte.
+        """
         if (agent_stats := self._stats.get(AGENT_CONNECTION)) is None:
             return None
         traffic = self.traffic_counter.traffic

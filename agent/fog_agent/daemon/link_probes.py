@@ -1,6 +1,7 @@
 """Probes the node's link for its round-trip time, its bandwidth and the broker's message size limit.
 
-The coordinator uses these first measurements to place tasks. This module does no I/O.
+The coordinator uses these first measurements to place tasks. This module is part of the node's agent and does no I/O:
+it appends `ProbeLink` effects, which ask the daemon to publish a probe over MQTT.
 """
 
 from __future__ import annotations
@@ -33,16 +34,16 @@ class LinkProber:
     A measurement begins with a few small probes for the round-trip time. A larger one then gives the bandwidth.
 
     Some brokers silently drop large messages (mosquitto's `message_size_limit`). To detect that, the prober sends a
-    message of a worker's chunk size, followed by an empty one. If only the empty one returns, twice, the broker drops
-    that size, and half of it is tried next. A broker that does not keep the order (AWS IoT) may deliver the empty probe
-    first, so a large probe counts whenever it arrives.
+    message of a worker's chunk size, followed by an empty one (its follower). If only the empty one returns, twice, the
+    broker drops that size, and half of it is tried next. A broker that does not keep the order (AWS IoT) may deliver
+    the empty probe first, so a large probe counts whenever it arrives.
     """
 
     def __init__(self, first_probe_bytes: int, chunk_bytes: int, effects: list[Effect]) -> None:
         """Create a prober that appends its effects to `effects`.
 
         `first_probe_bytes` is the size of the first bandwidth probe, and 0 turns probing off. `chunk_bytes` is the size
-        of a worker's chunk, and 0 skips the search for a size limit.
+        of the chunks in which the node's worker processes send tensors, and 0 skips the search for a size limit.
         """
         self.rtt_s: float | None = None
         self.max_payload_bytes = 0
@@ -187,7 +188,7 @@ class LinkProber:
         self._lost_once_bytes = size_bytes
 
     def _send_probe(self, size_bytes: int, now: float) -> None:
-        probe_number = self._last_probe[0] + 2
+        probe_number = self._last_probe[0] + 2  # the odd numbers are those of the empty followers
         self._last_probe = (probe_number, now, size_bytes)
         if size_bytes == RTT_PROBE_BYTES:
             self._effects.append(ProbeLink(Probe(probe_number, bytes(size_bytes))))

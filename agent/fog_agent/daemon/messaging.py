@@ -1,7 +1,8 @@
 """Translates between the MQTT bus and the agent's core, without doing any I/O itself.
 
-Incoming messages are checked, decoded and passed to the core. The core's effects are encoded as MQTT messages. The
-daemon and the simulator drive it in the same way:
+The core is the state machine that makes the decisions of a node's agent. Incoming messages are checked, decoded and
+passed to it. Its effects (requests for I/O) are encoded as MQTT messages. The daemon and the simulator drive it in the
+same way:
 
 1. Subscribe to `topic_filters`, and register `last_will` with the connection.
 2. Pass every bus event to `on_bus_event`.
@@ -46,18 +47,21 @@ class AgentMessaging:
         self._core = core
         self._codec = ControlCodec(core.nonce)
         self._delta_writer = DeltaWriter()
+        """Shortens a heartbeat to a `HeartbeatDelta`, which carries only what has changed."""
         self._max_payload_bytes = 0
         """The broker's announced payload limit, or 0 if it is unknown."""
         self._presence_topic = topics.PRESENCE.format(fleet=fleet, node=node)
+        """The topic of the presence, a retained message that says whether the node is online."""
         self._control_topic = topics.to_coordinator(fleet, node)
         self._files_topic = topics.to_coordinator(fleet, node, topics.FILES)
         self._probe_topic = topics.inbox(fleet, site, node, node, site, topics.CONTROL)
+        """The topic from this node to itself, on which probes measure the link and the broker's size limit."""
         self.topic_filters = (
             *topics.inbox_filters(fleet, site, node, topics.CONTROL),
             topics.from_coordinator(fleet, site, node, topics.FILES),
             self._presence_topic,
         )
-        """The topic filters of the agent's inbox, to be subscribed to with QoS 1."""
+        """The topics to subscribe to with QoS 1: control messages, file downloads and the node's own presence."""
 
     @property
     def last_will(self) -> Will:
@@ -72,8 +76,8 @@ class AgentMessaging:
         """Return the messages to publish, in order. Raises TooLarge if a message is too large even in fragments."""
         match effect:
             case SendControl(Heartbeat() | HeartbeatDelta() as heartbeat):
-                # The next heartbeat replaces a lost one, so QoS 0 is enough. Slow heartbeats use QoS 1, because the
-                # acknowledgement saves the connection a keepalive ping.
+                # The next heartbeat replaces a lost one, so QoS 0 is enough. The rare heartbeats of a link that is
+                # paid by the byte use QoS 1, because the acknowledgement saves the connection a keepalive ping.
                 return self._encode(
                     self._control_topic, self._delta_encode(heartbeat), qos=int(self._core.slow_heartbeats)
                 )
@@ -122,7 +126,7 @@ class AgentMessaging:
         if message is None or (retain and isinstance(message, Presence) and message.online):
             return  # a retained presence is stale, and matters only if it says that this node is offline
         self._core.on_message(message, route.sender, now)
-        if isinstance(message, Probe):
+        if isinstance(message, Probe):  # it may have revealed a lower size limit, above which messages are fragmented
             self._codec.on_connected(min_known_limit(self._max_payload_bytes, self._core.profile.payload_bytes))
 
     def _delta_encode(self, heartbeat: Heartbeat | HeartbeatDelta) -> Heartbeat | HeartbeatDelta:

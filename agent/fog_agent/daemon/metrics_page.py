@@ -1,6 +1,7 @@
 """The agent's Prometheus endpoint on the loopback interface, which shows the node's latest measurements.
 
-Like the rest of the daemon, it imports neither numpy nor torch.
+They come from `AgentCore`, which holds the state of the node and of its workers (one process for each job). Like the
+rest of the daemon, it imports neither numpy nor torch.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ def serve_metrics(config: AgentConfig, core: AgentCore) -> PageServer:
 def collect_samples(config: AgentConfig, core: AgentCore) -> Samples:
     """Return the metric samples of the node and its running workers."""
     sample, samples = core.sample, Samples()
+    # Each metric is a list of (label values, value).
     samples["fog_build_info"] = [((core.profile.version or "unknown",), 1.0)]
     samples["fog_node_up"] = [((config.node, config.site), 1.0)]
     gauges = dict(sample.gauges)

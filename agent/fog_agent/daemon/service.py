@@ -1,4 +1,8 @@
-"""Runs the agent's core on a real node, and performs its I/O. It imports neither numpy nor torch."""
+"""The daemon of a node's agent, which talks to the coordinator over MQTT and runs a worker process for each job.
+
+The decisions are made by `AgentCore`, a state machine that returns effects (requests for I/O). This module feeds it
+with events and performs those effects. It imports neither numpy nor torch.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +48,7 @@ log = logging.getLogger(__name__)
 
 MAX_SLEEP_S: Final = 60.0
 CAPTURE_EXPIRY_INTERVAL_S: Final = 3600.0
-"""The interval at which captured inference requests are checked for their age."""
+"""The interval at which the inference requests that the node has captured for labelling are checked for their age."""
 MAX_SAMPLE_AGE_S: Final = 0.2
 """A heartbeat carries samples that are at most this old, even if many urgent ones follow each other."""
 
@@ -61,7 +65,8 @@ class Daemon:
     them to `AgentCore`, samples the node, and performs the effects that the core returns. Only that thread changes the
     core.
 
-    `fog_agent.app` builds the daemon. `measure_profile` returns a fresh profile of the node whenever it is called.
+    `fog_agent.app` builds the daemon. `measure_profile` returns a fresh profile (the node's hardware, software and data
+    sets) whenever it is called.
     """
 
     def __init__(
@@ -84,6 +89,7 @@ class Daemon:
         self._measure_profile = measure_profile
         self._assignment_files = AssignmentFiles(state_dir.folder, config.fleet, config.node)
         self._privacy_ledgers = PrivacyLedgerReader(config, state_dir.folder)
+        """Reads how much of each data set's differential privacy budget is spent."""
         self._traffic_file = TrafficFile(state_dir.folder)
         core.link.traffic_counter.traffic = self._traffic_file.traffic
         core.link.absence_reason = self._traffic_file.absence_reason
@@ -91,13 +97,14 @@ class Daemon:
         self._exit_requested = False
         self._next_sample_at = self._last_sample_at = self._next_expiry_at = 0.0
         self._throttler = TrainingThrottler(config.policy.training)
+        """Slows training down as the node's owner has asked, for example on a hot machine or a low battery."""
         self._watchdog = WatchdogNotifier()
         self._systemd_status = ""
         self._rejection_log_throttle, self._sample_error_log_throttle = LogThrottle(), LogThrottle()
         self._renewer = CertificateRenewer(config.identity, inbox.put)
 
     def run(self) -> int:
-        """Run until SIGTERM has arrived and the node has drained, and return the exit code 0."""
+        """Run until SIGTERM has arrived and the node has drained (handed over its work), and return the exit code 0."""
         config = self._config
         self._measure_link(time.monotonic())
         self._core.on_start(self._assignment_files.read(), time.monotonic())
@@ -160,7 +167,7 @@ class Daemon:
                 self._core.on_dataset_contents(contents, now)
             case StatsAnswer():
                 self._core.stats_queries.on_measured(event)
-            case UnsealingFinished(digest, reason):
+            case UnsealingFinished(digest, reason):  # the decryption of a downloaded file has ended
                 self._core.on_unsealed(digest, reason, now)
             case RenewalFinished(None):
                 log.info("certificate renewed")
@@ -281,9 +288,9 @@ class Daemon:
                         if (reason := self._save_incarnations(effect)) and effect.required:
                             unsaved_jobs.add(job)
                             self._core.on_worker_exited(job, incarnation, EXIT_CANNOT_START, now, reason)
-                    case do.StoreTable(job, table):
+                    case do.StoreTable(job, table):  # the job's spec and the placement of its tasks
                         self._core.on_stored(job, self._assignment_files.write_table(job, table), now)
-                    case do.StoreTerm(term):
+                    case do.StoreTerm(term):  # the coordinator's leadership number
                         self._assignment_files.write_term(term)
                     case do.StoreJobEnds(ends):
                         self._core.on_stored("", self._assignment_files.write_job_ends(ends), now)
@@ -318,7 +325,10 @@ class Daemon:
                         self._exit_requested = True
 
     def _http_config_for(self, job: str) -> HttpConfig | None:
-        """Return the `http` settings with the job's own port, or None if the job takes no requests on this node."""
+        """Return the `http` settings with the job's own port, or None if the job takes no requests on this node.
+
+        Only a serving job has a `deployment`. A helper takes no requests: it computes some layers for other nodes.
+        """
         deployments = {
             supervised.job: supervised.desired.deployment
             for supervised in self._core.jobs.values()
@@ -333,7 +343,7 @@ class Daemon:
         return replace(http, port=self._state_dir.port_for(job, http.port, serving_jobs))
 
     def _save_incarnations(self, effect: do.SaveIncarnation | None = None) -> str | None:
-        """Store the incarnations, and return the reason if that fails."""
+        """Store the incarnations (the start number of each job's worker), and return the reason if that fails."""
         try:
             if effect is not None:
                 self._state_dir.claim_job_folder(effect.job, effect.submitted_at)

@@ -1,4 +1,8 @@
-"""The supervisor's record of one job on this node, and the state that heartbeats report for it."""
+"""The record that a node's agent keeps of one job, and the state that its heartbeats report to the coordinator.
+
+The agent's `Supervisor` runs one worker process for each job, and restarts it if it fails. A job either trains a model
+or serves one. Only a serving job has a `deployment`, which lists its releases (the model versions to load).
+"""
 
 from __future__ import annotations
 
@@ -63,10 +67,11 @@ class SupervisedJob(Struct):
     """Why the last worker ended, or why none is being started."""
     refused: bool = False
     denied_by_policy: bool = False
-    """Whether the node's policy forbids the job as it is currently placed."""
+    """Whether the policy of the node's owner forbids the job as it is currently placed."""
     stop_deadline: float | None = None
     """When the worker is killed if it has not exited, or None if it was not asked to stop."""
     killed: bool = False
+    """Whether the agent has killed the worker for a fault, which `reason` then names."""
     connecting_since: float | None = None
     """Since when the worker has been trying to reach a broker that the daemon can reach. Otherwise None."""
     is_serving_job: bool = False
@@ -85,7 +90,7 @@ def with_downloaded_bytes(state: WorkerState, supervised: SupervisedJob) -> Work
 
 
 def worker_state(supervised: SupervisedJob, now: float, fetching: tuple[FileState, ...] = ()) -> WorkerState:
-    """Return the state of a job for the heartbeat: the worker's own report while it runs, otherwise the agent's view.
+    """Return the state of a job for the heartbeat: the worker's own report while it runs, otherwise the agent's own.
 
     `fetching` lists the job's files that are still missing. Problems are limited in number and length, because user
     code can raise errors of any size, and the broker would drop an oversized heartbeat.
@@ -101,7 +106,8 @@ def worker_state(supervised: SupervisedJob, now: float, fetching: tuple[FileStat
     )
     state = with_downloaded_bytes(state, supervised)
     if supervised.is_serving_job and supervised.desired is not None and not state.view:
-        # Report the placement's version, so that a coordinator with an older journal does not roll the node back.
+        # `view` is the version number of the job's placement on nodes. Report it, so that a coordinator that has
+        # restarted from older records does not roll the node back.
         state = replace(state, view=supervised.desired.placement.view)
     kept_problems = state.problems[:MAX_PROBLEMS]
     dropped_count = len(state.problems) - len(kept_problems)
@@ -161,9 +167,11 @@ def is_answering_requests(state: WorkerState | None) -> bool:
 
 
 def is_serving_steadily(supervised: SupervisedJob) -> bool:
-    """Return whether the worker serves a full model, with no split and no shadow version on trial.
+    """Return whether the worker answers requests on its own, and tests no other model version.
 
-    No decision of the coordinator then depends on its counters, so they can be reported less often.
+    That rules out a model that is split across nodes, a helper (which computes some layers for other nodes), and a
+    shadow version (which gets copies of the requests). No decision of the coordinator then depends on its counters, so
+    they can be reported less often.
     """
     deployment = supervised.desired.deployment if supervised.desired is not None else None
     return (

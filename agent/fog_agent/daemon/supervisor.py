@@ -1,4 +1,7 @@
-"""Decides when the workers of one node start, restart and stop. This module does no I/O.
+"""Decides when the workers of one node start, restart and stop.
+
+It is part of the node's agent, and does no I/O: it emits effects, which ask the daemon to do it. The coordinator says
+in `Desired` messages which jobs should run here, and the node's owner restricts them with a policy.
 
 A worker is the process that runs one job's tasks on this node. Each start of a job's worker gets a higher *incarnation*
 number, by which peers tell it from its predecessors.
@@ -137,21 +140,24 @@ number.
 
 
 class AgentLimits(Struct, frozen=True):
-    """The part of the agent's configuration that its core uses."""
+    """The part of the agent's configuration that its decisions depend on."""
 
     heartbeat_s: float = 5.0
     metered: bool = False
+    """Whether the link is paid by the byte."""
     max_workers: int = 1
     memory_mb: int = 0
     drain_s: float = 20.0
+    """How long the agent waits after SIGTERM for the coordinator to move its tasks."""
     stop_s: float = 10.0
+    """How long a worker may take to exit before it is killed."""
     probe_bytes: int = 0
     """The size of the probe that the node sends to itself to measure its link. 0 turns probing off."""
     chunk_bytes: int = 0
-    """The size of a worker's chunk, which the broker must be able to deliver. 0 skips the check."""
+    """The size of the workers' tensor chunks, which the broker must be able to deliver. 0 skips the check."""
     policy: Policy = Policy()
     sealed_only: bool = False
-    """Whether the node requires end-to-end encryption: it has an identity, and `insecure: true` is not set."""
+    """Whether the node requires end-to-end encryption: it has a certificate, and `insecure: true` is not set."""
 
 
 class Supervisor:
@@ -175,7 +181,7 @@ class Supervisor:
     - A job never has two workers. A new one starts only after the old one has exited.
     - A worker's incarnation is on disk before it starts, so it still rises after a crash of the agent. For the
       exception on a full disk, see `MAX_INCARNATION_JUMP`.
-    - No worker starts while the node is draining or shutting down.
+    - No worker starts while the node is draining (handing over its work after SIGTERM) or shutting down.
     - `Exit` is emitted once, after the last worker has ended.
     """
 
@@ -203,7 +209,7 @@ class Supervisor:
         self._node = node
         self.enforcer = PolicyEnforcer(node, limits.policy)
         self.file_cache: FileCache | None = None
-        """The node's file cache. The core sets it when a job first needs a file."""
+        """The node's file cache. `AgentCore` sets it when a job first needs a file."""
         self.monthly_limit_refusal: str | None = None
         """The reason why only serving jobs may run, or None while the monthly traffic limit has not been reached."""
         self.draining = False
@@ -229,7 +235,7 @@ class Supervisor:
         return earliest(times)
 
     def take_worker_states(self, now: float) -> tuple[WorkerState, ...]:
-        """Return one state per job for the heartbeat. The usage snapshots of past rounds are returned only once."""
+        """Return one state per job for the heartbeat. The bytes and energy of past rounds are returned only once."""
         states = tuple(
             worker_state(supervised, now, self._missing_files(supervised)) for supervised in self.jobs.values()
         )
@@ -303,7 +309,8 @@ class Supervisor:
             resets_backoff = (
                 previous is None or is_different_job or bool(model_versions(previous) - model_versions(job))
             )
-            # A running worker would ignore a placement with a lower view number than its own.
+            # `view` is the version number of the placement of the job's tasks on nodes. A running worker would ignore
+            # a placement with a lower one than its own.
             has_older_view = (
                 supervised.is_serving_job and previous is not None and job.placement.view < previous.placement.view
             )
@@ -317,7 +324,7 @@ class Supervisor:
             elif supervised.denied_by_policy and not supervised.running:  # its new placement may be allowed
                 supervised.retry_at = 0.0
             if supervised.running and supervised.stop_deadline is None:
-                # A worker runs only one spec, peers reject an incarnation older than one that they know, and a table
+                # A worker runs only one spec, peers reject an incarnation older than one that they know, and a job
                 # that the policy forbids must never reach the worker.
                 if needs_new_worker or self.enforcer.refusal(job):
                     supervised.stop_deadline = now + self.limits.stop_s
@@ -596,6 +603,7 @@ class Supervisor:
                 f"waits for {names}: this node runs {self.limits.max_workers} worker(s) at a time (max_workers)",
                 False,
             )
+        # Memory estimates count only where a serving job shares the node, as `max_workers` does not limit those.
         use_estimates = bool(others) and any(each.is_serving_job for each in (supervised, *others))
         needed_mb = memory_need_mb(supervised.desired, use_estimates)
         used_mb = sum(memory_need_mb(other.desired, use_estimates) for other in others)

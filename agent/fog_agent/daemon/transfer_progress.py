@@ -1,4 +1,8 @@
-"""Tracks the node's transfers, to estimate their remaining time and to notice when one stalls."""
+"""Tracks a node's transfers, to estimate their remaining time and to notice when one stalls.
+
+A transfer is a large message or file that travels in chunks, to or from one peer. The node's agent reports the largest
+ones in its heartbeats to the coordinator.
+"""
 
 from __future__ import annotations
 
@@ -23,10 +27,11 @@ class _TrackedTransfer:
 
 
 class TransferTracker:
-    """Follows the transfers of one worker, or the agent's download."""
+    """Follows the transfers of one job's worker process, or the agent's own file download."""
 
     def __init__(self) -> None:
         self._transfers: dict[tuple[str, bool], _TrackedTransfer] = {}
+        """The transfers in progress, by peer and by whether this node is the sender."""
 
     def update(self, now: float, transfers: Iterable[TransferState]) -> None:
         """Record all transfers in progress. One whose size has changed or whose progress has fallen counts as new."""

@@ -1,13 +1,13 @@
-"""Starts worker processes, exchanges frames with them, and kills them.
+"""Starts and kills the worker processes of a node's daemon, one for each job, and exchanges frames with them.
 
-Their reports and exits become events for the `Supervisor`, which makes all decisions. Each worker has four threads,
-none of which touches the daemon's state:
+A frame is one message on the Unix socket between the two. The workers' reports and exits become events for the
+`Supervisor`, which makes all decisions. Each worker has four threads, none of which touches the daemon's state:
 
 - `life` starts the process and waits for its exit.
 - `read` forwards its reports.
 - `log` copies its output to the job's log.
-- `write` sends it frames, so that a frozen worker never blocks the daemon. Only the newest assignment is kept for a
-  slow worker.
+- `write` sends it frames, so that a frozen worker never blocks the daemon. Only the newest assignment (the job as the
+  coordinator wants it on this node) is kept for a slow worker.
 
 If the daemon dies, its workers end too: their sockets close, and on Linux the kernel kills them.
 """
@@ -167,7 +167,9 @@ class WorkerProcesses:
         self._warm_spawner = WarmSpawner(state_dir / "spawner.sock") if config.warm_spawner else None
 
     def start(self, job: str, incarnation: int, torch_free: bool = False, http: HttpConfig | None = None) -> None:
-        """Start a job's worker. A failure is reported as a `WorkerExited` event.
+        """Start a job's worker, whose `incarnation` is its start number.
+
+        A failure is reported as a `WorkerExited` event.
 
         A `torch_free` worker is not forked from a spawner, because it would inherit memory that it does not need.
         `http` holds the settings of its HTTP server, if the job takes requests here.
@@ -210,7 +212,7 @@ class WorkerProcesses:
             worker = _WorkerProcess(
                 setup, self._choose_launcher(torch_free), LogFile(self._state_dir, job), self._on_event
             )
-        except OSError as error:  # the disk is full, or no file is left for its socket
+        except OSError as error:  # the disk is full, or no file descriptor is left for its socket
             self._on_event(WorkerExited(job, incarnation, EXIT_CANNOT_START, f"cannot start: {error}"))
             return
         self._running[job] = worker
@@ -221,7 +223,7 @@ class WorkerProcesses:
         worker.start()
 
     def throttle(self, throttle: Throttle) -> None:
-        """Apply a training throttle to all workers, including those that start later."""
+        """Limit the fraction of the time spent on training for all workers, including those that start later."""
         if throttle != self._throttle:
             log.info("%s", throttle.reason or "training goes on at full speed")
             self._throttle = throttle
@@ -292,6 +294,7 @@ class _WorkerProcess:
         self._last_lines: deque[str] = deque(maxlen=LOG_TAIL_LINES)
         self.pid = 0
         self.has_children = False
+        """Whether the job has a custom training loop or aggregation strategy, which runs in a child process."""
 
     def start(self) -> None:
         for name, run in (("life", self._run_process), ("write", self._write_frames)):
@@ -333,7 +336,7 @@ class _WorkerProcess:
             hint = self._pipe_error or self._redact_hint(
                 exit_code, _exit_hint(exit_code, list(self._last_lines), oom_kills_before)
             )
-        except Exception as error:  # any failure must reach the core as an end
+        except Exception as error:  # any failure must reach the supervisor as an exit
             self.kill()
             exit_code, hint = EXIT_CANNOT_START, f"cannot start: {error}"
         self._writer_wakeups.put(False)
@@ -348,8 +351,10 @@ class _WorkerProcess:
     def _redact_hint(self, exit_code: int, hint: str) -> str:
         """Return a version of the hint that may leave the node.
 
-        The tail of the log is withheld if the job is private, or if user code may have printed it.
+        The tail of the log could quote rows of the node's data. It is kept on the node if the job is private (the node
+        or the job uses differential privacy), or if user code may have printed it.
         """
+        # EXIT_NEEDS_FULL_WORKER is our own exit, of a worker that was started without torch and now needs it.
         is_foglearn_output = exit_code == EXIT_NEEDS_FULL_WORKER or not self._runs_user_code
         if not hint or exit_code == -signal.SIGKILL or (is_foglearn_output and not self._log.private):
             return hint if exit_code >= 0 else without_values(hint)
@@ -433,7 +438,7 @@ class _WorkerProcess:
                     pipe.send(self._daemon_socket, Stop())
                     return
         except OSError:
-            return  # the worker is gone, as `life` reports
+            return  # the worker is gone, which the `life` thread reports
         except Exception as error:
             self._pipe_error = f"stopped, its job could not be sent to it: {error}"
             self.kill()
@@ -470,7 +475,7 @@ def _exit_hint(exit_code: int, last_lines: list[str], oom_kills_before: int | No
 
 
 def _has_user_code(spec: Mapping[str, Any]) -> bool:
-    """Return whether any section of the job refers to user code, such as a Learner or a module."""
+    """Return whether any section of the job refers to user code, such as a Learner (a custom training loop)."""
     return any(
         key in ("learner", "import", "module") or (isinstance(value, dict) and _has_user_code(value))
         for key, value in spec.items()

@@ -1,7 +1,8 @@
 """The configuration section `policy.capture`, and the paths of the capture stores.
 
-Capturing keeps some of a served model's requests on the node, so that they can be labelled and trained on. The daemon
-reads this module, so it imports neither numpy nor SQLite.
+Capturing keeps some of a served model's requests on the node, so that they can be labelled and trained on. Each model's
+store is one SQLite file in the state folder of the node's agent. The agent's daemon reads this module, so it imports
+neither numpy nor SQLite.
 """
 
 from __future__ import annotations

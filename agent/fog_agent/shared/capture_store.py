@@ -1,10 +1,13 @@
 """Stores the captured requests of one served model, and their labels, in a SQLite file of bounded size and age.
 
-Each call opens the file for one transaction, so the serving worker, a trainer, the daemon and `fog-agent capture` need
-no other lock. The file has three tables:
+A node that serves a model may capture (keep) some of the examples that it is asked about, so that they can be labelled
+and trained on. Each call opens the file for one transaction, so the serving worker, a trainer, the node's daemon and
+`fog-agent capture` need no other lock. The file has three tables:
 
-- `rows` holds one captured example per row. Its column `form` is a digest of the input signature of the model version
-  that answered.
+- `rows` holds one captured example per row. `key` is its own unique name. It came from the client `device`, as example
+  number `row` of the request `id`, at the Unix time `at`. `use` says why it was kept: "random", "held_out" (random, and
+  never trained on) or "unsure" (the model's confidence was low). `form` is a digest of the inputs in the signature (the
+  input and output description) of the model version that answered.
 - `facts` has a single row, with the newest signature and its `form`, the limits, and the number of labels ever stored.
 - `gone` holds tombstones of erased rows, so that a late label can be answered with "expired".
 """
@@ -196,7 +199,10 @@ class CaptureStore:
             )
 
     def expire(self) -> None:
-        """Erase the rows that are too old, as every call does, and the training snapshots that contain any."""
+        """Erase the rows that are too old, as every call does, and the training snapshots that contain any.
+
+        A training snapshot is the copy of the rows that a job has made to train on.
+        """
         with self._open() as database:
             (max_days,) = database.execute("SELECT max_days FROM facts").fetchone()
             for snapshot in self._training_snapshots():

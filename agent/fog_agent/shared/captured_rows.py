@@ -1,4 +1,8 @@
-"""The types for captured inference requests and their labels, which are the same over HTTP, over MQTT and in files."""
+"""The types for captured inference requests and their labels, which are the same over HTTP, over MQTT and in files.
+
+A node that serves a model may capture (keep in a store on its disk) some of the examples that it is asked about.
+Clients send the true labels later, so that the model can be evaluated and retrained.
+"""
 
 from __future__ import annotations
 
@@ -28,16 +32,22 @@ def short_id(id: str) -> str:
 
 
 class CapturedRow(Struct, frozen=True):
+    """One captured example, without its input tensors."""
+
     key: str
+    """The unique name that the node has given it."""
     at: float
     """When the row was captured, in Unix time."""
     device: str
+    """The client that sent the request over MQTT."""
     id: str | None
     """The id of its request. It is None if the request had none, or if a later request has reused it."""
     row: int | None
     """Its index in the request, or None if it was the request's only example."""
     version: int
+    """The version of the model that answered."""
     answer: str
+    """The class that the model predicted."""
     confidence: float
     use: Literal["random", "held_out", "unsure"]
     """Why it was kept: it was drawn at random, or the model was unsure of it. A held-out row is a random one that is
@@ -47,6 +57,8 @@ class CapturedRow(Struct, frozen=True):
 
 
 class Feedback(Struct, frozen=True, forbid_unknown_fields=True):
+    """The true label of one captured example."""
+
     id: str | int
     """The id of the request, or the key that the store has given the row."""
     label: str | bool | int | float
@@ -55,9 +67,12 @@ class Feedback(Struct, frozen=True, forbid_unknown_fields=True):
     device: str | None = None
     """The device that sent the request over MQTT. If it is left out, the sender of the label is assumed."""
     replace: bool = False
+    """Whether to overwrite a different label that the example already has."""
 
 
 class LabelOutcome(Struct, frozen=True, omit_defaults=True):
+    """What became of one label. `status` is the HTTP status that corresponds to `result`."""
+
     id: str | int
     status: int
     result: LabelResult

@@ -1,6 +1,8 @@
 """The schema of the agent's configuration file, and the functions that read it.
 
-An unknown key or an invalid value raises a ConfigError that names the file, line and key. An example:
+The agent is the daemon on each node of a fleet. It reaches the coordinator through an MQTT broker, and starts one
+worker process for each job. `fogctl` is the operators' command-line client. An unknown key or an invalid value raises a
+ConfigError that names the file, line and key. An example:
 
     node: pi-3
     tier: edge
@@ -69,8 +71,8 @@ PERMISSIVE_IF_EMPTY: Final = {
     ),
     "identity": ("accepts jobs that are not sealed", "Name `ca`, `certificate` and `key`, or remove the key"),
 }
-"""The keys that allow access if they are written without a value, each with the effect and the remedy for a warning.
-See `fog_common.config.empty_keys`.
+"""The keys that allow access if they are written without a value. Each has the two parts of its warning: what the empty
+key does, and the remedy. See `fog_common.config.empty_keys`.
 """
 
 
@@ -95,7 +97,7 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
     """How the agent and its workers connect to the MQTT broker."""
     identity: IdentityConfig | None = None
     """The node's certificate and key, as `fog-agent join` writes them. Without them the node cannot take part in sealed
-    jobs. With them it takes only sealed jobs, unless `broker.insecure` is set.
+    (end-to-end encrypted) jobs. With them it takes only sealed jobs, unless `broker.insecure` is set.
     """
     state_dir: str = ""
     """The folder for checkpoints, downloaded files, worker logs and locks. Each agent needs its own. If it is empty,
@@ -108,12 +110,12 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
     weights: dict[Id, str] = {}
     """Initial weights that a job may name in `model.weights`, as a map from name to safetensors file. Every
     `NAME.safetensors` in `$FOGLEARN_DATA` is available too. All nodes of a job need the same file, because any of them
-    may have to run the server.
+    may have to run the job's aggregation server.
     """
     allow_models: tuple[AllowedModule, ...] = ()
-    """The custom models, environments, Learners and Strategies that a job may import on this node. `pkg.mod:Factory`
-    allows one, and `pkg.mod` allows all that the module itself defines. Append `@` and the SHA-256 of the file to end
-    the permission when the file changes.
+    """The custom models, environments, Learners (training loops) and Strategies (aggregation rules) that a job may
+    import on this node. `pkg.mod:Factory` allows one, and `pkg.mod` allows all that the module itself defines. Append
+    `@` and the SHA-256 of the file to end the permission when the file changes.
 
     The module must be installed next to foglearn or be on the agent's `PYTHONPATH`. The agent's working directory is
     not searched.
@@ -156,16 +158,17 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
     uses more is stopped. `0` means no limit.
     """
     sd_card: bool | None = None
-    """Whether `state_dir` is on flash memory that wears out. Such a node is the last choice for replicas. If this is
-    left out, SD cards and eMMC are detected; set it for a USB stick, or in a container that hides the device.
+    """Whether `state_dir` is on flash memory that wears out. Such a node is the last choice for replicas of other
+    nodes' checkpoints. If this is left out, SD cards and eMMC are detected; set it for a USB stick, or in a container
+    that hides the device.
     """
     duty: Annotated[float, Meta(gt=0, le=1)] = 1.0
-    """The fraction of the time in which a worker may compute. The worker pauses after each op, which leaves the machine
-    free for other work.
+    """The fraction of the time in which a worker may compute. The worker pauses after each computation, which leaves
+    the machine free for other work.
     """
     shares_machine: bool = False
     """Set this if other agents run on the same machine, as in `fogctl demo`. Time spent waiting for a processor then
-    does not make the node look slow, and predictions divide the cores among the agents.
+    does not make the node look slow, and predictions of a job's duration divide the cores among the agents.
     """
     link_probe_kb: Annotated[int, Meta(ge=0, le=256)] = 64
     """The size in KiB of the probes that measure the link's bandwidth. The node sends them to itself through the

@@ -1,7 +1,8 @@
 """Reads facts about this node's hardware and software, without importing torch or numpy.
 
-A measurement that is unavailable is None or left out, unless a function says otherwise. The argument `root` is the
-directory in which /proc and /sys are looked up.
+The node's agent reports them to the coordinator, which uses them to place jobs. A measurement that is unavailable is
+None or left out, unless a function says otherwise. The argument `root` is the directory in which /proc and /sys are
+looked up, and `folder` is the agent's state folder.
 """
 
 from __future__ import annotations
@@ -43,10 +44,11 @@ def measure_profile(
     root: Path = Path("/"),
     battery: float | None = None,
 ) -> Profile:
-    """Return the profile that the node announces to the coordinator.
+    """Return the profile that the node announces to the coordinator: its hardware, software and data policies.
 
-    The compute speed comes from an earlier worker, if there was one. The round-trip time and bandwidth are added later,
-    once the node is connected. No sensor is read here: `energy_source` and `battery` come from `NodeSampler`.
+    The compute speed comes from an earlier worker (the process that runs a job), if there was one. The round-trip time
+    and bandwidth are added later, once the node is connected. No sensor is read here: `energy_source` and `battery`
+    come from `NodeSampler`.
     """
     speed = saved_speed(folder)
     total, free = memory_bytes(root)
@@ -60,12 +62,13 @@ def measure_profile(
         memory_free_bytes=free,
         disk_free_bytes=disk_free_bytes(folder) or 0,
         sd_card=on_sd_card(config, folder, root),
-        privacy="real",
+        privacy="real",  # the secrets for secure aggregation and differential privacy are not simulated
+        # The largest share of the examples in a secure aggregate that may come from this node.
         max_row_share=config.policy.max_row_share or msgspec.UNSET,
         arch=platform.machine(),
         python=platform.python_version(),
         version=version(),
-        oldest_peer=MIN_PEER_VERSION,
+        oldest_peer=MIN_PEER_VERSION,  # the oldest coordinator version that this agent works with
         libraries={name: library_version for name in LIBRARIES if (library_version := version(name))},
         torch=can_train(config),
         onnx=can_serve(config),
@@ -75,13 +78,14 @@ def measure_profile(
         energy_source=energy_source,
         labels=config.labels,
         links=dict(config.links),
-        rows=config.policy.rows,
+        rows=config.policy.rows,  # the nodes with which this one may exchange training examples
         insecure=config.broker.insecure,
         certificate=read_certificate_der(config.identity.certificate, "identity.certificate")
         if config.identity is not None
         else b"",
         **(msgspec.structs.asdict(speed) if speed else {}),
         machine=machine_id(root) if config.shares_machine else "",
+        # The energy model: watts when idle, watts for each busy core, and joules for each byte sent or received.
         idle_w=None if config.energy.idle_w is None else power.board.idle_w,
         core_w=power.board.core_w,
         byte_j=power.radio.end_to_end_j_per_byte / 2,
@@ -116,7 +120,10 @@ def cpu_quota(root: Path = Path("/")) -> float | None:
 
 
 def can_train(config: AgentConfig) -> bool:
-    """Return whether a worker can train and evaluate here. This looks for torch without importing it."""
+    """Return whether a worker can train and evaluate here. This looks for torch without importing it.
+
+    The backend "standin" is a fake for tests, which needs no library.
+    """
     return config.backend == "standin" or importlib.util.find_spec("torch") is not None
 
 

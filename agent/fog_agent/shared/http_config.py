@@ -1,4 +1,8 @@
-"""The `http:` section of the agent's configuration. The daemon reads it, so it imports no server."""
+"""The `http:` section of the configuration of a node's agent.
+
+It sets up the HTTP server through which the models that the node serves answer inference requests. They also answer
+through the MQTT broker. The agent's daemon reads this module, so it imports no server.
+"""
 
 from __future__ import annotations
 
@@ -40,13 +44,13 @@ class HttpConfig(Struct, frozen=True, forbid_unknown_fields=True):
     reading the response.
     """
     label_token_file: str = ""
-    """A file with the token of the labelling page at `/label`, which shows the captured examples. Without it there is
-    no such page. The token must differ from that of `token_file`.
+    """A file with the token of the labelling page at `/label`, which shows the examples that the node has kept from
+    requests. Without it there is no such page. The token must differ from that of `token_file`.
     """
 
     def __post_init__(self) -> None:
         try:
-            address = ipaddress.ip_address(self.host.replace("%", " "))  # a zone cannot stand in a URL
+            address = ipaddress.ip_address(self.host.replace("%", " "))  # rejects an IPv6 zone, which a URL cannot hold
         except ValueError:
             raise ValueError(
                 f"host: expected an IP address of this machine, such as 127.0.0.1 or 0.0.0.0, got {self.host!r}"

@@ -1,6 +1,8 @@
 """The configuration section `policy.modules`, which decides what shipped code may run on a node.
 
-Shipped code is user code that reaches the node through the coordinator, as a single module or as a project.
+Shipped code is user code that reaches the node through the coordinator, as a module (one Python file that builds a
+model) or as a project (an archive with an entry point). The node's owner allows it by its digest, or by the public key
+that has signed it. `fogctl` is the command-line client that signs and submits it.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ CONFIG_HINT: Final = "policy.modules in its agent's configuration"
 
 
 class ModuleTrust(Struct, frozen=True, forbid_unknown_fields=True):
-    """Nothing is trusted by default."""
+    """The signers and digests that the node's owner trusts. Nothing is trusted by default."""
 
     keys: tuple[PublicKeyLine, ...] = ()
     """Trusted public keys as `fogctl model key` prints them, each with an optional comment. Any project or module that
@@ -40,7 +42,7 @@ class ModuleTrust(Struct, frozen=True, forbid_unknown_fields=True):
         """Return why the module may not run, or None if it may.
 
         With `verify`, the signature is checked too, which imports cryptography and raises ConfigError if that is
-        missing. The daemon leaves this check to the worker.
+        missing. The node's daemon leaves this check to the worker process that runs the code.
         """
         if module.file.digest in self.digests:
             return None

@@ -1,6 +1,6 @@
-"""The pipe between the daemon and a worker, which carries length-prefixed msgpack frames over a Unix socket.
+"""The pipe between a node's daemon and a worker, the process that it starts for one job.
 
-A worker exits when the daemon's end is closed.
+It carries length-prefixed msgpack frames over a Unix socket. A worker exits when the daemon's end is closed.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The frames that the daemon and a worker exchange over their socket. See `pipe` for the encoding."""
+"""The frames (messages) between a node's daemon and a worker, the process that it starts for one job.
+
+They travel over a Unix socket; see `pipe` for the encoding. The worker sends `StateReport`, and the daemon sends all
+others.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,7 @@ from fog_common.wire.data.consent import RowPolicies, Statistic
 
 METERED_KEEPALIVE_S: Final = 60
 EXIT_NEEDS_FULL_WORKER: Final = 4
-"""The exit code of a worker that was started without torch, and was later assigned a task that it cannot run."""
+"""The exit code of a worker that was started without torch, and was later assigned work that needs torch."""
 
 
 class WorkerSetup(Struct, frozen=True, tag="setup"):
@@ -27,17 +31,22 @@ class WorkerSetup(Struct, frozen=True, tag="setup"):
 
     node: str
     site: str
+    """The group of nodes with which this one shares a local network."""
     tier: str
+    """The node's class, from `thing` (the smallest) through `edge` and `fog` to `cloud`."""
     fleet: str
     broker: BrokerConfig
     state_dir: str
     """The node's state folder. The worker uses `jobs/JOB` in it, and also stores the node's measured speed there."""
     job: str
     incarnation: int
+    """The start number of this worker, by which peers tell it from the job's earlier workers on this node."""
     datasets: dict[str, str] = {}
     weights: dict[str, str] = {}
     allow_models: tuple[str, ...] = ()
+    """The installed user code that the job may import."""
     modules: ModuleTrust = ModuleTrust()
+    """The signers and digests that the node trusts for user code that comes from the coordinator."""
     methods: tuple[str, ...] = ()
     """The learning methods from installed packages that the worker may load."""
     chunk_bytes: int = 256 * 1024
@@ -48,7 +57,7 @@ class WorkerSetup(Struct, frozen=True, tag="setup"):
     withhold: tuple[Statistic, ...] = ()
     """The statistics of its data that must not leave the node."""
     backend: str = "torch"
-    """What the worker computes with: `torch`, or `standin`, which needs no torch and exists for chaos tests."""
+    """What the worker computes with: `torch`, or `standin`, a fake for tests that needs no torch."""
     duty: float = 1.0
     """The fraction of the time in which the worker may compute."""
     shares_machine: bool = False
@@ -60,12 +69,15 @@ class WorkerSetup(Struct, frozen=True, tag="setup"):
     http: HttpConfig | None = None
     """The HTTP settings with the job's own port, or None if the job takes no requests here."""
     identity: IdentityConfig | None = None
+    """The files of the node's certificate and key, for end-to-end encryption."""
     providers: tuple[str, ...] | None = None
     """The ONNX Runtime execution providers for serving, or None to try those that are available."""
     sd_card: bool = False
     privacy_budgets: dict[str, PrivacyBudget] = {}
     capture: CapturePolicy = CapturePolicy()
+    """Which inference requests the node may keep, to be labelled and trained on."""
     max_row_share: float | None = None
+    """The largest share of the examples in a secure aggregate that may come from this node, or None for no limit."""
 
 
 class Assign(Struct, frozen=True, tag="assign"):
@@ -85,6 +97,7 @@ class LinkLimits(Struct, frozen=True, tag="link"):
     """Tells a worker how it may use the node's link."""
 
     metered: bool = False
+    """Whether the link is paid by the byte."""
     max_bytes_per_s: float | None = None
     """The rate limit of each worker that does not serve, or None if there is none."""
 

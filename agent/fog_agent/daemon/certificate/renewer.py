@@ -1,6 +1,8 @@
 """Stores and finds the node's renewed certificate.
 
-It is kept in the state folder, because a systemd service cannot write next to its configuration.
+The coordinator sends a new certificate before the old one expires. The agent keeps it in its state folder, because a
+systemd service cannot write next to its configuration. The configuration's `identity` names the files of the CA, the
+original certificate and the key.
 """
 
 from __future__ import annotations
@@ -127,6 +129,10 @@ class CertificateRenewer:
 
 
 def _run_checker(action: str, identity: IdentityConfig, certificate: bytes) -> tuple[bytes, str | None]:
+    """Verify a renewal in a child process, and return its output and the reason why it failed, if it did.
+
+    The action "store" also replaces the certificate file. "judge" only prints what is wrong with the renewal.
+    """
     return run_module(
         "fog_agent.daemon.certificate.checker",
         action,

@@ -1,8 +1,8 @@
-"""Reads and writes the folder `assignments`, from which an agent resumes its jobs after a restart.
+"""Reads and writes the folder `assignments`, from which a node's agent resumes its jobs after a restart.
 
-There is one file for each job's table (its spec and placement), one for the records of ended jobs, and one for the
-coordinator's term (its leadership number). Each job has its own file, so that the node can forget a job even on a full
-disk.
+There is one file for each job's table (its spec and the placement of its tasks on nodes), one for the records of ended
+jobs, and one for the coordinator's term (its leadership number). Each job has its own file, so that the node can forget
+a job even on a full disk.
 
 A file holds the BLAKE3 digest of its body, followed by the body, which is a `_Body` in msgpack. JSON would not
 guarantee that a table is read back exactly as it was signed.
@@ -44,6 +44,8 @@ class _Body(Struct):
 
 
 class AssignmentFiles:
+    """The files of one node, in the agent's state folder. A failed write is reported and never raised."""
+
     def __init__(self, state_dir: Path, fleet: str, node: str) -> None:
         self._folder, self._owner = state_dir / "assignments", f"{fleet}/{node}"
 

@@ -1,6 +1,6 @@
-"""Answers a query for the statistics of a data set.
+"""Answers an operator's query for the statistics of a data set on this node.
 
-A child process computes and encrypts them, because the daemon imports neither numpy nor cryptography.
+A child process computes and encrypts them, because the agent's daemon imports neither numpy nor cryptography.
 """
 
 from __future__ import annotations
@@ -26,10 +26,11 @@ def _measure(config: AgentConfig, query: StatsQuery) -> StatsAnswer:
     try:
         if (path := datasets(config).get(query.request.data)) is None:
             raise ConfigError("it has no such data set")
+        # The paths of the CA, the certificate and the key, with which the child encrypts its answer.
         identity = () if config.identity is None else msgspec.structs.astuple(config.identity)
         work_item = StatsWorkItem(config.node, query, path, "class_counts" in config.policy.withhold, identity)
         output, failure = run_module("fog_learning.data.stats.answer", stdin=msgspec.msgpack.encode(work_item))
-        if failure:
+        if failure:  # `unsealed` is the form of the error that quotes no data, and so may travel unencrypted
             raise ConfigError(f"its reader has ended: {failure.unsealed}")
         return msgspec.msgpack.decode(output, type=StatsAnswer)
     except (ConfigError, msgspec.MsgspecError, UnicodeError) as error:

@@ -1,4 +1,8 @@
-"""Finds out what this node's data sets contain, in child processes, as the daemon imports neither numpy nor torch."""
+"""Finds out what this node's data sets contain, such as their sizes, shapes and classes.
+
+The node's agent announces this to the coordinator, and `fog-agent check` prints it. Child processes read the data,
+because the agent's daemon imports neither numpy nor torch.
+"""
 
 from __future__ import annotations
 
@@ -47,4 +51,5 @@ def _inspect_dataset(name: str, path: str, headers_only: bool) -> DatasetContent
     output, failure = run_module("fog_learning.data.contents", name, path, *options)
     if not failure:
         return msgspec.json.decode(output, type=DatasetContents)
+    # `unsealed` is the form of the error that quotes no data, and so may travel unencrypted.
     return DatasetContents(name, problem=f"{path} cannot be opened: {failure.unsealed if headers_only else failure}")

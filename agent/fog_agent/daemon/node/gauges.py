@@ -1,4 +1,8 @@
-"""Samples the node's load, memory, temperature, traffic and energy for its heartbeats."""
+"""Samples a node's load, memory, temperature, traffic and energy, for its heartbeats to the coordinator.
+
+This runs in the daemon of the node's agent, which has one worker process for each job. Counters named `ctl_…` are the
+daemon's own control traffic, and those named `data_…` are the workers' traffic.
+"""
 
 from __future__ import annotations
 
@@ -51,12 +55,15 @@ class NodeSampler:
     """
 
     def __init__(self, meter: EnergyMeter, folder: Path, root: Path = Path("/")) -> None:
+        """Create a sampler. Free disk space is that of `folder`, and /proc and /sys are looked up below `root`."""
         self.meter, self._folder, self._root = meter, folder, root
         self._counters: dict[str, float] = {}
         self._exited_worker_totals = [0.0] * 4
         """The CPU seconds and the bytes sent, received and written to disk by workers that have exited."""
         self._live_worker_totals: dict[str, tuple[int, list[float]]] = {}
+        """For each job, the incarnation (start number) of its latest worker, and the same four totals of that one."""
         self._preparing_j: dict[str, float] = {}
+        """For each job, the joules that its worker has spent before it began to train."""
         self._cpu_times = hardware_probes.cpu_times(root)
         self._temperature = _Sensor("temperature", partial(hardware_probes.temperature_c, root), meter.wait_s)
         self._battery = _Sensor("battery level", partial(hardware_probes.battery_level, root), meter.wait_s)

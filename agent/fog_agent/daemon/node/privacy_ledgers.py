@@ -1,6 +1,7 @@
 """Reads and creates the node's privacy ledgers, for heartbeats and for `fog-agent ledger`.
 
-A ledger records how much of a data set's differential privacy budget has been spent. Workers write its entries.
+A ledger records how much of a data set's differential privacy budget has been spent. The node's owner sets the budgets
+in the agent's configuration, and the worker processes that train on the data write the entries.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Runs a module in a child process, so that the daemon need not import its large dependencies."""
+"""Runs a module in a child process, so that a node's long-lived daemon need not import its large dependencies."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ def run_module(module: str, *arguments: str, stdin: bytes = b"") -> tuple[bytes,
     """Run `python -m MODULE` and wait for it. The child is killed if this process dies.
 
     Returns:
-        Its standard output, and the reason why it failed or None.
+        Its standard output, and the reason why it failed or None. The reason is a `Problem`: a string that also has a
+        public form, which may leave the node. That form lacks the child's error output, which could quote private data.
     """
     command = command_tied_to_parent(sys.executable, "-m", module, *arguments)
     try:

@@ -1,6 +1,7 @@
-"""The agent's state folder, with its lock and the small files that must survive a crash.
+"""The state folder of a node's agent, with its lock and the small files that must survive a crash.
 
-These files hold each job's incarnation (the start number of its worker), submission time and HTTP port.
+These files hold each job's incarnation (the start number of its worker process), its submission time (which tells apart
+jobs of the same name) and, if it serves a model, its HTTP port.
 """
 
 from __future__ import annotations
@@ -128,7 +129,8 @@ class StateDir:
     def read_incarnations(self) -> dict[str, int]:
         """Return each job's highest incarnation that was ever started here.
 
-        A damaged file is set aside. The coordinator's `min_incarnation` then still keeps the numbers rising.
+        A damaged file is set aside. The numbers still keep rising, because the coordinator sends a minimum with each
+        job.
         """
         return read_state(self._incarnations_path, dict[str, int]) or {}
 
@@ -162,7 +164,7 @@ class StateDir:
         write_durably(path, encode_state(content))
 
     def delete_job_files(self, job: str) -> None:
-        """Delete the checkpoints, blobs and logs of a job, ignoring errors."""
+        """Delete the checkpoints, stored tensors and logs of a job, ignoring errors."""
         shutil.rmtree(self.folder / "jobs" / job, ignore_errors=True)
         if not os.path.exists(self.folder / "jobs" / job) and self.submission_times.pop(job, None) is not None:
             with contextlib.suppress(OSError):

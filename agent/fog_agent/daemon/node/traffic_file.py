@@ -1,4 +1,4 @@
-"""Stores the node's traffic counts across restarts.
+"""Stores a node's daily and monthly byte counts, so that its traffic limit holds across restarts of its agent.
 
 The file also holds the kernel's boot id, from which the agent can tell a reboot from a restart of its own.
 """

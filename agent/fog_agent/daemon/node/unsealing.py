@@ -1,6 +1,7 @@
 """Decrypts the sealed (end-to-end encrypted) chunks of a downloaded file.
 
-The work is done in a child process, because the daemon does not import cryptography.
+A node's daemon downloads the files that its jobs need, and keeps such chunks on disk as they arrive, in a spool. A
+child process decrypts ("opens") them with the node's private key, because the daemon does not import cryptography.
 """
 
 from __future__ import annotations
@@ -41,7 +42,10 @@ def unseal_in_background(
 
 
 def _unseal(state_dir: str, digest: str, *identity: str) -> str | None:
-    """Decrypt the file's downloaded chunks, and return the reason of a failure or None. This runs in the child."""
+    """Decrypt the file's downloaded chunks, and return the reason of a failure or None. This runs in the child.
+
+    `identity` is the paths of the CA, the node's certificate and its key.
+    """
     from fog_common.files.folder import FolderFileStore
     from fog_common.files.sealed_chunks import ChunkOpener, open_spool
     from fog_common.identity.keyring import Keyring

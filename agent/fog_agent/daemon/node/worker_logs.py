@@ -1,6 +1,8 @@
-"""Writes and reads the log of a job's workers on this node.
+"""Writes and reads the log of a job's worker processes on this node.
 
-Every line has a timestamp. The log is rotated between two files of bounded size, and is read in chunks.
+Every line has a timestamp. The log is rotated between two files of bounded size, and is read in chunks when an operator
+asks for it through the coordinator. A cursor is a position in the log: a file, identified by a checksum of its first
+line, and an offset in it.
 """
 
 from __future__ import annotations
@@ -47,7 +49,7 @@ class LogFile:
                 path.unlink(missing_ok=True)
 
     def read_chunk(self, node: str, query: LogQuery, running: bool, share_private: bool = False) -> LogChunk:
-        """Answer a query with at most `MAX_LOG_CHUNK_BYTES` of the log.
+        """Answer a query with at most `MAX_LOG_CHUNK_BYTES` of the log. `running` says whether the job has a worker.
 
         A log that may quote private data is refused, unless the node's owner allows it with `share_private`.
         """
