@@ -1,4 +1,4 @@
-"""The operator's command line. Start with app.py."""
+"""fogctl, the command line with which an operator runs jobs and manages nodes. Start reading at app.py."""
 
 from fog_common.compat import deprecation
 

@@ -1,6 +1,7 @@
-"""The entry point of fogctl, which registers the commands and turns their outcomes into exit codes.
+"""The entry point of fogctl, the operator's command line for training and serving models on edge machines.
 
-Heavy modules are imported only when a command runs.
+It registers the commands and turns their outcomes into exit codes. A command with `connects=False` gets no options for
+connecting to the coordinator. Heavy modules are imported only when a command runs.
 """
 
 from __future__ import annotations

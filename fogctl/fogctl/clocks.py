@@ -1,4 +1,8 @@
-"""Compares this machine's clock with those of the coordinator and the nodes, to tell which one is wrong."""
+"""Compares this machine's clock with those of the coordinator and the nodes, to tell which one is wrong.
+
+`fogctl doctor` calls it with a `Pong`, the coordinator's reply to a ping. That has the coordinator's time (`now`) and
+the seconds by which each online node is ahead of it (`clocks`).
+"""
 
 from __future__ import annotations
 
@@ -18,6 +22,7 @@ class ClockFinding(NamedTuple):
     """One result of the comparison, which `fogctl doctor` turns into a `Check`."""
 
     state: str
+    """One of "ok", "warning" and "failed"."""
     message: str
     remedy: str = ""
 
@@ -37,8 +42,7 @@ def compare_clocks(pong: Pong, now: float) -> Iterator[ClockFinding]:
         for node, node_offset_s in pong.clocks.items()
         if abs(node_offset_s + coordinator_offset_s) <= MAX_CLOCK_SKEW_S
     }
-    reference_offset_s = 0.0
-    """The offset from the coordinator's clock of the clock that is taken to be right."""
+    reference_offset_s = 0.0  # how far the clock that is taken to be right is ahead of the coordinator's
     if abs(coordinator_offset_s) <= MAX_CLOCK_SKEW_S:
         nodes_text = f" and {_node_count_text(len(agree_with_coordinator))}" if agree_with_coordinator else ""
         yield ClockFinding("ok", f"this machine agrees with the coordinator{nodes_text}")

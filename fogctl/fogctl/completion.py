@@ -1,4 +1,7 @@
-"""Shell completion for the names of jobs, nodes and models, which are fetched from the coordinator."""
+"""Shell completion for the names of jobs, nodes and models, which are fetched from the coordinator.
+
+Typer calls these functions when the user presses Tab. Each returns pairs of a completion and its description.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Reads a job file, applies the command line's overrides, and validates it as far as possible without the nodes."""
+"""Reads a job file, applies the command line's overrides, and validates it as far as possible without the nodes.
+
+A job file is the YAML file that describes a job's method, model, data and nodes. All fogctl commands that take one
+share these functions and options.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +49,7 @@ def validate_job(
         name: Replaces the job's name.
         overrides: `KEY=VALUE` assignments, which are applied in order, before `name` and `seed`.
         seed: Replaces the job's seed.
-        flat_fleet: Whether the job will run on nodes of a single tier and site.
+        flat_fleet: Whether all of the job's nodes will be of one tier (such as edge) and on one local network.
 
     Returns:
         The job, and warnings about keys that have no effect. The warnings are also printed to standard error.
@@ -76,7 +80,7 @@ def read_job_spec(
     seed: int | None = None,
     flat_fleet: bool = False,
 ) -> dict[str, Any]:
-    """Read a job file, check it with `validate_job`, and return it as the plain dictionary that the coordinator takes."""
+    """Read a job file, check it with `validate_job`, and return the plain dictionary that the coordinator takes."""
     from foglearn.jobfile import read_document
 
     return job_spec(

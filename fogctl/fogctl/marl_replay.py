@@ -1,4 +1,9 @@
-"""Runs the policies that a multi-agent reinforcement learning job has trained. This module imports torch."""
+"""Plays episodes with the policies that a multi-agent reinforcement learning (MARL) job has trained.
+
+It implements `fogctl replay`, which reads the job's downloaded result: JOB.json and the weights next to it. An "agent"
+is here a learner that acts in the environment. The job's `TeamPlan` holds its MARL settings, such as the algorithm
+(`mix`). Only `uav`, the environment with drones, can be animated. This module imports torch.
+"""
 
 from __future__ import annotations
 
@@ -27,8 +32,11 @@ from fogctl.show.output import align_columns
 
 
 class _Status(Struct):
+    """The part of the job's final status that is read here."""
+
     spec: JobFile
     own_models: list[PersonalisedModelInfo] | None = None
+    """The network that each node has trained, unless the agents share one."""
 
 
 class _Result(Struct):
@@ -105,6 +113,7 @@ def _read_status(result_file: Path) -> _Status:
 def _load_policy(
     result_file: Path, status: _Status, plan: TeamPlan, spaces: Spaces, allow_models: Sequence[str]
 ) -> ActingPolicy:
+    """Load the network of each slot (an agent's numbered place in the team), and return their greedy policy."""
     node_by_slot = (
         dict.fromkeys(range(plan.slots), "")
         if plan.share

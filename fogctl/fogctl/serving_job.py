@@ -1,4 +1,8 @@
-"""Builds the job that serves a model, from the options of `fogctl serve` or the form on the web page."""
+"""Builds the job that serves a model, from the options of `fogctl serve` or the form on the web page.
+
+Nodes are selected by name, by label, by tier (thing, edge, fog or cloud) or by site (their local network). The job is
+kept as a `Document`, which remembers the option that set each key, so that errors can name that option.
+"""
 
 from __future__ import annotations
 
@@ -28,9 +32,8 @@ def serving_spec(
 ) -> dict[str, Any]:
     """Build and validate the serving job that these options describe.
 
-    `selectors` (--on) choose the nodes that take requests, and `via` those that run the later
-    blocks of a split model. `method_keys` are keys of the job's `method` section, named like their options. A
-    ConfigError names the option that is wrong.
+    `selectors` (--on) choose the nodes that take requests, and `via` those that run the later layers of a split model.
+    `method_keys` are keys of the job's `method` section, named like their options. A ConfigError names the option that is wrong.
     """
     from foglearn.submission import serving_job
 
@@ -55,7 +58,7 @@ def serving_spec(
 def with_node_selection(
     document: Document, selectors: Sequence[str], option: str = "--on", section: str = "nodes.select"
 ) -> Document:
-    """Return the job file with the node selectors of `option` written to `section`. Raises ConfigError for a bad one."""
+    """Return the job file with the selectors of `option` written to `section`. Raises ConfigError for a bad one."""
     select: dict[str, Any] = {}
     for text in selectors:
         key, _, values = text.partition("=")

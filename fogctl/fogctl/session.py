@@ -1,7 +1,8 @@
 """What all commands of fogctl share: common options, output, error handling and the connection to the coordinator.
 
-Options override the environment (FOGLEARN_BROKER and so on), which overrides `
-/.config/foglearn/fogctl.yaml`, which overrides the defaults.
+fogctl reaches the coordinator through an MQTT broker, on which a fleet (a coordinator and its nodes) has a name.
+Options override the environment (FOGLEARN_BROKER and so on), which overrides `~/.config/foglearn/fogctl.yaml`, which
+overrides the defaults.
 """
 
 from __future__ import annotations
@@ -86,7 +87,10 @@ class Session:
         )
 
     def allow_methods(self) -> None:
-        """Let this process load the plug-in methods that the settings name. Raises ConfigError if either is invalid."""
+        """Let this process load the plug-in learning methods that the settings name.
+
+        Raises ConfigError if the settings or one of the methods is invalid.
+        """
         from fog_learning.core.registry import METHODS
 
         METHODS.allow(self.methods())
@@ -158,6 +162,7 @@ def command(
             if exit_code:
                 raise typer.Exit(exit_code)
 
+        # Typer builds the command's options from the signature and the annotations.
         run.__signature__ = signature.replace(  # type: ignore[attr-defined]
             parameters=[*(p.replace(kind=kind) for p in handler_parameters), *shared_parameters]
         )

@@ -1,4 +1,4 @@
-"""Polls a job and shows its progress on the screen."""
+"""Polls a job and shows its progress on the screen, for the fogctl commands that wait until a job ends."""
 
 from __future__ import annotations
 

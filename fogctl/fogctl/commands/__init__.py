@@ -1,1 +1,1 @@
-"""The commands of fogctl, in groups. Read `validate.py` first."""
+"""The commands of fogctl, with one module for each command or group. `validate.py` is a short example."""

@@ -1,4 +1,7 @@
-"""`fogctl audit` shows who changed something, and whose requests were refused."""
+"""`fogctl audit` prints the coordinator's audit log: who changed something, and whose requests were refused.
+
+In an entry of the log, `verb` is the command, and `what` is the job or node to which it applied, with its options.
+"""
 
 from __future__ import annotations
 

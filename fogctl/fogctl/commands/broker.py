@@ -1,8 +1,9 @@
-"""`fogctl broker` sets up an MQTT broker for a local network.
+"""`fogctl broker` sets up an MQTT broker for a fleet (a coordinator and its nodes) on a local network.
 
 `init` writes the files for the broker and its users, and prints the commands to run on each machine. A "member" is any
-user of the broker: the coordinator, an operator, a node or a device. The dictionary `setup` describes what was written,
-and is also the output of --json.
+user of the broker: the coordinator, an operator (a person who uses fogctl), a node (a machine that runs an agent) or a
+device (a client that only queries served models). A node has a tier (thing, edge, fog or cloud) and a site (its local
+network). Jobs are "sealed" if their messages are encrypted end to end, which needs certificates.
 """
 
 from __future__ import annotations
@@ -333,7 +334,20 @@ def _check_mosquitto_can_enter(folder: Path) -> None:
 
 
 def _setup_instructions(setup: dict[str, Any]) -> list[str]:
-    """Return the shell commands for each machine, in the order in which they should be run."""
+    """Return the shell commands for each machine, in the order in which they should be run.
+
+    `setup` describes what was written, and is also the output of --json. Its less obvious keys are:
+
+    - `members`: the coordinator first. Each has its configuration `file`, the other files that it `needs`, and
+      whether this run created its credentials (`new`).
+    - `start`: the command that starts the broker.
+    - `installed`: what --install has done. It is absent without that option.
+    - `unrecorded`: the entries that could not be added to the coordinator's configuration, by section.
+    - `removed`: earlier operators whom that configuration no longer lists.
+    - `upgraded`: the members that this run has moved from a password to a certificate.
+    - `unsealed`: the files of nodes that still have `insecure: true`, although the listener without TLS is closed.
+    - `ports`: the port of each of the broker's listeners, or 0 if it is closed.
+    """
     from foglearn.fleet import config_edits
 
     config_files = {member["name"]: shlex.quote(member["file"]) for member in setup["members"]}
@@ -436,6 +450,7 @@ def _start_instructions(setup: dict[str, Any], config_files: dict[str, str]) -> 
 
 
 def _cluster_start_instructions(nodes: list[dict[str, str]]) -> list[str]:
+    """Return the commands that start each server of a RabbitMQ cluster. With mosquitto there are none."""
     lines = []
     for node in nodes:
         host, name = node["host"], Path(node["folder"]).name

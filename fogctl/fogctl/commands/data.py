@@ -1,4 +1,4 @@
-"""`fogctl data`: look at the nodes' data sets before anything is trained."""
+"""`fogctl data stats` shows statistics of a data set that is spread over the nodes, before anything is trained."""
 
 from __future__ import annotations
 

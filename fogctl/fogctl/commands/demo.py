@@ -1,4 +1,9 @@
-"""`fogctl demo` starts a fleet with a real broker on this machine, trains a model on it, and shows the costs."""
+"""`fogctl demo` starts a fleet with a real broker on this machine, trains a model on it, and shows the costs.
+
+The fleet is a coordinator and several agents, each of which stands for one node. Nodes have a tier (such as edge or
+cloud) and a site (a local network), and with --sites each site gets its own broker. The costs are time, bytes and
+energy. `fogctl sim` reuses the functions that summarise a run.
+"""
 
 from __future__ import annotations
 
@@ -260,7 +265,8 @@ def run_demo(
 def _with_withheld_details(error: FogError, fleet: LocalFleet) -> FogError:
     """Return the error with the details that the agents kept private, in place of the advice to look them up.
 
-    The demo's agents run on this machine, and their folders are about to be deleted.
+    An agent stores error texts that might reveal its data, and reports only that advice. The demo's agents run on this
+    machine, and their folders are about to be deleted.
     """
     from fog_agent.shared.withheld_errors import read_withheld_errors
 
@@ -316,8 +322,9 @@ def check_node_selection(spec: dict[str, Any], node_locations: dict[str, tuple[s
 def broker_traffic_lines(bytes_by_broker: dict[str, dict[str, int]]) -> list[str]:
     """Return a table of the payload bytes that passed through each broker, or no lines for a single broker.
 
-    It has a column for each plane, that is, each class of topics. `d2d` is device-to-device traffic, `to` is addressed
-    messages, and `cast` is broadcasts.
+    It has a column for each plane, that is, each class of MQTT topics. `d2d` (device to device) is for messages within
+    a site, `to` for those between sites or with the coordinator, `cast` for broadcasts, `node` for the nodes' presence,
+    and `ctl` for fogctl's requests.
     """
     if len(bytes_by_broker) < 2:
         return []
@@ -334,7 +341,12 @@ def broker_traffic_lines(bytes_by_broker: dict[str, dict[str, int]]) -> list[str
 
 
 def summary_json(status: JobStatus, broker: str, nodes: int) -> dict[str, Any]:
-    """Build the output of `fogctl demo --json` and `fogctl sim --json` from a job's status. Its shape is stable."""
+    """Build the output of `fogctl demo --json` and `fogctl sim --json` from a job's status. Its shape is stable.
+
+    `status.headline` lists the job's primary metrics, and a round's `numbers` are its metrics. `counted` says how
+    complete the round's costs are. Bytes go `up` and `down` between tiers, and `ideal` counts the tensors alone.
+    `own_models` are the nodes' personalised models, and `pairs` is a value for each pair of nodes, such as similarity.
+    """
     reported_metrics = names_with_error_bar((metric.name for metric in status.headline), status.metrics)
     cost_fields = ("wall_s", "bytes", "joules", "round_bytes", "round_joules", "counted")
     history = [

@@ -1,4 +1,8 @@
-"""`fogctl device` manages devices, which run no agent and query served models with plain MQTT messages."""
+"""`fogctl device` manages devices, which run no agent and query served models with plain MQTT messages.
+
+The coordinator records which devices have the right `infer`, that is, may send such requests, and passes that on to the
+serving nodes. The MQTT topics of a device contain its site, the name of its local network.
+"""
 
 from __future__ import annotations
 

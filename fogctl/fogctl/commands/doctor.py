@@ -1,6 +1,7 @@
 """`fogctl doctor` checks this machine, the broker, its access rules and the coordinator, and suggests fixes.
 
-The broker is tested with echoes, which are messages that fogctl sends to its own inbox.
+The broker is tested with echoes, which are messages that fogctl sends to its inbox, the MQTT topics addressed to it.
+The "fleet" is the coordinator with its nodes, whereas a "broker node" is one server of a broker cluster.
 """
 
 from __future__ import annotations
@@ -177,7 +178,10 @@ def _check_broker_nodes(settings: Settings, timeout_s: float) -> Iterator[Check]
 
 
 def _check_security(settings: Settings) -> Iterator[Check]:
-    """Check the operator's certificates, and warn if `insecure` is set."""
+    """Check the operator's certificates, and warn if `insecure` is set.
+
+    That setting allows a connection without TLS, and "unsealed" messages, which are not encrypted end to end.
+    """
     from fog_common.identity.certificate_check import check_certificates
 
     try:
@@ -225,7 +229,7 @@ def _check_messaging(client: Client, anonymous: bool) -> Iterator[Check]:
         )
         return
     yield Check("round trip", "ok", f"{(arrival_times[own_echo] - started_at) * 1000:.1f} ms")
-    size_check = _check_message_size(client)  # first, because a forgery may cost the connection
+    size_check = _check_message_size(client)  # first, because the broker may disconnect a client that forges
     forged_echo = client.send_echo("forged", sender="doctor-forged")
     if client.wait_for_echoes(
         {forged_echo}, required_ids={forged_echo}, timeout_s=arrival_times[own_echo] - started_at + GRACE_PERIOD_S
@@ -276,6 +280,7 @@ def _check_message_size(client: Client) -> Check:
 
 
 def _check_coordinator(client: Client) -> Iterator[Check]:
+    """Ping the coordinator, and turn the problems that it reports into checks."""
     try:
         reply = client.ask(Ping())
     except FogError as error:

@@ -1,4 +1,9 @@
-"""`fogctl enroll` prints a command for each new node, with a one-time token that lets it join the fleet."""
+"""`fogctl enroll` prints a command for each new node, with a one-time token that lets it join the fleet.
+
+The fleet is the coordinator with its nodes. With its token, a node logs in to the broker as a one-time user and gets a
+certificate from the coordinator. A "line" is the token as text, or the command that contains it. A node's tier is its
+kind (thing, edge, fog or cloud), and its site is its local network.
+"""
 
 from __future__ import annotations
 
@@ -122,10 +127,10 @@ def issue_enrolment_tokens(
         host: The address at which the nodes reach the broker. If empty, the client's own address for it is used.
 
     Returns:
-        The coordinator's reply, and a token for each entry of its `tickets`.
+        The coordinator's reply, and a token for each entry of its `tickets`, which hold the nodes' one-time secrets.
 
     Raises:
-        ConfigError: fogctl has no identity configured.
+        ConfigError: fogctl has no identity (key and certificate) configured, for which the reply could be encrypted.
         Refused: The coordinator refuses, or would issue certificates that have already expired by this machine's clock.
         TimedOut: The tokens do not work within the client's timeout.
     """

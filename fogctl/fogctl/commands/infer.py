@@ -1,4 +1,4 @@
-"""`fogctl infer` sends samples to a served model through the broker, and prints its predictions."""
+"""`fogctl infer` sends samples through the MQTT broker to the nodes that serve a model, and prints the answers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""`fogctl submit` and `fogctl job`: submit jobs, watch them, end them, fetch their results."""
+"""`fogctl submit` and `fogctl job` submit jobs to the coordinator, watch them, end them and fetch their results.
+
+A job either trains a model in rounds, or serves one until it is stopped. In a job's status, `serving` is set for the
+second kind, `line` is a summary in one line, `why` is the reason for its state, `digest` is the hash of the trained
+model, and `version` is that model's name in the registry. A Learner is the user's own training class, and its "project"
+is the folder of code that is signed and uploaded with the job.
+"""
 
 from __future__ import annotations
 
@@ -259,6 +265,7 @@ def remove(
     """
     with session.client() as client:
         current = brief_status(client, job)
+        # The coordinator deletes a model only if the request names its digest. `own_models` are personalised ones.
         digest = current.digest or next((model.digest for model in current.own_models if model.digest), "")
         if digest and not yes and not session.out.json and sys.stdin.isatty():
             model = f", and keep only {current.version} in the registry" if current.version else " and its model"

@@ -1,4 +1,7 @@
-"""`fogctl model key`: the key with which an operator signs modules."""
+"""`fogctl model key` creates or shows the key with which an operator signs the code that nodes are to run.
+
+That code is a project (a folder of training code) or a module (a Python file that defines a model).
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""`fogctl job logs`: the events of a job, or the log of its worker on one node."""
+"""`fogctl job logs` prints a job's events, which the coordinator records, or the log of its worker on one node.
+
+The coordinator fetches a worker's log from the node in the background, so the request is repeated until the lines are
+there. In the reply, `end` is the position at which to continue (None while the node has not answered), `absent` is the
+reason why the node cannot be expected to answer, and `ended` means that no more lines will come.
+"""
 
 from __future__ import annotations
 

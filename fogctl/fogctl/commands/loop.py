@@ -1,4 +1,8 @@
-"""`fogctl loop`: retrain a served model as labels arrive."""
+"""`fogctl loop` starts, shows and stops the loops in which the coordinator retrains a served model.
+
+Serving nodes capture the examples that they are asked about, and people label them. A "cycle" of the loop is one
+training on those labels, followed by the rollout of the new version. A YAML file, the loop file, configures this.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""`fogctl methods` describes the learning methods that a job can use. It needs neither torch nor a coordinator."""
+"""`fogctl methods` describes the learning methods that a job can use. It needs neither torch nor a coordinator.
+
+A method, such as FedAvg, consists of roles, such as server and trainer. The "root" is the role that leads the job, and
+a method's `source` is the paper that it implements.
+"""
 
 from __future__ import annotations
 
@@ -98,12 +102,17 @@ def show(
 
 
 _LEGACY_WHERE_BY_BOUND = {"slot": "data", "free": "cloud", "tree": "layer"}
-"""Maps a role's `bound`, which says where its tasks run, to the older JSON field `where` that programs still read."""
+"""Maps a role's `bound`, which says on which nodes it runs, to the older JSON field `where` that programs still read.
+
+A "slot" role runs on each node with data, a "free" one on nodes that the coordinator chooses, and a "tree" one on each
+inner node of the aggregation tree.
+"""
 _TRAINING_PLACEMENT_TEXTS = {
     "slot": "on every node with data",
     "free": "where placement puts it",
     "tree": "on the inner nodes of the job's tree",
 }
+# A "cut" splits a served model, so that other nodes compute its later layers.
 _SERVING_PLACEMENT_TEXTS = {"slot": "on every chosen node", "free": "with a cut: on the nodes that help them"}
 
 

@@ -1,6 +1,8 @@
 """`fogctl models` describes the built-in architectures and the cost of each of their blocks.
 
-It needs no coordinator. Only custom models and `init` need torch.
+A block is a named group of consecutive layers. A model can be "cut" after a block, so that its parts run on different
+nodes. A custom model is one that the user's Python code builds. The commands need no coordinator, and only custom
+models and `init` need torch.
 """
 
 from __future__ import annotations
@@ -86,6 +88,7 @@ def show(
         classes,
     )
     blocks, no_cut_reasons = _custom_model_facts(spec) if is_custom else (spec.facts(), {})
+    # The classifier of each early exit is listed as one more block.
     blocks += tuple(head.spec.facts()[0] for head in spec.exits)
     parameters, flops = sum(block.parameters for block in blocks), sum(block.flops for block in blocks)
     rows = [
@@ -213,7 +216,7 @@ def _parameter_defaults_text(struct_type: Any) -> str:
             f"{field.name}={'(required)' if field.required else format_literal(field.default if field.default is not msgspec.NODEFAULT else field.default_factory())}"
         )
         for field in msgspec.structs.fields(struct_type)
-        if field.name != "base"  # set when the job is submitted
+        if field.name != "base"  # describes pretrained weights, and is filled in when the job is submitted
     )
 
 

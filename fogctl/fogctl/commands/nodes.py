@@ -1,4 +1,9 @@
-"""`fogctl node` lists, inspects, drains, configures, revokes and removes the nodes of the fleet."""
+"""`fogctl node` lists, inspects, drains, configures, revokes and removes the nodes that the coordinator knows.
+
+A node is a machine that runs an agent. Its tier is its kind (thing, edge, fog or cloud), its site is its local network,
+and its rights say what it may do besides training on its own data. A task is the part of a job that runs on one node,
+in that job's worker process.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +58,7 @@ def list_(session: Session) -> None:
             _labels_text(node.labels) or "-",
             ", ".join(node.jobs) or "-",
             format_duration(reply.now - node.since),
-            re.sub(r"^\w+ for [^:]+: ", "", node.note),  # state and time have columns
+            re.sub(r"^\w+ for [^:]+: ", "", node.note),  # drops the prefix 'STATE for DURATION: '
         )
         for node in reply.nodes
     ]
@@ -185,6 +190,7 @@ def revoke(session: Session, node: NodeArgument) -> None:
     """
     with session.client() as client:
         reply, deadline = client.ask(RevokeNode(validate_id(node, "node"))), time.monotonic() + BROKER_BLOCK_TIMEOUT_S
+        # `barred` says whether the broker blocks the node yet. It is None if the coordinator cannot manage the broker.
         while reply.barred is False and time.monotonic() < deadline:
             client.process_next_event(time.monotonic() + 0.1)
             reply = replace(reply, barred=client.ask(RevokeNode(node)).barred)
@@ -276,7 +282,7 @@ def node_detail_lines(reply: NodeDetails) -> list[str]:
             "  data sets, as they were when the agent started:",
             *(f"    {dataset_descriptions.get(name, name)}" for name in reply.datasets),
         ]
-    if reply.ledgers:
+    if reply.ledgers:  # the differential privacy budget that each data set has spent
         lines += ["  privacy ledgers:", *(f"    {ledger.text}" for ledger in reply.ledgers)]
     for worker in reply.workers:
         tasks = ", ".join(worker.tasks)

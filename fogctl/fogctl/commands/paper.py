@@ -1,6 +1,8 @@
 """`fogctl paper` reproduces published experiments in the simulator, and compares our results with theirs.
 
-The experiments themselves are in `fog_lab.papers`.
+The experiments themselves are in `fog_lab.papers`, and each cites its paper in `source`. An experiment consists of many
+runs, one for each setting and seed. Finished runs are stored, so that an interrupted command can resume. A "live" run
+uses a fleet (a broker, a coordinator and agents) of real processes on this machine.
 """
 
 from __future__ import annotations
@@ -49,6 +51,7 @@ def list_(session: Session) -> None:
         }
         for experiment in experiments
     ]
+    # An experiment needs one data set of each group. The table names the first.
     rows = [
         (
             experiment.name,
@@ -263,7 +266,9 @@ def _render_report(
 def _run_on_local_fleet(session: Session, spec: dict[str, Any], agents: int, sites: int) -> dict[str, Any]:
     """Run a job on a fleet on this machine, and return its final status as JSON.
 
-    The result also has `broker_bytes` and `stray_bytes`, as in `fogctl demo --json`. Raises JobFailed if the job fails.
+    `sites` is the number of local networks, each with its own broker. The result also has `broker_bytes`, the traffic
+    through each broker, and `stray_bytes`, a site's internal traffic that reached another broker. Raises JobFailed if
+    the job fails.
     """
     from fogctl.watching import follow_job
     from foglearn.fleet.local_fleet import LocalFleet

@@ -1,4 +1,9 @@
-"""`fogctl plan` shows where a job's tasks would run and what a step would cost, without submitting the job."""
+"""`fogctl plan` shows where a job's tasks would run and what a step would cost, without submitting the job.
+
+A task is one instance of a role, such as server or trainer, on one node. Nodes have a tier (thing, edge, fog or cloud)
+and a site (their local network). The coordinator compares the possible placements with a cost model, and this module
+prints its reply.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +29,7 @@ MEASUREMENT_TITLES: Final = {
     "bytes_s": "link rate",
     "message_s": "message cost",
 }
+"""Maps the name of a node's measurement to the words that the user sees."""
 EPILOG: Final = (
     "What the job's `placement.objective` minimises: "
     f"{'; '.join(f'{row.name}: {row.help}' for row in OBJECTIVES.values())}."
@@ -65,12 +71,12 @@ def _plan_lines(reply: DryRun) -> Iterator[str]:
             "see `fogctl node list`"
         )
     yield from (f"  {line}" for line in reply.tree)
-    if reply.heads_with_data:
+    if reply.heads_with_data:  # a sentence on aggregating nodes that also train
         yield f"  {reply.heads_with_data}"
     for item in reply.rows_stay:
         others = f" and {item.count - len(item.receivers)} more" if item.count > len(item.receivers) else ""
         yield f"  samples of {item.sender} do not go to {', '.join(item.receivers)}{others}: {item.why}"
-    if reply.checkpoint_bytes:
+    if reply.checkpoint_bytes:  # known only for a large model
         yield (
             "  memory: "
             f"{', '.join(f'{role} {memory_bytes / 1e6:.0f} MB' for role, memory_bytes in reply.memory_bytes.items())}"
@@ -87,7 +93,7 @@ def _plan_lines(reply: DryRun) -> Iterator[str]:
     if reply.codecs:
         yield "  compression chosen from the announced links; the job measures them and may choose again:"
         yield from (f"    {line}" for line in reply.codecs)
-    if reply.choice is None:
+    if reply.choice is None:  # the method has no cost model
         return
     plans = [("choice", reply.choice), *([("runner-up", reply.runner_up)] if reply.runner_up is not None else [])]
     columns = ("modelled", "time per step", "bytes per step", "J per step, with idle", f"all {reply.rounds} rounds")

@@ -1,4 +1,9 @@
-"""`fogctl predict` runs a trained model on this machine, without connecting to a fleet."""
+"""`fogctl predict` runs a trained model on this machine, without connecting to a coordinator.
+
+The model is an ONNX file or a "result", the .safetensors file that a job has produced. A result is normally run with
+torch. If it was trained by a Learner, the user's own training class, that code exports it to ONNX first. The options
+--trained-on, --scale and --model supply what results of format version 1 did not store.
+"""
 
 from __future__ import annotations
 

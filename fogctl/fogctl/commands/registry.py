@@ -1,4 +1,10 @@
-"""`fogctl model`: the versions of trained models that the coordinator keeps."""
+"""`fogctl model` manages the coordinator's registry, which keeps numbered versions (NAME:N) of models.
+
+A version holds a "result" (the weights that a job has trained), an ONNX file, plain pretrained weights, or a "module"
+(a signed Python file that defines a model). Its "exports" are its ONNX files, one set for each precision. A Learner is
+the user's own training class, and its "project" is its folder of code. The options --trained-on, --scale and --model
+supply what results of format version 1 did not store.
+"""
 
 from __future__ import annotations
 
@@ -193,6 +199,7 @@ def _parse_key_values(option: str, settings: list[str] | None) -> dict[str, Any]
 
 
 def _parse_classes(text: str) -> list[str] | dict[str, list[str]] | None:
+    """Parse 'A,B' into a list of class names, and 'OUTPUT=A,B' into that list under the name of the model's output."""
     if not text:
         return None
     has_output_name = "=" in text.partition(",")[0]

@@ -1,4 +1,7 @@
-"""`fogctl replay` runs the policies that a multi-agent job has trained, without connecting to a fleet."""
+"""`fogctl replay` runs the policies that a multi-agent reinforcement learning job has trained, on this machine.
+
+This module only declares the options, so that torch is not imported at start-up. `uav` is the environment with drones.
+"""
 
 from __future__ import annotations
 

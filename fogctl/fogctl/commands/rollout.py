@@ -1,6 +1,8 @@
 """`fogctl rollout` switches a serving job to another version, shows the progress, and can roll back.
 
-Canary nodes try the new version first. A gate is a check that it must pass there before the other nodes switch.
+Canary nodes try the new version of the model first: they "shadow" requests, that is, compute them with both versions.
+A gate is a check that the new version must pass there before the other nodes switch. The coordinator drives the
+rollout, and this command only starts, steers and polls it.
 """
 
 from __future__ import annotations
@@ -35,6 +37,7 @@ MAX_LAGGING_NODES_SHOWN: Final = 10
 
 
 def _gate_option(metavar: str, text: str, default: float, **limits: Any) -> Any:
+    """Return a typer option for the help panel on canaries and gates, with `default` appended to its help text."""
     default_text = f"{default * 100:g}%" if metavar == "N%" else f"{default:g}"
     return typer.Option(
         metavar=metavar, help=f"{text} (default: {default_text}).", rich_help_panel="Canary and gates", **limits

@@ -1,6 +1,8 @@
-"""`fogctl sim` runs a job on a simulated fleet, in virtual time.
+"""`fogctl sim` runs a job on a simulated fleet (a broker, a coordinator and nodes), in virtual time.
 
-The state machines, the transfer layer and the coordinator are the production code, and the training is real.
+The protocols, the transfer layer and the coordinator are the production code, and the training is real. Only the
+machines and their links are modelled, and a "local" run leaves those out too. In a job's status, `headline` lists the
+primary metrics.
 """
 
 from __future__ import annotations
@@ -344,6 +346,7 @@ def _simulate(
         result.data.setdefault("contributions", reply_to_json(status.contributions))
         result.lines.extend(["", *contribution_lines(status.contributions)])
     if out is not None:
+        # The keys are "" for the last round, "best", and the number of each round whose model was kept.
         replies, read_file = simulated_results(world, status.job)
         result.data["result"] = write_result(replies[""], read_file, out.expanduser())
         result.lines.extend(result_file_lines(result.data["result"]))
@@ -366,6 +369,7 @@ def _tree_lines(world: Simulation, job: str) -> list[str]:
 
 
 def _local_result(setting: SimSetting, world: Simulation, status: JobStatus, real_s: float) -> SimResult:
+    """Summarise a run with --local, which has metrics but no costs. `real_s` is the real time that it took."""
     from fogctl.show.classes import class_metric_lines
     from fogctl.show.heat_map import heat_map_lines
     from fogctl.show.watch import model_quality_rows
@@ -398,6 +402,7 @@ def _learning_cells(status: JobStatus) -> dict[str, str]:
 
 
 def _simulated_result(setting: SimSetting, world: Simulation, status: JobStatus, real_s: float) -> SimResult:
+    """Summarise a run with modelled links. `real_s` is the real time that it took."""
     from fogctl.show.watch import summary_lines
 
     events, digest = world.kernel.events, world.digest.hexdigest()
@@ -410,12 +415,12 @@ def _simulated_result(setting: SimSetting, world: Simulation, status: JobStatus,
         "log_digest": digest,
     }
     data |= {"links": setting.links, "level": setting.level, "seed": setting.seed, "job_seed": setting.spec["seed"]}
-    summary_table = summary_lines(replace(status, version=""))  # the registry ends with the simulation
-    radio = world.radio_report(status.job)
+    summary_table = summary_lines(replace(status, version=""))  # a simulation leaves no version in a registry
+    radio = world.radio_report(status.job)  # None unless a base station is simulated
     if radio is not None:
         data["radio"] = radio_json(radio)
         summary_table += radio_lines(radio)
-    if (mobility := world.broker.mobility) is not None:
+    if (mobility := world.broker.mobility) is not None:  # the nodes move, and their direct links come and go
         data["detour_bytes"] = mobility.detour_bytes
         summary_table.append(
             f"{format_bytes(mobility.detour_bytes)} went over the uplinks between nodes out of each other's range"

@@ -1,4 +1,7 @@
-"""`fogctl sweep`: run a job for every combination of some values, and compare the results."""
+"""`fogctl sweep` is a grid search: it runs a job for every combination of some values, and compares the results.
+
+The runs are simulated, or with --live submitted to the user's real nodes.
+"""
 
 from __future__ import annotations
 
@@ -111,7 +114,11 @@ def _parse_grid_axis(text: str) -> tuple[str, list[Any]]:
 
 
 def _results_table(runs: list[SweepRun], seeds: int) -> list[str]:
-    """Return a table with one row for each combination of values, averaged over its seeds."""
+    """Return a table with one row for each combination of values, averaged over its seeds.
+
+    The runs of one combination are consecutive in `runs`. A run's `headline` lists its primary metrics, and the first
+    of these decides which combination is named as the best.
+    """
     metrics = list({metric.name: metric for run in runs for metric in run.headline}.values())
     rows, scores = [], {}
     for start in range(0, len(runs), seeds):

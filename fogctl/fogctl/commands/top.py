@@ -1,7 +1,8 @@
-"""`fogctl top` shows the fleet's nodes, jobs and traffic on one screen.
+"""`fogctl top` shows the nodes, jobs and traffic of the fleet (a coordinator and its nodes) on one screen.
 
-On a terminal the screen is refreshed. Any other output gets one snapshot. Traffic is split into planes: `up` and `down`
-a job's hierarchy, `d2d` (device to device) and `cast` (broadcast).
+On a terminal the screen is refreshed. Any other output gets one snapshot. Traffic is split into "planes": `up` and
+`down` run between tiers (kinds of node, such as edge and cloud), `d2d` (device to device) stays within a site (a local
+network), and `cast` is broadcasts.
 """
 
 from __future__ import annotations
@@ -169,7 +170,7 @@ def sparkline(values: Sequence[float | None], width: int = SPARKLINE_WIDTH) -> s
     )
     digits = next((digits for digits in range(3, 7) if f"{low:.{digits}g}" != f"{max(known_values):.{digits}g}"), 3)
     line = f"{bars} {low:.{digits}g}..{max(known_values):.{digits}g}"
-    return line if len(line) <= MIN_PROSE_WIDTH else sparkline(values, width - 1)  # a longer cell could lose its scale
+    return line if len(line) <= MIN_PROSE_WIDTH else sparkline(values, width - 1)  # the table might cut off the range
 
 
 def _format_rate(value: float | None) -> str:
@@ -236,7 +237,10 @@ def job_row(job: OverviewJob, rates: ByteRates) -> tuple[str, ...]:
 
 
 def job_note(job: OverviewJob) -> str:
-    """Say what the job is waiting for or how it ended, and what its best and worst data sources contribute."""
+    """Say what the job is waiting for or how it ended.
+
+    If its model combines several data sources, also say what the best and the worst of them contribute.
+    """
     return "; ".join(text for text in (job.line, source_gains_text(job.sources, job.headline)) if text)
 
 
@@ -291,6 +295,7 @@ def _styled_lines(snapshot: FleetSnapshot, stale_reason: str | None = None) -> I
 def _style_rows_by_state(
     table: Sequence[str], items: Sequence[OverviewNode | OverviewJob]
 ) -> Iterator[tuple[str, str]]:
+    """Yield a blank line and then the table, with each row in the style for the state of its node or job."""
     yield "", ""
     styles = (
         "dim" if isinstance(item, OverviewNode) and (item.stopped or item.revoked) else STATE_STYLES.get(item.state, "")

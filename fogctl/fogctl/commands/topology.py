@@ -1,4 +1,7 @@
-"""`fogctl topology`: show the tree of a job or of the fleet, in the terminal or as a picture."""
+"""`fogctl topology` shows how nodes are arranged in a tree, in the terminal or as a picture.
+
+The tree is that of one job, or of the whole fleet, that is, all nodes that the coordinator knows.
+"""
 
 from __future__ import annotations
 

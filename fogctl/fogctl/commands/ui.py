@@ -1,4 +1,8 @@
-"""`fogctl ui`: serve the web page and the HTTP API. `demo --ui` and `sim --ui` open the page in the same way."""
+"""`fogctl ui` serves a web page and an HTTP API for the fleet (the coordinator and its nodes).
+
+The web server passes requests on through a `Gateway`, which is a pool of connections to the coordinator, or a
+simulation. `fogctl demo --ui` and `fogctl sim --ui` start the same server.
+"""
 
 from __future__ import annotations
 
