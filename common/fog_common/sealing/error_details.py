@@ -1,7 +1,8 @@
-"""Encrypts the full texts of a worker's errors for the coordinator (ADR 75).
+"""Encrypts the full texts of a worker's errors for the coordinator, so that the MQTT broker cannot read them.
 
 Only a short text travels in the clear. It ends in a random *reference*, and the coordinator uses it to look up the full
-text in the sealed (encrypted) details.
+text in the *details*. To *seal* the details is to encrypt them for the coordinator and sign them, which gives an
+envelope. See ADR 75.
 """
 
 from __future__ import annotations
@@ -58,4 +59,5 @@ def open_error_details(keys: IdentityKeys, node: str, job: JobIdentity, envelope
 
 
 def _purpose(job: JobIdentity) -> tuple[str, ...]:
+    """Return the context to which an envelope is bound, so that it cannot be replayed for another use or job."""
     return "error details", job[0], repr(float(job[1]))

@@ -1,6 +1,7 @@
-"""Seals each frame of a job, which means that it is encrypted and authenticated end to end (ADR 37).
+"""Seals each frame (one MQTT payload) of a job, which means that it is encrypted and authenticated end to end.
 
-A sealed frame has this layout:
+The broker can then neither read nor alter what the job's nodes send each other (ADR 37). A sealed frame has this
+layout, in which `view` is the version number of the job's placement of tasks that the sender knows:
 
     magic | cipher | key id | salt | incarnation | view | counter | encrypted frame | tag
 
@@ -9,8 +10,12 @@ incarnation (a number that rises with each restart) and the salt. A new random s
 counter is the nonce. It never goes back within a process, and no other process has the same salt, so no nonce is used
 twice with one subkey. The header and the topic are authenticated as associated data.
 
-An *ingress user* is a client that sends requests to a served model. It holds only a key that is derived for it, and not
-the job's key. The ciphers and the random bytes are passed in, so this module does no I/O.
+An *ingress user* is a client that sends requests to a served model, and may run several *sessions* at once. It holds
+only a key that is derived for it, and not the job's key.
+
+A topic has the form `fog/v1/FLEET/PLANE/SCOPE/TARGET/SENDER/KIND`, and a `Route` holds its last five levels. The plane
+is "cast" for a broadcast. Otherwise the scope is the receiver's site, the target is the receiver, and the kind tells
+the receiver's inboxes apart. The ciphers and the random bytes are passed in, so this module does no I/O.
 """
 
 from __future__ import annotations
@@ -42,6 +47,7 @@ MAX_KNOWN_KEYS: Final = 64
 """How many keys are remembered, including those that have been replaced."""
 UNKNOWN_KEY: Final = "unknown_key"
 OLD_KEY: Final = "old_key"
+"""This and UNKNOWN_KEY are reasons of the WireError that `Sealer.open` raises."""
 _CIPHERS: Final[tuple[CipherName, ...]] = get_args(CipherName)
 
 
@@ -71,7 +77,7 @@ def view_from_header(payload: Buffer) -> int:
 
 
 class Sealer:
-    """Seals and opens the frames of one endpoint."""
+    """Seals and opens the frames of one endpoint, which is a job's worker on a node, or a client's session."""
 
     def __init__(self, primitives: Primitives, name: str, kind: str, incarnation: int) -> None:
         """Create a sealer, which has no key until `set_key` is called.
@@ -200,6 +206,6 @@ class Sealer:
 
 @lru_cache(maxsize=MAX_CACHED_SUBKEYS)
 def _split_topic(topic: str) -> tuple[bytes, str, str]:
-    """Return the topic's levels after the fleet, its receiver or group, and its kind."""
+    """Return the topic's levels after the fleet, and among them its target and its kind."""
     segments = topic.split("/")[3:]
     return "/".join(segments).encode(), segments[2], segments[4]

@@ -1,7 +1,8 @@
-"""Computes and verifies the coordinator's signature on the table of a sealed (end-to-end encrypted) job.
+"""Computes and verifies the coordinator's signature on what it tells a node to run, so the broker cannot forge it.
 
-The *table* is the `DesiredJob` that tells a node what to run and who the job's members are. It comes with a *grant*,
-which holds the job's key encrypted for that node, and the signature over both.
+This applies to sealed (end-to-end encrypted) jobs. The *table* is the `DesiredJob` that tells one node what to run and
+which nodes are the job's members. It comes with a *grant*, which holds the job's key encrypted for that node, and the
+signature over both.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ _encoder = msgspec.msgpack.Encoder(order="deterministic")
 def signed_fields(table: DesiredJob) -> tuple[object, ...]:
     """Return the fields of a table that decide what runs and who is a member.
 
-    It must have all rows that its node knows.
+    `table.placement` must list all tasks that the node knows of, so a table that came as a delta is expanded first.
     """
     return (
         table.job,
@@ -49,12 +50,16 @@ def fields_digest(signed_values: tuple[object, ...]) -> bytes:
     their default values.
     """
     *typed_values, spec = signed_values
-    # The spec is encoded separately and in its own order, because the keys of a job file need not be sortable.
+    # The spec (the user's job file) is encoded separately and in its own order, because its keys need not be sortable.
     return blake3(_encoder.encode((_canonical_form(typed_values), msgspec.msgpack.encode(spec)))).digest()
 
 
 def grant_bytes_to_sign(digest: bytes, table: DesiredJob, node: str, grant: KeyGrant) -> bytes:
-    """Return the bytes that the coordinator signs. `digest` is the table's `fields_digest`."""
+    """Return the bytes that the coordinator signs. `digest` is the table's `fields_digest`.
+
+    `grant.wrapped` is the encrypted key, and `grant.challenge` is a random value from the node that proves freshness.
+    `table.stored_rounds` and `table.age_s` say how many rounds and seconds of the job have passed.
+    """
     return b"foglearn table of a job: " + _encoder.encode(
         (digest, node, grant.cipher, grant.wrapped, grant.challenge, table.stored_rounds, float(table.age_s))
     )
@@ -72,7 +77,10 @@ def check_grant(keys: IdentityKeys, digest: bytes, table: DesiredJob, grant: Key
 
 
 def _without_file_flags(deployment: Deployment | None) -> Deployment | None:
-    """Return the deployment without the flags by which the agent marks the files that it has stored."""
+    """Return the deployment without the flags that the node's agent sets later, on the files that it has stored.
+
+    A deployment says what a serving job must serve. Each of its releases is one version of the model.
+    """
 
     def clear_flags(release: Release) -> Release:
         return release.mark_stored_files(lambda file: False)

@@ -1,8 +1,9 @@
-"""Limits, checks and encrypts the vocabulary of a job that trains on a table (ADR 60).
+"""Limits, checks and encrypts the vocabulary of a job that trains on tabular data (ADR 60).
 
 The *vocabulary* lists the *words* of each categorical column, which are the values that it can take. They come from a
-node's data, so they are sealed (encrypted) on their way to the coordinator, and again on their way from there to the
-job's nodes.
+node's data, so they are sealed (encrypted and authenticated) on both of their ways through the broker. A node sends
+them to the coordinator in its `ExampleSummary`, the description of its training data. The coordinator sends them to all
+nodes of the job in `Inputs`, the agreed description of the model's inputs. Either of the two is a *schema* here.
 """
 
 from __future__ import annotations
@@ -103,7 +104,7 @@ def open_example_vocabulary(keys: IdentityKeys, node: str, job: JobIdentity, exa
 def vocabulary_key(keys: IdentityKeys, job: JobIdentity) -> bytes:
     """Derive the key of a job's vocabulary from the coordinator's own key.
 
-    A coordinator that has lost its journal can therefore still open the job tables that the nodes send back.
+    A coordinator that has lost its stored state can therefore still decrypt the `Inputs` that the nodes send back.
     """
     return keys.derive_secret(" ".join(_purpose(job)))
 
@@ -111,7 +112,7 @@ def vocabulary_key(keys: IdentityKeys, job: JobIdentity) -> bytes:
 def seal_input_vocabulary(primitives: Primitives, key: bytes, inputs: Inputs) -> Inputs:
     """Return the inputs with their words encrypted.
 
-    The nonce is derived from the words, so the same words give the same job table in every process of the coordinator.
+    The nonce is derived from the words, so the same words give the same ciphertext in every process of the coordinator.
     """
     plaintext = msgspec.msgpack.encode(vocabulary_of(inputs))
     nonce = blake3(plaintext, key=primitives.derive_key(key, b"nonce")).digest()[:NONCE_BYTES]
@@ -133,6 +134,7 @@ def open_input_vocabulary(primitives: Primitives, key: bytes, inputs: Inputs) ->
 
 
 def _purpose(job: JobIdentity) -> tuple[str, ...]:
+    """Return the context to which a key or an envelope is bound, so that it is useless for anything else."""
     return "vocabulary", job[0], repr(float(job[1]))
 
 

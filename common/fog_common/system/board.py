@@ -1,6 +1,7 @@
-"""Detects the kind of machine, from signs that even a service without access to devices can see.
+"""Detects the kind of computer that a node is (Raspberry Pi 5, Jetson, NVIDIA GPU), and warns of an unused GPU.
 
-`root` is the folder that contains `sys`, so that tests can supply their own.
+It relies only on files that even a sandboxed service without access to devices can see. `root` is the root of the file
+system, so that tests can supply their own.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Reads users' files within a size limit.
+"""Reads files that a user names within a size limit, so that a wrong path cannot exhaust the memory.
 
-The size is checked before reading. A source without a size, such as a pipe, is read only up to the limit. Errors are
+The size is checked before reading. A file without a size, such as a pipe, is read only up to the limit. Errors are
 OSErrors whose `strerror` is a sentence, so that callers can report them like any other unreadable file.
 """
 

@@ -7,6 +7,7 @@ import threading
 import time
 
 _children_cpu_s = [0.0]
+"""Its one item is the CPU time that children have reported to all threads together."""
 _thread_local = threading.local()
 
 

@@ -1,4 +1,4 @@
-"""Reads and writes the files with secrets that a configuration refers to."""
+"""Reads and writes the files with secrets, such as passwords and keys, that a configuration file refers to."""
 
 from __future__ import annotations
 

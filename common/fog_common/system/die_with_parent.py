@@ -3,7 +3,7 @@
     python -m fog_common.system.die_with_parent PARENT_PID COMMAND…
 
 This is a wrapper program and not a `preexec_fn`, because a process with threads must run no code between fork and exec.
-On other systems the wrapper only runs the command, and a worker exits when its socket closes.
+On other systems the wrapper only runs the command, and a worker exits when its socket to the parent closes.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _PR_SET_PDEATHSIG = 1
 def command_tied_to_parent(*command: str) -> list[str]:
     """Return a command that runs `command` tied to this process.
 
-    The wrapper needs only the standard library, so it skips `site`.
+    The wrapper needs only the standard library, so Python starts isolated (-I) and without `site` (-S).
     """
     return [sys.executable, "-IS", __file__, str(os.getpid()), *command]
 

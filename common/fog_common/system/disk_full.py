@@ -1,4 +1,4 @@
-"""Detects whether the disk of a state folder is full."""
+"""Detects whether the disk is full on which an agent or the coordinator keeps its state."""
 
 from __future__ import annotations
 

@@ -27,24 +27,21 @@ def write_durably(path: Path, content: bytes | memoryview) -> None:
 
 
 def link_mapped_file(content: bytes | memoryview, path: Path, mode: int | None = None) -> bool:
-    """If `content` maps an unnamed temporary file, sync that file and link it to `path`, which avoids a copy.
+    """If `content` is the mmap of an unnamed temporary file, sync that file and link it to `path`, to avoid a copy.
 
     Return False if the caller has to write the bytes instead.
     """
     mapped = memoryview(content).obj
     if not isinstance(mapped, MappedFile) or mapped.temporary_file is None or len(mapped) != len(content):
         return False
-    file, mapped.temporary_file = (
-        mapped.temporary_file,
-        None,
-    )  # one try, because a second fsync would not report the error of the first
+    # The file is tried only once, because a second fsync would not report the error of the first.
+    file, mapped.temporary_file = mapped.temporary_file, None
     with suppress(OSError), file:
         if mode is not None:
             os.fchmod(file.fileno(), mode)
         os.fsync(file.fileno())
-        os.link(
-            f"/proc/self/fd/{file.fileno()}", path, src_dir_fd=file.fileno()
-        )  # any dir_fd makes Python call linkat, which follows the link
+        # Passing any dir_fd makes Python call linkat, which follows the symbolic link in /proc.
+        os.link(f"/proc/self/fd/{file.fileno()}", path, src_dir_fd=file.fileno())
         try:
             os.fsync(file.fileno())  # make its link count durable
         except OSError:

@@ -14,24 +14,29 @@ from fog_common.wire.text import printable
 Value = TypeVar("Value")
 
 DAEMON_WAIT_S: Final = 0.1
-"""How long a daemon waits for a call."""
+"""The `wait_s` for a daemon, whose main loop must not stall."""
 STUCK_TIMEOUT_S: Final = 5.0
 """A call that takes longer than this counts as failed."""
 
 
 @dataclass(frozen=True, slots=True)
 class CallResult(Generic[Value]):
+    """What a call has returned, or why it has failed."""
+
     value: Value | None = None
     failure: str | None = None
     """The reason for a failure, worded for the user. It is None if the call returned."""
 
 
 class _Call(Generic[Value]):
+    """One call in its own thread. It is `abandoned` once it is reported as stuck and its result is no longer wanted."""
+
     def __init__(self, name: str, function: Callable[[], Value | None]) -> None:
         self.started_at, self.duration_s, self.abandoned = time.monotonic(), 0.0, False
         self.done = threading.Event()
         self.result: CallResult[Value] = CallResult()
-        try:  # not a pool's thread, which the interpreter would wait for at its exit
+        # A thread pool would not do, because the interpreter waits for a pool's threads when it exits.
+        try:
             threading.Thread(target=self._run, args=(function,), name=name, daemon=True).start()
         except RuntimeError as error:
             self.result = CallResult(failure=str(error))

@@ -1,4 +1,7 @@
-"""Lets a worker reuse freed memory in its next round, both in the C heap and as one large spare buffer."""
+"""Lets a worker process reuse freed memory in its next training round, which saves page faults.
+
+It tunes glibc's malloc for small buffers, and keeps one large buffer as a spare.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,7 @@ def keep_freed_memory() -> None:
     Call this before any thread starts. All threads then share one heap, and each reuses what another has freed.
     """
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
-    if mallopt is not None and mallopt(_M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES):  # a system with 32 bits may refuse
+    if mallopt is not None and mallopt(_M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES):  # a 32-bit system may refuse
         mallopt(_M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES)
         mallopt(_M_ARENA_MAX, 1)
 
@@ -55,8 +58,9 @@ def allocate_recycled(size_bytes: int) -> memoryview:
         memory = _spare_buffer.pop()
     if not size_bytes <= len(memory) <= size_bytes + 2 * slack:
         memory = allocate(size_bytes + slack)
+    # Every view of the result keeps this ctypes array alive. Once the last view is gone, `memory` becomes the spare.
     lease = (ctypes.c_char * size_bytes).from_buffer(memory)
-    finalize(lease, _spare_buffer.append, memory)  # every view keeps the lease alive
+    finalize(lease, _spare_buffer.append, memory)
     return memoryview(lease).cast("B")
 
 

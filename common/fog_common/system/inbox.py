@@ -17,8 +17,7 @@ class StopRequested(Struct, frozen=True):
 
 
 class Inbox(Generic[Item]):
-    """A queue whose `put` is safe in any thread and in a signal handler, as it is reentrant and takes no
-    Python lock."""
+    """A queue whose `put` is reentrant and takes no Python lock, so any thread or signal handler may call it."""
 
     def __init__(self) -> None:
         self._queue: queue.SimpleQueue[Item] = queue.SimpleQueue()

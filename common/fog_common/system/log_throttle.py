@@ -10,6 +10,8 @@ MAX_KEYS: Final = 1000
 
 
 class LogThrottle:
+    """Counts the occurrences of each event. The caller identifies an event by any hashable values."""
+
     def __init__(self) -> None:
         self._counts: dict[Hashable, int] = {}
 

@@ -1,4 +1,7 @@
-"""Silences torch's exporter. It imports only the standard library, because it also runs in a Learner's environment."""
+"""Silences `torch.export` while a model is traced.
+
+This module imports only the standard library, because it also runs in the Python environment of a user's training code.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ from collections.abc import Iterator
 
 @contextlib.contextmanager
 def quiet_export() -> Iterator[None]:
-    """Silence torch.export, which prints whole graphs when it fails; our error names the reason."""
+    """Silence torch.export, which prints whole graphs when it fails. The caller reports the reason instead."""
     logger = logging.getLogger("torch")
     level = logger.level
     with warnings.catch_warnings(), contextlib.redirect_stderr(io.StringIO()):

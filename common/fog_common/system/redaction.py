@@ -24,6 +24,7 @@ def redact_url_secrets(text: str, url: str) -> str:
     fragments = {
         fragment for secret in raw_secrets | decoded_secrets for fragment in re.split(r"[@:/?#&;=\[\]\s]", secret)
     }
+    # A short form matches only where no letter or digit is next to it, so that parts of ordinary words are not hidden.
     patterns = [
         rf"(?<![^\W_]){re.escape(form)}(?![^\W_])" if len(form) < 6 else re.escape(form)
         for form in sorted(full_forms | fragments, key=len)

@@ -1,7 +1,7 @@
 """Reads text and numbers from files in /sys and /proc.
 
 The result is None if a file is missing, unreadable or malformed. A driver may still block a read for ever, so a daemon
-reads a device's files only through a `GuardedCaller`.
+reads a device's files only in a background thread, through `guarded_calls.GuardedCaller`.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ MAX_BYTES: Final = 4096
 
 
 def read_string(path: Path) -> str | None:
-    # Not `read_text`, which turns the EAGAIN of a sensor that is powered off into a TypeError.
+    # `Path.read_text` would turn the EAGAIN of a sensor that is powered off into a TypeError.
     try:
         fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
         try:

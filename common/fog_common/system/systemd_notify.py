@@ -41,7 +41,7 @@ class WatchdogNotifier:
 
     @property
     def next_at(self) -> float | None:
-        """The time, by the owner's clock, at which the next message is due. It is None without a watchdog."""
+        """The time, on the clock that is passed to `notify_if_due`, of the next message. None without a watchdog."""
         return None if self._interval_s is None else self._due_at
 
     def notify_if_due(self, now: float) -> None:

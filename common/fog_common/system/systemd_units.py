@@ -1,7 +1,8 @@
-"""Installs a program as a systemd service, with its unit, drop-ins, configuration and credentials.
+"""Installs one of foglearn's programs, such as fog-agent, as a systemd service. Its `install` command uses this.
 
-Installation has two steps. It first builds a plan, which maps each file's path to its content, and then writes or shows
-that plan.
+A service consists of its unit file, drop-ins (files that add settings to the unit), its configuration, and credentials
+(secret files that systemd hands to the service). Installation first builds a *plan*, which maps each file's path to its
+content, and then writes or shows that plan.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ class SystemdUnit:
     def plan_unit_file(self, prefix: Path) -> dict[Path, str]:
         """Plan the unit file for the program in this Python environment.
 
-        The plan is empty if a package has installed the same unit. Raise ConfigError if systemd is too old.
+        The plan is empty if a system package has installed the same unit. Raise ConfigError if systemd is too old.
         """
         if prefix == Path("/") and (version := _systemd_version()) is not None and version < MIN_SYSTEMD_VERSION:
             raise ConfigError(

@@ -1,4 +1,6 @@
-"""Renders samples in Prometheus's text format with prometheus_client, and caches the text briefly.
+"""Renders the /metrics page in Prometheus's text format with prometheus_client, and caches the text briefly.
+
+The input maps each metric's name to its samples, and a sample is a pair of label values and a number.
 
 Only a process that serves metrics imports this module, so an idle daemon does not load the library. Names, kinds and
 labels are defined in `fog_common.telemetry.metrics`.
@@ -71,8 +73,10 @@ def render(samples: Mapping[str, Sequence[Sample]]) -> bytes:
 
 
 class SampleCollector(Collector):
-    """Yields the family of one metric, if it has samples. It omits `_created` series, which would double
-    the counters."""
+    """Yields the family (Prometheus's term for all series) of one metric, if it has samples.
+
+    It omits the `_created` series that the library's own counters add, which would double the number of series.
+    """
 
     def __init__(self, metric: Metric, samples: Mapping[str, Sequence[Sample]]) -> None:
         self._metric, self._samples = metric, samples
@@ -118,6 +122,7 @@ def _render_many_series(metric: Metric, series: Sequence[Sample]) -> bytes:
         .decode()
         .splitlines(keepends=True)
     )
+    # Turn the line `name{label="<0>"} 0.0` into the format string `name{{label="{0}"}}`.
     pattern = line.rpartition(" ")[0].replace("{", "{{").replace("}", "}}").replace("<", "{").replace(">", "}")
     return "".join(
         [*header_lines, *(f"{pattern.format(*values)} {float(value)!r}\n" for values, value in value_by_labels.items())]

@@ -1,6 +1,7 @@
-"""The counters with which a worker reports inference requests.
+"""Counts the inference requests of a worker that serves a model, and turns the counts into Prometheus samples.
 
-Their names come from fixed sets, so that no input of a request can leak into one. This module is pure.
+Each worker keeps a dict of counters and reports it to the coordinator, which sums them for its /metrics page. The
+counters' names come from fixed sets, so that no input of a request can leak into one. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -47,21 +48,22 @@ REQUEST_BUCKET_BOUNDS: Final = (
     2.5,
     10.0,
 )
+"""The upper bounds of the latency buckets, in seconds."""
 
 REQUESTS_COUNTER: Final = "requests"
 ERROR_COUNTERS: Final = {reason: f"errors/{reason}" for reason in (*ERROR_REASONS, "other")}
 ALWAYS_REPORTED_COUNTERS: Final = frozenset((REQUESTS_COUNTER, *ERROR_COUNTERS.values()))
 """A worker reports these even with `metrics: false`, because the job's status would otherwise show 0 requests."""
 ROW_COUNTERS: Final = {end: f"rows/{end}" for end in ("exit", "last", "fallback")}
-"""The counters of computed rows, by where they ended.
+"""The counters of answered rows (the single examples in requests), by where in the model their computation ended.
 
-`exit` is an early-exit head, and `last` is the last block. `fallback` is the last block too, but computed by the entry
-node because its chain of helpers failed.
+`exit` is an early-exit classifier, and `last` is the model's last block of layers. `fallback` is the last block too, in
+a model that is split across nodes. There the other nodes failed, so the node that took the request computed the rest.
 """
 BUCKET_COUNTERS: Final = {
     stage: tuple(f"{stage}_le_{bound:g}" for bound in (*REQUEST_BUCKET_BOUNDS, math.inf)) for stage in STAGES
 }
-"""The latency buckets of each stage. They are not cumulative."""
+"""The counters of each stage's latency histogram, one for each bucket. They are not cumulative."""
 SECONDS_COUNTERS: Final = {stage: f"request_{stage}_seconds" for stage in STAGES}
 
 

@@ -1,11 +1,16 @@
-"""Defines every exported metric, and maps the counters and gauges of agents and workers to them.
+"""Defines every Prometheus metric that the coordinator exports, and maps what the nodes report to those metrics.
+
+Each node runs an agent, and one worker process for each job. A worker runs the job's *tasks*, each of which has a
+*role* such as server or trainer. The *root* is the task whose checkpoints make a round final. Agents and workers report
+plain dicts of counters and gauges. The names of those are defined here too, and the `add_*` functions turn them into
+samples.
 
 Metrics use base units: seconds, bytes, joules, watts, and ratios from 0 to 1. A value that is not known is absent,
 never 0.
 
 A label is either an id in the fleet (such as node, site, job, role or model) or a word from a small fixed set (such as
 plane, direction, source, state, op, use, budget, reason, codec or stage), or a version. It is never a round number, a
-task id or free text. This module is pure.
+task id or free text. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -45,6 +50,9 @@ class Metric(Struct, frozen=True):
 _NODE_LABELS = ("node", "site")
 _WORKER_LABELS = ("job", "node")
 
+# A rollout switches a serving job to a new version of its model. Canaries are the nodes that try it first, by running
+# copies of requests through it ("shadowing"). A model that is split across nodes is a chain of segments, each made of
+# blocks of layers. Its entry node takes the requests, and a side head is an early-exit classifier.
 SERVING_METRICS: Final = (
     Metric(
         "fog_serving_requests_total",
@@ -134,7 +142,7 @@ SERVING_METRICS: Final = (
         ("job", "node"),
     ),
 )
-"""The metrics that only jobs that serve have."""
+"""The metrics that only serving jobs have."""
 
 METRICS: Final = (
     # -- the coordinator itself ------------------------------------------------------------
@@ -180,7 +188,7 @@ METRICS: Final = (
     Metric(
         "fog_round_duration_seconds", "histogram", "Time between the ends of two consecutive rounds, over all jobs."
     ),
-    # -- data sets with a privacy ledger ----------------------------------------------------
+    # -- data sets with a differential-privacy budget --------------------------------------
     Metric(
         "fog_data_epsilon_spent",
         "gauge",
@@ -311,6 +319,7 @@ METRICS: Final = (
     ),
     Metric("fog_job_epsilon_limit", "gauge", "The job's `privacy.dp.epsilon`.", ("job",)),
     Metric("fog_job_loss", "gauge", "Training loss of the last round.", ("job",)),
+    # A "Learner" is training code that the user supplies, and "headline" stands for the job's primary metrics.
     Metric(
         "fog_job_accuracy",
         "gauge",
@@ -336,6 +345,7 @@ METRICS: Final = (
         "Last value of each metric that the job names, or else of its method's main metrics.",
         ("job", "name"),
     ),
+    # In these two, a source is one of several data holders whose features a model combines. SLOT is its number.
     Metric(
         "fog_job_source_adds",
         "gauge",
@@ -408,6 +418,7 @@ METRICS: Final = (
         ("job",),
     ),
     Metric("fog_job_repaired_chunks_total", "counter", "Chunks of messages that had to be sent again.", ("job",)),
+    # "Letters" is an older word for messages.
     Metric(
         "fog_job_rejected_letters_total",
         "counter",
@@ -423,6 +434,7 @@ METRICS: Final = (
         ("job", "reason"),
     ),
     Metric("fog_job_restored_tasks_total", "counter", "Tasks that resumed from a checkpoint.", ("job",)),
+    # An op is a named tensor computation, such as `train` or `evaluate`.
     Metric("fog_job_op_seconds_total", "counter", "Time spent in tensor computations, by kind of op.", ("job", "op")),
     Metric(
         "fog_job_energy_joules_total",
@@ -514,11 +526,13 @@ DIRECTIONS: Final = ("sent", "received")
 PREPARE_USE: Final = "prepare"
 """The label `use` of the joules that a job spends before its tasks run."""
 ENERGY_USES: Final = ("idle", "compute", "send", "receive", "tail")
+"""What energy is spent on. `tail` is the time for which a radio stays awake after its last byte."""
 UNKNOWN_USE: Final = "unknown"
 """The label `use` of joules that an agent cannot split because it has no energy model."""
 TRAINING_USES: Final = ("compute", "send", "receive", UNKNOWN_USE)
 """Uses whose sum is a job's energy."""
 ENERGY_SOURCES: Final = ("measured", "fitted", "modelled")
+"""Where an energy figure comes from: a sensor, a sensor with a correction, or a model of the node."""
 
 
 def joules_counter(source: str, use: str) -> str:
@@ -540,6 +554,7 @@ NODE_GAUGES: Final = {
     "rtt_seconds": "fog_link_rtt_seconds",
     "bandwidth_bytes_per_second": "fog_link_bandwidth_bytes_per_second",
 }
+"""Maps the name of an agent's gauge to its metric."""
 NODE_COUNTERS: Final[dict[str, tuple[str, tuple[str, ...]]]] = {
     DISK_WRITTEN_COUNTER: ("fog_node_disk_written_bytes_total", ()),
     **{
@@ -573,7 +588,7 @@ def add_node_samples(
 
 
 def add_link_samples(samples: Samples, node: str, site: str, link: LinkReport | None) -> None:
-    """Add the samples of what a node has measured of its link."""
+    """Add the samples of what a node has measured of its network link to the broker."""
     if link is None:
         return
     for metric, value, *direction in (
@@ -594,6 +609,7 @@ WORKER_GAUGES: Final = {
     "rss_bytes": "fog_worker_resident_bytes",
     "step_seconds": "fog_worker_step_seconds",
 }
+"""Maps the name of a worker's gauge to its metric. The spool holds sent updates that may have to be sent again."""
 
 
 def add_worker_samples(samples: Samples, job: str, node: str, gauges: Mapping[str, float]) -> None:
@@ -647,4 +663,5 @@ def series_names() -> list[str]:
     return sorted(spec.name for metric in METRICS for spec in series_specs(metric))
 
 
+# Lets users still import the names that were renamed or moved out of this module.
 keep_old_names(__name__)

@@ -1,4 +1,8 @@
-"""The speed of a node, as its workers measure it. The agent's daemon can read it without importing a backend."""
+"""The speed of a node, which the coordinator uses to decide where a job's work runs.
+
+A worker measures it before a job starts, and reports it as gauges. This module imports no ML backend, so that the
+node's agent can read the gauges and pass them on in `NodeFacts`, the node's description of itself.
+"""
 
 from __future__ import annotations
 
@@ -18,16 +22,18 @@ SPEED_GAUGES: Final = {
 
 
 class NodeSpeed(Struct, frozen=True):
-    """What a preflight has measured, for use in placement.
-
-    `fog_common.wire.facts.NodeFacts` describes the fields. A field is None if it was not measured.
-    """
+    """The results of a node's benchmark. A field is None if it was not measured."""
 
     flops: float | None = None
+    """The FLOP/s on the benchmark computation."""
     op_s: float | None = None
+    """The fixed overhead of an op (one tensor computation, such as training or evaluating), in seconds."""
     forward_flops: float | None = None
+    """The FLOP/s on the forward pass alone."""
     message_s: float | None = None
+    """The fixed CPU seconds to send and receive one message."""
     save_s: float | None = None
+    """The fixed seconds to write a checkpoint durably."""
 
     def gauges(self) -> dict[str, float]:
         return {gauge: value for name, gauge in SPEED_GAUGES.items() if (value := getattr(self, name)) is not None}

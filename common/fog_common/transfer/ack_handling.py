@@ -1,8 +1,11 @@
-"""Applies a receiver's acknowledgement (`frames.Ack`) to the sender's outbox.
+"""Applies a receiver's acknowledgement (`frames.Ack`) to the sender's outbox, in a reliable protocol over MQTT.
 
-Each offer and chunk sent to a peer gets a rising *serial* number, which only the sender knows. Frames arrive in order,
-so once a frame is acknowledged, every unacknowledged frame with a lower serial is lost and is sent again. A *flow* is
-one blob on its way to one peer (`outgoing.BlobFlow`).
+The sender announces each message in an *offer*, and sends its blobs (large byte strings, such as weights) in chunks. A
+*flow* is one blob on its way to one peer. After a silence the sender sends a *probe*, which asks for an Ack. An Ack
+reports the status of messages and of blobs, and repeats the number of the last probe that has arrived.
+
+Each offer and chunk sent to a peer gets a rising *serial* number, which only the sender knows. These frames arrive in
+order, so once one is acknowledged, every unacknowledged frame with a lower serial is lost and is sent again.
 """
 
 from __future__ import annotations
@@ -32,7 +35,7 @@ def apply_ack(outbox: Outbox, now: float, connection: PeerConnection, ack: Ack) 
     connection.probing = False
     outbox.ready_connections[connection.peer] = connection
     echoed = is_newest_ack and ack.last_probe == connection.last_probe > 0
-    # Every frame before the probe that the peer echoes has arrived or is lost. Later frames may still be in flight,
+    # Every frame before the probe that the Ack answers has arrived or is lost. Later frames may still be in flight,
     # so it means nothing if the peer does not know them.
     acked_serial = probed_serial = connection.probe_serials.get(ack.last_probe, 0) if is_newest_ack else 0
     unknown_blobs: set[int] = set()
@@ -40,7 +43,7 @@ def apply_ack(outbox: Outbox, now: float, connection: PeerConnection, ack: Ack) 
         if blob_state.status == frames.UNKNOWN:
             unknown_blobs.add(blob_state.number)
             continue
-        if blob_state.status == frames.FROM_OTHER_SENDER:
+        if blob_state.status == frames.FROM_OTHER_SENDER:  # another node is delivering it, so keep holding back
             flow.defer_again(now)
         answered = is_newest_ack and flow.ask_first and _answers_offer(ack, flow)
         probe_position = connection.probe_positions.get(blob_state.number, 0) if echoed else 0
@@ -64,7 +67,7 @@ def apply_ack(outbox: Outbox, now: float, connection: PeerConnection, ack: Ack) 
             ):
                 outbox.requeue(message)
     connection.acked_serial = max(connection.acked_serial, acked_serial)
-    if connection.acked_serial and not ack.more:
+    if connection.acked_serial and not ack.more:  # `more` means that the report continues in the next Ack
         _resend_lost(outbox, connection, connection.acked_serial)
         connection.acked_serial = 0
     outbox.fit_chunks_to_link(connection)
@@ -110,6 +113,7 @@ def _received_masks(connection: PeerConnection, ack: Ack) -> list[tuple[BlobFlow
                     f"{connection.to.node} has chunks behind the {flow.blob.chunk_count} of blob "
                     f"{flow.blob.digest[:12]}"
                 )
+            # A TRUNCATED bitmap did not fit into the Ack in full, so what was acknowledged earlier still counts.
             masks.append((flow, state, mask | flow.received_mask if state.status == frames.TRUNCATED else mask))
     return masks
 
@@ -125,8 +129,9 @@ def _apply_blob_state(
 ) -> int:
     """Apply the reported state of one blob, and return the newest serial that it acknowledges.
 
-    `answered` means that the flow was waiting for this report before sending chunks. `probe_position` is the flow's
-    entry in `PeerConnection.probe_positions`, or 0 if the Ack does not answer the latest probe.
+    `answered` means that the flow was waiting for this report before sending chunks (`ask_first`). If the blob is being
+    broadcast to many peers (`broadcast_pass`), `probe_position` is the first chunk that had not been sent at the time
+    of the latest probe. It is 0 if the Ack does not answer that probe.
     """
     if mask & ~flow.received_mask or answered:
         flow.last_progress_at = now
@@ -152,6 +157,11 @@ def _apply_message_state(
     is_newest_ack: bool,
     unknown_blobs: set[int],
 ) -> None:
+    """Apply the reported status of one message.
+
+    An offer carries the sender's *view*, the version number of the job's placement of tasks. A message that is refused
+    for a stale view is kept, and is offered again once the sender has a newer view.
+    """
     connection = message.connection
     match state.status:
         case frames.DONE:
@@ -170,13 +180,13 @@ def _apply_message_state(
             if message.refused_view != state.view:
                 message.refused_view, message.probe_at = state.view, math.inf
                 outbox.outputs.append(MessageRefused(message.key, connection.to.node, state.reason))
-        case frames.KNOWN:
+        case frames.KNOWN:  # the offer has arrived, but the message is not accepted yet
             connection.unanswered_offers.pop(message.id, None)
             if not message.offer_received:
                 message.offer_received, message.backoff_s = True, 0.0
                 probe_at = max([now + outbox.limits.stall_s, *(flow.deferred_until for flow in message.flows)])
                 outbox.set_deadline(connection, message, probe_at)
-        case frames.BUSY:
+        case frames.BUSY:  # the peer has no capacity for it now
             connection.unanswered_offers.pop(message.id, None)
             message.offer_received = False
             message.backoff_s = min(outbox.limits.stall_max_s, max(outbox.limits.stall_s, 2 * message.backoff_s))

@@ -1,4 +1,7 @@
-"""Reassembles an incoming blob from its chunks, and hashes it as they arrive.
+"""Reassembles an incoming blob (a large byte string, such as model weights) from its chunks, and hashes it.
+
+The sender first announces the blob in an *offer*, whose `ManifestEntry` gives its digest, its size, its chunk size and
+the number by which its chunks refer to it. The digest is normally a BLAKE3 hash, but may be a plain one-time name.
 
 A sender cannot exhaust the memory by announcing a huge blob. Whatever size was announced, and in whatever order the
 chunks come, a blob takes at most three times the bytes that have arrived, plus the size of the blob that the same
@@ -51,10 +54,7 @@ class BlobAssembly:
     )
 
     def __init__(self, part: ManifestEntry, now: float, credit_bytes: int = 0) -> None:
-        """`credit_bytes` is the size of the sender's previous blob.
-
-        It counts as received when allocating the buffer.
-        """
+        """`credit_bytes`, the size of the sender's previous blob, lets the buffer be allocated earlier."""
         self.credit_bytes = credit_bytes
         self.digest = part.digest
         self.size = part.size
@@ -65,7 +65,7 @@ class BlobAssembly:
         """The (stream, sequence number) of each message that waits for this blob."""
         self.last_active_at = now
         self.other_sender_bytes = 0
-        """How much of the same blob another sender had delivered at the time of the last Ack."""
+        """How much of the same blob another sender had delivered when this one was last sent an acknowledgement."""
         self.hash_mismatches = 0
         """How often the complete blob has failed to match its digest."""
         self.reset()
@@ -165,7 +165,8 @@ class BlobAssembly:
 class StreamedBlobAssembly(BlobAssembly):
     """A partly received large blob, whose chunks are written straight to their place in a `BlobSink`.
 
-    An out-of-order chunk that is already in the sink has an empty entry in `out_of_order`.
+    The sink is a storage area that takes writes at any offset. An out-of-order chunk that is already in the
+    sink has an empty value in `out_of_order`.
     """
 
     __slots__ = ("_open_sink", "_sink")

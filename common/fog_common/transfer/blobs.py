@@ -1,4 +1,8 @@
-"""Interfaces for storing blobs, which are immutable byte strings that are named by their digest."""
+"""Interfaces for storing blobs, which are immutable byte strings, such as model weights, named by their digest.
+
+An *endpoint* transfers messages and their blobs between nodes. Its *host*, the code that runs a job on one node,
+provides the storage through these interfaces.
+"""
 
 from __future__ import annotations
 
@@ -21,8 +25,8 @@ class Blobs(Protocol):
 BlobPurpose = Literal["use", "wait", "store"]
 """What the host will do with an incoming blob.
 
-With "use", an op consumes it at once. With "wait", it waits among the blobs of many senders. With "store", it will be
-written to disk anyway.
+With "use", a computation consumes it at once. With "wait", it is kept along with the blobs of many other senders. With
+"store", it will be written to disk anyway.
 """
 
 

@@ -1,8 +1,12 @@
-"""Sends one message to many peers by publishing each of its frames once.
+"""Sends one message reliably to many peers, by publishing each of its frames (MQTT payloads) once for all of them.
 
-The sender goes at the pace of a quorum of the peers, so that a few slow ones do not hold up the rest. Lost frames are
-*repaired* afterwards. A frame that many peers lack is broadcast again, and any other is sent only to the peers that
-lack it.
+The first frame is the *offer*, which announces the message. Its blobs (large byte strings, such as weights) follow in
+chunks. Each peer has a `BlobFlow` for each blob, which tracks the received and the lost chunks as bit masks. A *window*
+is the number of frames that may be unacknowledged.
+
+The sender goes at the pace of a quorum of the peers, so that a few slow ones do not hold up the rest. A silent peer,
+which has yet to answer a request for its state (`probing`), does not count. Lost frames are *repaired* afterwards. A
+frame that many peers lack is broadcast again, and any other is sent only to the peers that lack it.
 """
 
 from __future__ import annotations
@@ -76,7 +80,7 @@ class QuorumPacer:
 
 
 LOSS_GATHER_FRACTION: Final = 0.125
-"""The fraction of `TransferLimits.stall_s` for which loss reports are collected before repairs are planned."""
+"""How long loss reports are collected before repairs are planned, as a fraction of the timeout for a silent peer."""
 
 
 class BroadcastPass:
@@ -102,7 +106,7 @@ class BroadcastPass:
 
     def join(self, flow: BlobFlow) -> None:
         flow.broadcast_pass = self
-        flow.next_index = self.blob.chunk_count
+        flow.next_index = self.blob.chunk_count  # leaves the flow nothing to send by unicast
         self.flows[flow.connection.peer] = flow
 
     def leave(self, flow: BlobFlow) -> None:
@@ -238,7 +242,11 @@ class OutgoingBroadcast:
         use: ByteUse,
         member_count: int,
     ) -> None:
-        """`member_count` is the initial size of the group. A repeated broadcast also reaches members that have left."""
+        """Create a broadcast that has no members yet.
+
+        `stream` issues the group's sequence numbers, and `use` is the category under which the bytes are counted.
+        `member_count` is the initial size of the group. A repeated broadcast also reaches members that have left.
+        """
         self.initial_member_count = member_count
         self.id, self.stream, self.topic, self.blobs, self.use = id_, stream, topic, blobs, use
         self.members: dict[str, OutgoingMessage] = {}
@@ -247,9 +255,13 @@ class OutgoingBroadcast:
         self.passes: list[BroadcastPass] = []
         self.offer_due = True
         """Whether the offer has to be broadcast."""
-        self.inline = self.has_overflow = False
+        self.inline = False
+        """Whether the blobs are small enough to travel inside the offer."""
+        self.has_overflow = False
+        """Whether the last blob holds the parts of the message that did not fit into the offer."""
         self.has_losses = False
         self.repair_at: float | None = None
+        """The time at which the sender will call `plan_repairs`."""
         self._pacer = QuorumPacer()
 
     def record_loss(self) -> None:
@@ -262,6 +274,7 @@ class OutgoingBroadcast:
 
     @property
     def rebroadcast_threshold(self) -> int:
+        """How many peers must lack a frame for it to be broadcast again: half of the group, and at least two."""
         return max(2, (self.initial_member_count + 1) // 2)
 
     def may_offer(self, window: int) -> bool:

@@ -1,16 +1,17 @@
-"""Reliable delivery of messages and their blobs between hosts, over a bus that may lose frames.
+"""Reliable delivery of messages and their blobs between nodes, over a bus (an MQTT broker) that may lose frames.
 
-A *host* runs one job's tasks on one node. A *message* has a body and may name *blobs*, which are immutable byte strings
-such as model weights. A *frame* is one payload on the bus. The endpoint does no I/O, so both the live host and the
-simulator drive it:
+A *host* runs one job's tasks (its server or trainers, say) on one node, and owns one endpoint. A *message* has a body
+and may name *blobs*, which are immutable byte strings such as model weights. A *frame* is one payload on the bus. The
+endpoint does no I/O, so both the live host and the simulator drive it:
 
     endpoint.send(now, to, content, key)        # the message's blobs must be in the blob table
-    endpoint.on_frame(now, route, payload)      # any payload from the inbox or from a broadcast
+    endpoint.on_frame(now, route, payload)      # any received payload; `route` is its parsed topic
     for output in endpoint.take(): ...          # PublishFrame, MessageArrived, MessageAcked, MessageRefused
 
 If a blob is sent again, even in a new message, its transfer resumes where it stopped. The sender asks first, and the
 receiver has kept what arrived (see `resumable_blobs`). Chunk sizes and windows follow the rate of the slower of the two
-links (see `frame_sizes`). All times are seconds on one monotonic clock.
+links (see `frame_sizes`). In a *sealed* job, every frame is encrypted end to end. All times are seconds on one
+monotonic clock.
 """
 
 from __future__ import annotations
@@ -77,7 +78,7 @@ class UnopenedFrames:
         """For each node, the time of the first of its consecutive failures, and the time and reason of the last."""
 
     def keep(self, now: float, route: Route, payload: Payload, max_bytes: int) -> bool:
-        """Keep a frame whose key may come with the next job table. Return False if there is no space for it."""
+        """Keep a frame whose key may come with the coordinator's next update. Return False if there is no space."""
         kept = self._waiting.keep(route, payload, 0, max_bytes)
         if kept:
             self.drop_at = min(self.drop_at, now + MAX_KEY_WAIT_S)
@@ -113,7 +114,7 @@ class UnopenedFrames:
 
 
 OFFER_OVERHEAD_BYTES = 256 * 1024
-"""The space that an incoming offer may take in addition to its body and its inline blobs."""
+"""The space that an incoming offer may take in addition to its body and the small blobs inside it."""
 MAX_COUNTED_NODES: Final = 256
 """The number of nodes whose dropped frames are counted separately."""
 BENIGN_DROP_REASONS: Final = frozenset({"dead_incarnation", "full", "overtaken", "unknown_blob", OLD_KEY, UNKNOWN_KEY})
@@ -140,7 +141,7 @@ class Endpoint:
     1. Offered. The sender publishes an `Offer` with the body and a manifest of the blobs. The chunks follow at once, as
        far as the receiver's window allows.
     2. In transfer. The receiver sends an `Ack` every half window, at a gap and at the end, and only an Ack moves the
-       window. After `stall_s` of silence, the sender probes the receiver.
+       window. After `stall_s` of silence, the sender probes the receiver, which means that it asks for an Ack.
     3. Parked. All blobs are in the receiver's blob table, and its host gets `MessageArrived`. The message stays parked
        until that host calls `accept`, `refuse` or `postpone`.
     4. Finished. The sending host gets `MessageAcked` or `MessageRefused`. A message that was postponed, or refused for
@@ -221,10 +222,17 @@ class Endpoint:
     def set_header(
         self, now: float, view: int, root_safe_label: int, rollbacks: int = 0, lag_of: Callable[[str], int] = no_lag
     ) -> None:
-        """Set the header fields of all future offers (see `Offer`).
+        """Set the header fields of all future offers, which the receiving hosts interpret.
 
-        Messages that were refused as stale are offered again if `view` is newer. `lag_of` returns `Offer.view_lag` for
-        a receiving node, and is called with an empty string for a broadcast.
+        Args:
+            now: The current time.
+            view: The view of this host's job table. If it is newer, messages that were refused as stale are offered
+                again.
+            root_safe_label: The round or step of the newest checkpoint of the root, the task that leads the job, that
+                is known to be safely stored.
+            rollbacks: How often the root has gone back to an older checkpoint.
+            lag_of: Returns by how many views a receiving node's table may be behind, because those views changed
+                nothing for it. It is called with an empty string for a broadcast.
         """
         self._now = now
         self._sender.outbox.lag_of = lag_of
@@ -251,10 +259,10 @@ class Endpoint:
     def broadcast(
         self, now: float, scope: str, role: str, members: Sequence[Address], content: MessageContent, key: Hashable
     ) -> None:
-        """Publish a message once for all hosts of a role.
+        """Publish a message once for all hosts that run a task of one role, such as all trainers.
 
-        `scope` is the site of the members, or "all". `MessageAcked` comes once for each member. The errors are those of
-        `send`.
+        `scope` is the site (the local network) of the members, or "all". `MessageAcked` comes once for each member. The
+        errors are those of `send`.
         """
         self._now = now
         topic = topics.BROADCAST.format(
@@ -415,7 +423,9 @@ class Endpoint:
         If `ack_at_once` is False, the Ack may wait for half a window of frames, or for a twentieth of `stall_s`.
         """
         self._receiver.accept(message, None if ack_at_once else self._now + self.limits.stall_s / 20)
-        if self.link_is_slow:  # a round trip then costs less than returning a blob to the node that it came from
+        if self.link_is_slow:
+            # Remember that the sender has these blobs, so that it is asked before one of them is sent back to it. On a
+            # slow link, that round trip costs less than the blob.
             for blob in message.content.blobs:
                 if frames.is_hash(blob.digest):
                     self._sender.outbox.peer_info(message.node).remember_blob(blob.digest)
@@ -479,7 +489,7 @@ class Endpoint:
                     )
         return outputs
 
-    # -- inside ----------------------------------------------------------------------------
+    # -- internals -------------------------------------------------------------------------
 
     def _receive_or_reject(
         self, now: float, route: topics.Route, payload: frames.Payload, sealer: Sealer | None
@@ -490,7 +500,7 @@ class Endpoint:
             and route.sender == self.me.node
             and route.sender not in self._sender.outbox.connections
         ):
-            return None  # the broker returns our own broadcast
+            return None  # the broker has returned our own broadcast ("cast")
         try:
             frame = payload if sealer is None else self._unseal(now, route, payload, sealer)
             if frame is not None:
@@ -511,6 +521,7 @@ class Endpoint:
             frame = sealer.open(now, route, payload)
         except WireError as error:
             is_known_sender = self._receiver.is_known_sender(route.sender)
+            # A name with this separator is a client's session, and only the failures of nodes are reported.
             if is_known_sender and topics.SESSION_SEPARATOR not in route.sender:
                 self._unopened.record_failure(now, route.sender, error.reason)
             key_may_follow = error.reason == UNKNOWN_KEY and (
@@ -561,9 +572,10 @@ class Endpoint:
             raise WireError(f"{route.sender} may send nothing here", "stranger")
 
     def _route_to(self, to: Address) -> tuple[str, str]:
-        """Return the topic and the plane (see `PublishFrame`) for an address.
+        """Return the topic for an address, and the *plane* under which the traffic is counted.
 
-        Raises WireError if it makes no valid topic.
+        The plane is "d2d" (device to device) within a site, and otherwise "up" or "down" in the order of the nodes'
+        tiers (thing, edge, fog, cloud). Raises WireError if the address makes no valid topic.
         """
         try:
             topic = topics.inbox(

@@ -1,20 +1,22 @@
-"""The wire format of the transfer protocol.
+"""The wire format of the protocol by which nodes send each other messages reliably over MQTT.
 
-A frame is either a chunk (a 28-byte header with a CRC-32, then raw bytes) or one of three structs (an 8-byte header,
-then msgpack). All frames are published with MQTT QoS 0, to the receiver's inbox or to a broadcast topic, and
+A message has a body, and may name *blobs*, which are immutable byte strings such as model weights. A *frame* is one
+MQTT payload. It is either a chunk (a 28-byte header with a CRC-32, then raw bytes) or one of three structs (an 8-byte
+header, then msgpack). All frames are published with QoS 0, to the receiver's inbox topic or to a broadcast topic, and
 reliability is end to end.
 
 - An `Offer` announces a message. It has the header fields, the body, a manifest of the blobs, and the bytes of small
   blobs, which travel *inline*.
 - A chunk carries a slice of a blob that an offer has announced.
-- An `Ack` tells the sender which messages and chunks have arrived, and how many frames may be in flight.
+- An `Ack` tells the sender which messages and chunks have arrived, and how many frames may be in flight (the *window*).
 - A `StateProbe` asks the receiver for an Ack, after a silence or a reconnection.
 
 The sender of a frame is named in its topic, which the broker's access rules protect. No frame says where its answer
-should go. Each frame carries an *incarnation*, which rises when the endpoint is restarted.
+should go. Each frame carries an *incarnation*, which rises when its sender is restarted. The *job table* is the
+coordinator's list of where a job's tasks (its server and trainers, say) run, and its version number is the *view*.
 
 Integers are little-endian. A chunk's CRC covers the content first and then the header, so that the sender reads the
-content only once for all receivers. In other frames it covers the bytes after the header. The frames of a sealed job
+content only once for all receivers. In other frames it covers the bytes after the header. The frames of a *sealed* job
 are encrypted (see `fog_common.sealing.sealer`). Their CRC is 0, because the authentication tag replaces it.
 """
 
@@ -78,9 +80,9 @@ class ManifestEntry(Struct, frozen=True, array_like=True):
 class Offer(Struct, frozen=True, array_like=True, tag="offer"):
     """Announces a message, with its body and the manifest of its blobs.
 
-    `view` numbers the placement of the job's tasks that the sender knows, and `root_safe_label` identifies the root
-    task's latest safe checkpoint that it knows. `seq` is the message's number in its stream. `sender` and `to` are
-    those of `MessageContent`.
+    `view` is that of the sender's job table. The *root* is the task whose checkpoints make a round final, and
+    `root_safe_label` is the round or step of its newest checkpoint that the sender knows to be safely stored. `seq` is
+    the message's number in its stream. `sender` and `to` name the sending task and the addressee within the nodes.
     """
 
     incarnation: NonNegativeInt
@@ -102,9 +104,9 @@ class Offer(Struct, frozen=True, array_like=True, tag="offer"):
     """Whether the sender waits to hear which chunks the receiver has before it sends any."""
     window: UInt32 = 32
     rollbacks: NonNegativeInt = 0
-    """How often the job's root task has rolled back."""
+    """How often the job's root task has gone back to an older checkpoint."""
     view_lag: NonNegativeInt = 0
-    """How many views the receiver's job table may be behind `view`, because they changed none of its rows."""
+    """How many views the receiver's job table may be behind `view`, because they changed nothing in it."""
 
 
 class Overflow(Struct, frozen=True, array_like=True):
@@ -132,9 +134,10 @@ class StateProbe(Struct, frozen=True, array_like=True, tag="probe"):
     window: UInt32 = 32
 
 
+# The values of `MessageState.status` and `BlobState.status`.
 UNKNOWN: Final = 0
 KNOWN: Final = 1
-"""The message is waiting for its blobs or for the host's decision, or the blob is partly received."""
+"""The message is waiting for its blobs or to be accepted or refused, or the blob is partly received."""
 DONE: Final = 2
 """The message is accepted, or the blob is complete."""
 REFUSED: Final = 3
@@ -200,9 +203,9 @@ class Ack(Struct, frozen=True, array_like=True, tag="ack"):
     more: bool = False
     """Whether the report continues in the next Ack. The sender needs all of it to tell which frames are lost."""
     down_bytes_per_s: NonNegativeInt = 0
-    """The receiver's downlink rate, if it is slow.
+    """The receiver's downlink rate if it is slow, and otherwise 0.
 
-    Releases up to 0.2.0 neither send nor read this field and the next.
+    Releases of foglearn up to 0.2.0 neither send nor read this field and the next.
     """
     reconnected: bool = False
     """Whether the receiver has just reconnected to the broker, so that frames to it may have been lost."""
@@ -301,7 +304,7 @@ def check_offer(offer: Offer, sender: str, limits: TransferLimits) -> None:
 
     This runs before any memory is allocated for the blobs. `sender` is the node named in the frame's topic.
     """
-    if len(offer.body) > limits.max_body_bytes:
+    if len(offer.body) > limits.max_body_bytes:  # error texts call a message's body a "letter"
         raise TooLarge(len(offer.body), limits.max_body_bytes, "letter")
     if offer.base > offer.seq:
         raise WireError(f"message {offer.seq} of stream {offer.stream!r} with base {offer.base}")
@@ -344,6 +347,7 @@ def inline_blobs(offer: Offer) -> dict[str, memoryview]:
 
 
 def is_hash(digest: str) -> bool:
+    """Whether a blob's name is the hash of its bytes. A blob that is sent only once may have a `~` name instead."""
     return not digest.startswith(ONE_TIME_PREFIX)
 
 

@@ -1,7 +1,12 @@
-"""What a receiver keeps for each sender: its messages, its partly received blobs, and what the next Ack must report.
+"""What the receiver of a reliable message protocol over MQTT keeps for each sender (a *peer*).
 
-A message is *pending* while it waits for blobs, and *parked* while it waits for the host to accept or refuse it.
-`receiver.Receiver` describes the phases.
+A sender announces a message in an *offer*, which has the body and a manifest of the message's blobs (byte strings such
+as model weights). Small blobs travel inside the offer, and have the number 0 in the manifest. The others follow in
+chunks, which are collected in a `BlobAssembly`. Messages are numbered within a *stream*. The receiver reports the
+status of messages and blobs in Acks, and a sender can ask for an Ack with a *probe*.
+
+A message is *pending* while it waits for blobs, and *parked* while it waits for the host (the code that runs the job on
+this node) to accept or refuse it.
 """
 
 from __future__ import annotations
@@ -35,7 +40,7 @@ MAX_ASSEMBLIES: Final = 256
 MAX_STREAMS: Final = 32
 """The maximum number of streams from one peer.
 
-It needs one for unicasts, and two for each role that it broadcasts to.
+It needs one for unicasts, and two for each role (such as trainer) that it broadcasts to.
 """
 MAX_REMEMBERED_MESSAGES: Final = 8192
 """The maximum number of entries in one peer's `StreamState`s.
@@ -93,7 +98,7 @@ class PendingMessage:
         self.message, self.last_active_at = message, now
         self.chunked_digests = [entry.digest for entry in offer.manifest if entry.number]
         self.overflow_digest = offer.manifest[-1].digest if offer.has_overflow else ""
-        """The name of the blob that holds the message's `Overflow`, or an empty string if it has none."""
+        """The name of the extra blob that holds what did not fit into the offer, or an empty string."""
 
     def chunked_blobs(self) -> dict[str, memoryview]:
         """Return the complete blobs that did not travel inline in the offer."""
@@ -101,7 +106,10 @@ class PendingMessage:
 
 
 class Refusal(Struct, frozen=True):
+    """Why a message was refused."""
+
     view: int
+    """The version of the job's task placement under which it was offered. It may start over under a newer one."""
     reason: str
 
 
@@ -149,6 +157,7 @@ class IncomingBlobIndex:
         self.sources: set[IncomingPeer] = set()
         """The peers from which at least one blob is on its way."""
         self.by_digest: dict[str, dict[IncomingPeer, None]] = {}
+        """The peers that are sending each blob. Here and below, a dict with None values is an ordered set."""
 
 
 class IncomingPeer:
@@ -182,20 +191,26 @@ class IncomingPeer:
     def __init__(
         self, address: Address, incarnation: int, topic: str, plane: str, blob_index: IncomingBlobIndex
     ) -> None:
+        """`topic` is where the peer's Acks are published, and `plane` is the direction under which they are counted."""
         self._blob_index = blob_index
         self.address, self.incarnation, self.topic, self.plane = address, incarnation, topic, plane
         self.credit_bytes = 0
         """The size of the last complete blob. The next blob may allocate this much memory in advance."""
         self.streams: dict[str, StreamState] = {}
         self.assemblies: dict[int, BlobAssembly] = {}
+        """The partly received blobs by their number. `by_digest` holds the same ones."""
         self.by_digest: dict[str, BlobAssembly] = {}
         self.resumable_blobs = ResumableBlobs()
+        """What has arrived of the blobs of dropped messages, in case they are offered again."""
         self.finished_blobs: dict[int, int] = {}
         """For the number of each complete blob, the `chunks` that were passed to `mark_blob_done`."""
         self.changed_messages: dict[tuple[str, int], None] = {}
+        """The (stream, sequence number) of each message that the next Ack must report."""
         self.changed_blobs: dict[int, None] = {}
         self.busy_messages: dict[tuple[str, int], None] = {}
+        """The messages that were dropped for lack of capacity."""
         self.lost_messages: dict[tuple[str, int], None] = {}
+        """The messages that were dropped because the peer was no longer a member of the job."""
         self.frames_since_ack = 0
         self.ack_due = False
         self.reconnected = False
@@ -204,12 +219,12 @@ class IncomingPeer:
         """The bytes of all chunks received, not counting duplicates."""
         self.last_probe = 0
         self.last_grants = (1 << 16, 1 << 16)
-        """The windows granted in the last two Acks. The sender may be using either."""
+        """The windows (limits on unacknowledged frames) granted in the last two Acks. The sender may use either."""
         self.window = 2
+        """The window that the sender is using, going by its last frame."""
 
     def refusal_reason(self, offer: Offer, is_new: bool, limit_bytes: int) -> str | None:
-        """Return "full" if the message must wait, "too_large" if it can never be taken, and None if it can be taken
-        now.
+        """Return "full" if the message must wait, "too_large" if it can never be taken, and None otherwise.
 
         `is_new` means that the message is not pending yet.
         """
@@ -340,6 +355,7 @@ class IncomingPeer:
         return BlobState(number, UNKNOWN)
 
     def _other_sender_progressed(self, number: int) -> bool:
+        """Whether this peer has sent nothing of the blob, while another has sent more of it since the last call."""
         assembly = self.assemblies.get(number)
         if assembly is None or assembly.received_bytes:
             return False

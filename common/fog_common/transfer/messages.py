@@ -1,6 +1,11 @@
-"""The types that an endpoint and its host exchange: addresses, limits, messages and outputs.
+"""The types in the interface of an endpoint, which sends and receives messages reliably over MQTT.
 
-A *blob* is an immutable byte string, such as model weights, that a message names. `endpoint.py` explains the protocol.
+Its user is the *host*, which runs one job's tasks (its server or trainers, say) on one node. A message has a body and
+may name *blobs*, which are immutable byte strings such as model weights, kept in a blob table that the two share. A
+message is announced in an *offer*, and large blobs follow in chunks. Each of these is one *frame*, or MQTT payload.
+
+The *job table* is the coordinator's list of where the job's tasks run, and its version number is the *view*. The
+`name=` strings below are older names of the fields, which are kept in their encoded form.
 """
 
 from __future__ import annotations
@@ -16,16 +21,20 @@ from fog_common.errors import ConfigError
 from fog_common.wire.byte_counters import ByteUse
 
 ONE_TIME_PREFIX: Final = "~"
-"""Starts a blob name that is not a hash. Such a blob is verified only chunk by chunk, by the CRC or the seal."""
+"""Starts a blob name that is not a hash. Such a blob is verified only chunk by chunk, by CRC or encryption tag."""
 OVERFLOW_PREFIX: Final = "~~"
-"""Starts the name of the blob that holds a message's `frames.Overflow`. That blob is never put in the blob table."""
+"""Starts the name of the extra blob that holds what does not fit into an offer. It is never put in the blob table."""
 
 STALE_VIEW: Final = "stale_view"
 """The only reason for a refusal after which the sender keeps the message, to offer it again in a newer view."""
 
 
 class Address(Struct, frozen=True):
-    """The address of an endpoint. `kind` is the last level of its inbox topic, such as `bulk~digits`."""
+    """The address of an endpoint.
+
+    `site` is the node's local network, and `tier` is thing, edge, fog or cloud. `kind` is the last level of the topic
+    on which the endpoint receives, such as `bulk~digits` for the job `digits`.
+    """
 
     node: str
     site: str
@@ -59,7 +68,7 @@ class TransferLimits(Struct, frozen=True, kw_only=True):
     inbox_messages: int = 900
     """The maximum sum of the windows that this endpoint grants. Brokers drop messages once 1 000 are queued."""
     stall_s: float = 2.0
-    """The silence after which the sender probes a receiver. It doubles up to `stall_max_s` while the silence lasts."""
+    """The silence after which the sender asks a receiver for its state. It doubles up to `stall_max_s`."""
     stall_max_s: float = 30.0
     idle_s: float = 600.0
     """The time after which an incoming message that makes no progress is dropped.
@@ -98,7 +107,10 @@ class BlobMeta(Struct, frozen=True, array_like=True):
 
 
 class MessageContent(Struct, frozen=True):
-    """A message from a task or a host. `to` is a task, the role that a broadcast addresses, or `@host`."""
+    """A message from a task or a host.
+
+    `to` is a task, a role (such as trainer) for a broadcast to all its tasks, or `@host` for the receiving host itself.
+    """
 
     sender: str
     to: str
@@ -113,19 +125,23 @@ class MessageContent(Struct, frozen=True):
 class ReceivedMessage(Struct, frozen=True):
     """A message as its receiver sees it.
 
-    `view`, `incarnation`, `root_safe_label`, `rollbacks` and `view_lag` come from the `frames.Offer`, so they describe
-    the sending host at the time of the offer.
+    `node` is the sending node. `view`, `incarnation`, `root_safe_label`, `rollbacks` and `view_lag` describe its host
+    at the time of the offer.
     """
 
     content: MessageContent
     view: int
     incarnation: int
+    """A number that rises with each restart of the sender."""
     root_safe_label: int = field(name="root_saved")
+    """The round or step of the newest safely stored checkpoint of the root, the task that leads the job."""
     node: str
     id: tuple[str, str, int]
     """(sender's inbox kind, stream, sequence number). With `node` and `incarnation`, it identifies the message."""
     rollbacks: int = field(default=0, name="rewinds")
+    """How often the root has gone back to an older checkpoint."""
     view_lag: int = field(default=0, name="lag")
+    """How many views the receiver's job table may be behind `view`, because they changed nothing in it."""
 
 
 class PublishFrame(Struct, frozen=True):
@@ -139,6 +155,7 @@ class PublishFrame(Struct, frozen=True):
     payload: bytes | bytearray
     plane: str
     use: ByteUse = "acks"
+    """The category under which the frame is counted in the traffic statistics."""
     blob_bytes: int = 0
     """The bytes of blobs in the frame, which count under `use`. So does the rest, unless it is a task's message."""
 

@@ -1,4 +1,7 @@
-"""Compact sets of integers: bit masks for chunk indexes, and ranges for the sequence numbers of accepted messages."""
+"""Compact sets of integers, with which the transfer protocol tracks what has arrived.
+
+Bit masks hold the indexes of the chunks of a large payload, and ranges hold the sequence numbers of accepted messages.
+"""
 
 from __future__ import annotations
 

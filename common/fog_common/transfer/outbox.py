@@ -1,7 +1,12 @@
-"""The sender's tables of all outgoing messages, broadcasts and blobs.
+"""The sender's tables of all outgoing messages, broadcasts and blobs, in a reliable protocol over MQTT.
 
-`sender` and `ack_handling` work on these tables. `outgoing` defines their entries, among them the *flow*, which is one
-blob on its way to one peer.
+A message is announced in an *offer*, which has its body and a manifest of its *blobs* (byte strings such as model
+weights, named by their digest). Small blobs travel *inline* in the offer. The others follow in chunks, one for each
+frame (MQTT payload), and a *flow* tracks one such blob on its way to one peer. A flow that has a `broadcast_pass` gets
+its chunks from a broadcast to many peers. One with `ask_first` sends nothing until the peer has reported what it has.
+After a silence, the sender sends a *probe* to ask for such a report.
+
+The modules `sender` and `ack_handling` work on these tables.
 """
 
 from __future__ import annotations
@@ -29,6 +34,7 @@ MIN_MANIFEST_ENTRIES: Final = 4
 
 
 def no_lag(node: str) -> int:
+    """The default of `Outbox.lag_of`."""
     return 0
 
 
@@ -49,6 +55,11 @@ class Outbox:
         incarnation: int,
         route_to: Callable[[Address], tuple[str, str]],
     ) -> None:
+        """Create an empty outbox.
+
+        `incarnation` is a number that rises with each restart of this sender. `route_to` returns the topic for an
+        address, and the *plane*, the direction under which its traffic is counted.
+        """
         self._blob_table = blob_table
         self.limits = limits
         self.counters = counters
@@ -56,14 +67,19 @@ class Outbox:
         self._route_to = route_to
         self.outputs: list[EndpointOutput] = []
         self.view = 0
+        """The version number of the job's placement of tasks. It and the next three go into every offer's header."""
         self.lag_of: Callable[[str], int] = no_lag
+        """Returns by how many views a receiving node may be behind."""
         self.root_safe_label = -1
+        """The round or step of the newest safely stored checkpoint of the root, the task that leads the job."""
         self.rollbacks = 0
+        """How often the root has gone back to an older checkpoint."""
         self.up_bytes_per_s = 0
         """This node's uplink rate, or 0 if it is fast."""
         self.connections: dict[str, PeerConnection] = {}
         self.broadcasts: dict[tuple[str, int], OutgoingBroadcast] = {}
         self.messages_by_key: dict[Hashable, dict[tuple[str, tuple[str, int]], OutgoingMessage]] = {}
+        """The messages by the key that their caller has chosen, and then by (peer, message id)."""
         self.blobs: dict[str, OutgoingBlob] = {}
         self.ready_connections: dict[str, PeerConnection] = {}
         """The connections that may have frames to send."""
@@ -78,7 +94,7 @@ class Outbox:
         self._last_number = 0
         self._overflow_count = 0
         self.freed_large_blob = False
-        """See Endpoint.take_freed."""
+        """Whether a large blob has been released. The endpoint resets this when it reads it."""
 
     def count(self, name: str, by: int = 1) -> None:
         self.counters[name] = self.counters.get(name, 0) + by
@@ -100,7 +116,7 @@ class Outbox:
         return self._peers.setdefault(node, PeerInfo())
 
     def stream(self, name: str) -> Stream:
-        """Return the stream for a node, or for a broadcast's `scope/role`.
+        """Return the stream, which issues sequence numbers, for the messages to a node or to a broadcast group.
 
         A stream outlives its connection, so that this endpoint never uses a sequence number twice.
         """
@@ -157,6 +173,7 @@ class Outbox:
         return blob
 
     def _next_blob_number(self) -> int:
+        """Return the number by which chunk headers refer to a new blob. It wraps around, and is never 0."""
         self._last_number = self._last_number % ((1 << 32) - 1) + 1
         return self._last_number
 
@@ -233,7 +250,7 @@ class Outbox:
         connection = message.connection
         connection.unanswered_offers.pop(message.id, None)
         message.offer_received, message.refused_view, message.probe_at = False, None, math.inf
-        self.count("repeated_letters")
+        self.count("repeated_letters")  # "letter" is an older word for a message
         if message.broadcast is not None:
             if not message.broadcast.offer_due:
                 message.broadcast.record_missing_offer(connection.peer)
@@ -267,6 +284,7 @@ class Outbox:
         self.ready_connections[connection.peer] = connection
 
     def set_deadline(self, connection: PeerConnection, message: OutgoingMessage, due: float) -> None:
+        """Set the time at which the peer is probed about this message."""
         message.probe_at = due
         if due < connection.deadline:
             connection.deadline = due

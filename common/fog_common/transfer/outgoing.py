@@ -1,10 +1,13 @@
-"""The sender's state for each blob, message and peer.
+"""The sender's state for each blob, message and peer, in a reliable protocol over MQTT.
 
-An `OutgoingBlob` is a blob cut into chunks. A `BlobFlow`, or *flow*, tracks one such blob on its way to one peer. A
-`PeerConnection` holds all flows and messages to one peer.
+A message is announced in an *offer*, and its *blobs* (byte strings such as model weights) follow in chunks. An
+`OutgoingBlob` is a blob cut into chunks. A `BlobFlow`, or *flow*, tracks one such blob on its way to one peer. A
+`PeerConnection` holds all flows and messages to one peer. The peer answers with Acks, and after a silence the sender
+asks for one with a *probe*. The *window* limits the unacknowledged frames (MQTT payloads).
 
 Each offer and chunk sent to a peer gets a rising *serial* number. Frames arrive in order, so an acknowledged frame
-shows that the unacknowledged ones with lower serials are lost. Sets of chunks are kept as bit masks.
+shows that the unacknowledged ones with lower serials are lost. Sets of chunks are kept as bit masks, and a dict with
+None values is an ordered set.
 """
 
 from __future__ import annotations
@@ -27,7 +30,9 @@ MAX_OPEN_PROBES: Final = 64
 """How many of the latest probes to a peer are remembered, so that their answers can be used."""
 MAX_DEFERRALS: Final = 32
 GOLDEN_RATIO: Final = 1.6180339887
+"""The fractional parts of its multiples are evenly spread, which gives jitter without random numbers."""
 MessageId = tuple[str, int]
+"""The name of a message's stream, and its sequence number there."""
 
 
 class Stream:
@@ -67,8 +72,7 @@ class PeerInfo:
         self.down_bytes_per_s = 0
         """The peer's downlink rate, or 0 if it is fast."""
         self.has_returned = False
-        """Whether the peer has been away, in which case it may have received blobs that this host does not know about.
-        """
+        """Whether the peer has been away, in which case it may have blobs that this sender does not know about."""
 
     def remember_blob(self, digest: str) -> None:
         self.known_blobs.pop(digest, None)
@@ -116,14 +120,15 @@ class OutgoingBlob:
     def frame(self, index: int, limits: TransferLimits, incarnation: int, window: int) -> bytes:
         """Return the frame of a chunk. The last frame is cached, because several receivers often need it in turn.
 
-        The receiver acknowledges after half of `window` frames.
+        `incarnation` is a number that rises with each restart of the sender. The receiver acknowledges after half of
+        `window` frames.
         """
         if (index, window) != self._cached_key:
             offset = index * self.chunk_bytes
             header = Chunk(window, incarnation, self.number, index, self.chunk_count)
             content = self.content[offset : offset + self.chunk_bytes]
             crc = self._crcs.get(index)
-            if crc is None and not limits.sealed:
+            if crc is None and not limits.sealed:  # a sealed (encrypted) frame needs no CRC
                 crc = self._crcs[index] = crc32(content)
             self._cached_key, self._cached_frame = (index, window), encode_chunk(header, content, crc)
             record_bytes_read(len(content))
@@ -192,9 +197,11 @@ class BlobFlow:
         self.connection, self.blob, self.ref_count = connection, blob, 0
         self.use: ByteUse = "payload"
         """The traffic category of the first message that needed this flow."""
-        self.outstanding: dict[int, int] = {}  # chunk -> serial, in the order of sending
+        self.outstanding: dict[int, int] = {}
+        """The serial of each chunk in flight, by the chunk's index, in the order of sending."""
         self.broadcast_pass: BroadcastPassLike | None = None
         self.queued = False
+        """Whether the flow is in its connection's `ready_flows`."""
         self.last_progress_at = -math.inf
         self.deferred_until = 0.0
         """No chunk is sent before this time, because another node may deliver the blob.
@@ -233,6 +240,7 @@ class BlobFlow:
 
         The peer keeps its bytes up to the first gap, and is asked before more are sent.
         """
+        # The position of the lowest zero bit is the number of chunks before the first gap.
         contiguous_chunks = (~self.received_mask & (self.received_mask + 1)).bit_length() - 1
         self.restart(ask_first=not was_done)
         if was_done:
@@ -365,12 +373,14 @@ class OutgoingMessage:
         self.stream = stream
         self.id = id_
         self.key = key
+        """The caller's name for the message, under which its outcome is reported."""
         self.content = content
         self.blobs = blobs
         self.has_overflow = False
         """Whether the last blob is a `frames.Overflow`, which holds what did not fit into the offer."""
         self.broadcast: BroadcastLike | None = None
         self.inline = False
+        """Whether the blobs are small enough to travel inside the offer, so that they need no flows."""
         self.flows: list[BlobFlow] = []
         self.offer_received = False
         """Whether the peer has confirmed the offer."""
@@ -378,7 +388,11 @@ class OutgoingMessage:
         self.offer_count = 0
         """How often the message has been offered."""
         self.refused_view: int | None = None
+        """If the peer has refused the offer as stale, its *view*: the version of the job's placement of tasks that it
+        carried. The message then waits for a newer view.
+        """
         self.probe_at = math.inf
+        """The time at which the peer is probed about this message, if it stays silent."""
         self.backoff_s = 0.0
 
     @property
@@ -421,12 +435,15 @@ class PeerConnection:
     )
 
     def __init__(self, to: Address, topic: str, plane: str, stream: Stream, peer_info: PeerInfo) -> None:
+        """`topic` is where frames for the peer are published, and `plane` is the direction under which they count."""
         self.to, self.topic, self.plane, self.stream, self.peer_info = to, topic, plane, stream, peer_info
         self.peer = to.node
         self.incarnation: int | None = None
         self.messages: dict[MessageId, OutgoingMessage] = {}
         self.pending_offers: dict[MessageId, OutgoingMessage] = {}
-        self.unanswered_offers: dict[MessageId, int] = {}  # message -> serial of its offer, in sending order
+        """The messages whose offer has yet to be sent."""
+        self.unanswered_offers: dict[MessageId, int] = {}
+        """The serial of each offer that is sent and not acknowledged, in the order of sending."""
         self.flows: dict[str, BlobFlow] = {}
         self.flows_by_number: dict[int, BlobFlow] = {}
         self.ready_flows: list[BlobFlow] = []
@@ -442,11 +459,11 @@ class PeerConnection:
         self.acked_serial = 0
         """The newest serial acknowledged so far by a report that continues in another Ack."""
         self.probe_positions: dict[int, int] = {}
-        """For the number of each broadcast blob, the first chunk that had not been sent at the time of the last probe.
-        """
+        """For each broadcast blob, by its number, the first chunk that was still unsent at the last probe."""
         self.probing = False
         """Whether the peer has been probed and has not answered yet."""
         self.deadline = math.inf
+        """No message's `probe_at` is before this time."""
         self.resent_chunks = 0
 
     @property

@@ -1,7 +1,13 @@
-"""The receiving half of an endpoint. It turns offers and chunks into messages for the host, and acknowledges them.
+"""The receiving half of an endpoint, which carries messages reliably between nodes over MQTT.
 
-`frames` describes offers, chunks, probes and Acks. A *source* is the `IncomingPeer` that holds the state for one
-sender.
+A sender announces a message in an *offer*, which has the body and a manifest of the message's *blobs* (byte strings
+such as model weights). Small blobs travel *inline* in the offer, and have the number 0 in the manifest. The others
+follow in chunks. What does not fit into an offer travels as an extra blob, the *overflow*. The receiver answers with
+Acks, which also grant a *window* of unacknowledged frames (MQTT payloads). A *probe* asks for an Ack.
+
+Complete messages go to the *host*, which runs one job on this node. Its *job table* lists the nodes that may send, and
+the table's version number is the *view*. A sender's *incarnation* is a number that rises with each of its restarts. A
+*source* is the `IncomingPeer` that holds the state for one sender.
 """
 
 from __future__ import annotations
@@ -60,8 +66,7 @@ class AckScheduler:
     def __init__(self, incarnation: int) -> None:
         self._incarnation = incarnation
         self._last_ack_number = 0
-        """All peers share this counter, so that a peer that was forgotten does not mistake its next Ack for an old one.
-        """
+        """All peers share this counter, so that a forgotten peer does not mistake its next Ack for an old one."""
         self.down_bytes_per_s = 0
         """This node's downlink rate, or 0 if it is fast."""
         self.changed_peers: dict[str, IncomingPeer] = {}
@@ -95,7 +100,11 @@ class AckScheduler:
         return bool(self.changed_peers) and any(source.ack_due for source in self.changed_peers.values())
 
     def take(self, limits: TransferLimits, sender_count: int) -> list[PublishFrame]:
-        """Return the Acks that are due. The inbox is divided among the `sender_count` peers that are sending blobs."""
+        """Return the Acks that are due.
+
+        The broker queues only so many frames for this node, so the granted windows divide `limits.inbox_messages` among
+        the `sender_count` peers that are sending blobs.
+        """
         due = [source for source in self.changed_peers.values() if source.ack_due]
         self.changed_peers = {}
         acks: list[PublishFrame] = []
@@ -161,7 +170,8 @@ class Receiver:
        calls `accept`, `refuse` or `postpone`.
     3. Accepted or refused. The decision is remembered, so that a repeated offer is only acknowledged again. A refused
        message may start over in a newer view. A postponed message is not remembered.
-    4. Forgotten. The sender has raised the `base` of its stream above the message's sequence number.
+    4. Forgotten. Messages are numbered (`seq`) within a stream. The sender has raised the stream's `base`, the lowest
+       number that it still cares about, above this message.
 
     A blob whose name is a hash is verified before it enters the blob table. The memory held for each peer is bounded,
     and an offer beyond the bounds is answered with BUSY, or refused if it can never fit.
@@ -182,10 +192,18 @@ class Receiver:
         space: LargeBlobSpace | None,
         purpose_of: Callable[[str, Offer], BlobPurpose],
     ) -> None:
-        """Create a receiver. The arguments are those of `Endpoint`, apart from two callbacks.
+        """Create a receiver.
 
-        `reject` counts a dropped frame, given its sender and the reason. `route_to` returns the topic and the plane for
-        an address.
+        Args:
+            incarnation: That of this endpoint.
+            blobs: The blob table, which is shared with the host.
+            limits: The sizes, windows and timeouts. `limits.sealed` says whether frames are encrypted.
+            counters: The endpoint's counts of events.
+            reject: Counts a dropped frame, given its sender and the reason.
+            route_to: Returns the topic for an address, and the plane (the direction under which traffic is counted).
+            address_of: Returns the address of a node that may send messages here, and None for any other node.
+            space: Storage for large blobs, or None to keep them on the heap.
+            purpose_of: Given a sender and its offer, says what the blobs are for, so that `space` can place them.
         """
         self._incarnation, self._blobs, self.limits, self._counters = incarnation, blobs, limits, counters
         self._reject, self._route_to, self._address_of = reject, route_to, address_of
@@ -282,7 +300,7 @@ class Receiver:
             self._reject(route.sender, "overtaken")
             return
         source.changed_messages[message_id] = None
-        source.ack_due = source.ack_due or offer.ask_first
+        source.ack_due = source.ack_due or offer.ask_first  # the sender waits to hear which chunks are here
         self.acks.mark_changed(source)
         refusal = stream_state.refused.get(seq)
         if (
@@ -498,7 +516,7 @@ class Receiver:
             for digest in pending.received_blobs
         }
 
-    # -- inside ----------------------------------------------------------------------------
+    # -- internals -------------------------------------------------------------------------
 
     def _count(self, name: str) -> None:
         self._counters[name] = self._counters.get(name, 0) + 1

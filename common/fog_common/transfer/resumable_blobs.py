@@ -1,7 +1,8 @@
-"""Keeps what has arrived of the blobs of dropped messages, so that a transfer resumes if they are offered again.
+"""Keeps what a receiver has of the blobs of dropped messages, so that a transfer resumes if they are sent again.
 
-Nothing here expires with time, because a peer may be away for any length of time. An entry is evicted once the peer has
-moved on to other blobs.
+A blob is a large byte string, such as model weights, named by its digest. A partly received one is a `BlobAssembly`,
+and a complete one is a memoryview. Nothing here expires with time, because a sending peer may be away for any length of
+time. A blob is evicted once the peer has moved on to other blobs.
 """
 
 from __future__ import annotations

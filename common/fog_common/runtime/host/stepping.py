@@ -1,10 +1,15 @@
 """Passes events to a task's state machine, and contains the damage if a step raises an exception.
 
-The machine is then rebuilt as it was before the step (see `ReplayLog`). What happens next depends on the event:
+A task is one participant of a job, such as its server or a trainer. Its logic is a pure state machine (`task.machine`),
+whose step takes one event and returns commands. The host, which runs a job's tasks on one node, makes every step
+through this module.
+
+After an exception, the machine is rebuilt as it was before the step, by replaying its earlier events. What happens next
+depends on the event:
 
 - A message is dropped, and counts as a fault of the node that sent it.
 - A local inference request is refused.
-- A completed op (tensor computation) is delivered again as a failed one.
+- The completion of an op (a tensor computation that the machine has requested) is delivered again as a failure.
 - Any other event ends the task, with the exception as the reason.
 """
 
@@ -21,14 +26,20 @@ from fog_common.wire.text import printable
 
 
 class MachineStepper:
-    """Runs one step of a task at a time, and hands its commands to the checkpoint barrier."""
+    """Runs one step of a task at a time, and hands its commands to the checkpoint barrier.
+
+    The barrier performs the commands, but holds back messages until the checkpoint before them is on disk.
+    """
 
     def __init__(self, host_state: HostState, barrier: CheckpointBarrier) -> None:
         self._host_state = host_state
         self._barrier = barrier
 
     def step(self, now: float, task: RunningTask, event: Event) -> None:
-        """Give the event to the task's machine and perform its commands."""
+        """Give the event to the task's machine and perform its commands.
+
+        `now` is the host's time. The machine gets job time instead, a clock that is stored in its checkpoints.
+        """
         job_now = task.job_now(now)
         if self._host_state.program.collection_policy is not None and self._step_collection(now, task, event):
             return
@@ -52,7 +63,11 @@ class MachineStepper:
         self._barrier.perform(now, task, [Finish(why=f"{task.peer.task} cannot continue: {reason}")])
 
     def _step_collection(self, now: float, task: RunningTask, event: Event) -> bool:
-        """Offer the event to the final collection of personalised models. Return whether that has consumed it."""
+        """Offer the event to the final collection of personalised models. Return whether that has consumed it.
+
+        At the end of some jobs, the root (the task that leads the job) gathers each node's personalised model. The root
+        then has a `collector`, and each task that holds such a model answers through a `model_provider`.
+        """
         host_state, policy = self._host_state, self._host_state.program.collection_policy
         try:
             if task.collector is not None:
@@ -86,6 +101,7 @@ class MachineStepper:
             case RequestReceived(request_id):
                 self._barrier.perform(now, task, [Respond(request_id, None)])
             case OpCompleted(tag):
+                # `epoch` tells this instance of the task from a later one. It is not a training epoch.
                 host_state.queue.appendleft(
                     (task.peer.task, task.epoch, OpFailed(tag, f"its result cannot be used: {reason}"))
                 )
@@ -93,7 +109,7 @@ class MachineStepper:
                 self.fail(now, task, reason)
 
     def _record_sender_fault(self, sender: str, task: str, reason: str) -> None:
-        """Count a fault against the sender's node. A client without a task is counted under its own name."""
+        """Count a fault against the sender's node. A sender that is not a task is counted under its own name."""
         host_state = self._host_state
         peer = host_state.table.peers.get(sender)
         node = sender if peer is None else peer.node

@@ -1,6 +1,9 @@
-"""What a host keeps for one running task: its state machine, timer, checkpoints, messages and ops.
+"""What a host, which runs one job's tasks on one node, keeps for each running task.
 
-`fog_common.runtime.machine` defines the terms root, label, safe, spool and job time.
+A task is one participant of the job, such as its server or a trainer. Its logic is a pure state machine (a `Machine`),
+which takes events and returns commands, for example to send a message or to run an op (a tensor computation). The
+*root* is the task whose checkpoints make a round final. The machine's clock is *job time*, which is stored in each
+checkpoint and continues from there after a restore.
 """
 
 from __future__ import annotations
@@ -70,14 +73,15 @@ class RunningTask:
         self, peer: Peer, machine: Machine, time_origin: float, epoch: int, closed_rounds: ClosedRounds, spool: Spool
     ) -> None:
         self.peer = peer
+        """The task's name, role and node."""
         self.machine = machine
         self.time_origin = time_origin
         """The host time at which the task's job time was 0."""
         self.closed_rounds = closed_rounds
-        """For the root, the rounds that the coordinator has not acknowledged."""
+        """For the root, the records of completed rounds that the coordinator has not acknowledged."""
         self.replay_log = ReplayLog(machine)
         self.epoch = epoch
-        """The number of this instance among all that the host has started. Results of other epochs' ops are ignored."""
+        """Numbers this instance among all that the host has started, so that results of earlier ones are ignored."""
         self.wake_at: float | None = None
         """The job time of the next `TimerFired`, in seconds."""
         self.pending_writes: list[CheckpointRecord] = []
@@ -89,21 +93,26 @@ class RunningTask:
         self.writes_begun = 0
         self.writes_done = 0
         self.checkpoint_label = -1
-        """The label of the newest checkpoint whose write has begun, or -1 before the first."""
+        """The round or step number of the newest checkpoint whose write has begun, or -1 before the first."""
         self.pending_result: Finish | None = None
-        """For the root, the `Finish` that is submitted once its last checkpoint is safe."""
+        """For the root, the job's result. It goes to the coordinator once the last checkpoint is safe, which means
+        replicated to another node, or just written if the job keeps no replica.
+        """
         self.submitted_result: Finish | None = None
         """The `Finish` after it was submitted, kept in case the coordinator loses it."""
         self.collector: ModelCollector | None = None
         """For the root, collects the nodes' personalised models. It takes the machine's place after `Finish`."""
         self.model_provider: ModelProvider | None = None
+        """For a task that has a personalised model, answers the root's `collector`."""
         self.spool = spool
+        """The sent messages that are kept in the task's checkpoints, because they may have to be sent again."""
         self.running_ops: dict[int, Compute] = {}
         """The ops that have been requested and have not ended, by serial number."""
         self.cancelled_ops: set[int] = set()
         """The serial numbers of the ops whose outcome is not to be delivered."""
         self.finished = False
         self.stopping = False
+        """For the root, whether the coordinator has told it to end the job early, with its current model."""
         self.failure_reason = ""
         self.pending_rollback: RollBack | None = None
         """The `RollBack` that the machine has just returned."""

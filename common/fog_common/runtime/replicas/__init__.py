@@ -1,4 +1,4 @@
-"""Sends replicas of checkpoints to other nodes, and fetches a checkpoint for a task that has moved.
+"""Copies checkpoints to other nodes, so that a task (a job's server or trainer, say) survives the loss of its node.
 
-Read `replication.py` first.
+It also fetches the newest checkpoint for a task that has moved. Read `replication.py` first.
 """

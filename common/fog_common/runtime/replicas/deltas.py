@@ -1,8 +1,11 @@
-"""Makes replicas of checkpoints smaller (ADR 40). Does no I/O.
+"""Shrinks the replica of a checkpoint, the copy that is sent to another node (its *holder*). Does no I/O.
 
-A task's machine may leave part of its state out of the replica (`Machine.state_for_replica`). That replica then travels
-as a delta against the *base*, the last replica that the holder has confirmed. The record is compressed with the base as
-the zlib dictionary, and the blobs (encoded tensors) that the base already has are not sent.
+A checkpoint consists of a record, which has the encoded state machine of one task of a job, and of blobs (encoded
+tensors, named by their hash). Its *label* is its round or step number.
+
+A state machine may offer a smaller state for the replica, which the record has in `replica_machine`. Such a replica
+travels as a delta against the *base*, the last replica that the holder has confirmed. The record is compressed with the
+base as the zlib dictionary, and the blobs that the base already has are not sent. See ADR 40.
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ MAX_DELTA_RECORD_BYTES: Final = 1 << 20
 
 def replica_of(record: CheckpointRecord) -> CheckpointRecord:
     """Return the checkpoint as its replica holder stores it."""
+    # `replica_machine` is None if there is no smaller state, and empty if the record already is such a replica.
     if not record.replica_machine:
         return record
     return replace(
@@ -48,6 +52,7 @@ def build_replica_message(replica: CheckpointRecord, base: CheckpointRecord | No
     delta = compressor.compress(content) + compressor.flush()
     base_blobs = set(base.blobs)
     new_blobs = tuple(blob for blob in replica.blobs if blob not in base_blobs)
+    # The stub only identifies the checkpoint. Its content is in the delta.
     stub = CheckpointRecord(replica.task, replica.role, replica.label, 0.0, b"", b"", b"", ())
     return Replica(stub, base_label=base.label, delta=delta), new_blobs
 
@@ -69,5 +74,8 @@ def apply_delta(replica: Replica, base: CheckpointRecord) -> CheckpointRecord:
 
 
 def _zlib_dictionary(base: CheckpointRecord) -> bytes:
-    """Encode the base without its format version, which a node of version 2 drops from its replica."""
+    """Encode the base without its `format` field, so that both nodes get the same dictionary.
+
+    A node that still uses checkpoint format 2 drops that field from the replicas that it stores.
+    """
     return checkpoints.encode(replace(base, format=0))

@@ -1,10 +1,10 @@
-"""Fetches the newest checkpoint of a task that has moved to this node.
+"""Fetches the newest checkpoint of a task (a job's server or trainer, say) that has moved to this node.
 
-The host first asks the node that the placement table names, which ran the task before. If that node has no checkpoint
-or does not answer in time (see `replicas.timeouts`), the host asks the task's replica holder, and then again the nodes
-that did not answer. A task starts from scratch only if all of them have said that they have no checkpoint.
-
-A *view* is the version number of a placement table, and a *label* is the round or step number of a checkpoint.
+The coordinator's placement table says where each task runs, and its version number is called the *view*. The host,
+which runs the job's tasks on this node, first asks the node that the table names, which ran the task before. If that
+node has no checkpoint or does not answer in time, the host asks the task's replica holder (the node that keeps copies
+of its checkpoints), and then again the nodes that did not answer. A task starts from scratch only if all of them have
+said that they have no checkpoint.
 """
 
 from __future__ import annotations
@@ -25,13 +25,15 @@ class CheckpointFetcher:
     def __init__(self, outbox: HostOutbox) -> None:
         self._outbox = outbox
         self._pending: dict[str, _PendingFetch] = {}  # by task
-        self._done: set[tuple[str, int]] = set()  # (task, view of its placement) that needs no further fetch
+        self._done: set[tuple[str, int]] = set()
+        """The tasks that need no further fetch, each with the view in which it was placed here (`Peer.since`)."""
         self.timeouts = ProgressTimeouts(lambda _, node: outbox.endpoint.received_bytes(node))
 
     def source(self, table: PlacementTable, peer: Peer) -> str:
         """Return the node to ask before the task starts here, or an empty string if there is none.
 
-        This is the node that the table names, unless the fetch has already moved on to the replica holder.
+        This is the node that the table names, unless the fetch has already moved on to the replica holder. `peer` is
+        the task's entry in the table.
         """
         if (peer.task, peer.since) in self._done:
             return ""
@@ -44,9 +46,9 @@ class CheckpointFetcher:
         return pending.source if pending is not None and is_asking_holder else table_source
 
     def fetch(self, now: float, table: PlacementTable, task: str, source: str, after: int | None = None) -> None:
-        """Ask `source` for the task's newest checkpoint, or for the next one above the label `after`.
+        """Ask the node `source` for the task's newest checkpoint, or for the next one after round or step `after`.
 
-        The host repeats this with every new table, because the endpoint may have dropped the earlier request.
+        The host repeats this with every new table, because the transport layer may have dropped the earlier request.
         """
         previous, table_source = self._pending.get(task), table.checkpoint_source(task)
         if previous is not None and previous.key is not None:
@@ -122,6 +124,7 @@ class _PendingFetch(Struct, frozen=True):
     source: str
     """The node that was asked last."""
     key: MessageKey | None
+    """Identifies the request in the outbox, so that it can be cancelled. It is None if no request was sent."""
     tried_views: dict[str, int]
     """For each node that was asked, the view of its table when it was first asked."""
     timed_out_nodes: tuple[str, ...]

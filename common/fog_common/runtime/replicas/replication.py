@@ -1,7 +1,8 @@
-"""Sends replicas of a host's checkpoints to their replica holders.
+"""Copies the checkpoints of a job's tasks (its server or trainers, say) from this node to other nodes.
 
-The placement table, whose version number is the *view*, may name one other node as a task's replica holder. If the
-task's node is lost, the task continues from the replica. A checkpoint's *label* is its round or step number.
+The coordinator's placement table, whose version number is the *view*, may name one other node as a task's *replica
+holder*. If the task's node is lost, the task continues from the copy (the replica) there. A checkpoint consists of a
+record and of blobs (encoded tensors, named by their digest), and its *label* is its round or step number.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from fog_common.wire.types import MAX_ITEMS
 
 
 class Replication:
-    """The replication state of all tasks of one host.
+    """The replication state of all tasks of one host, which runs one job's tasks on one node.
 
     A replica goes through these phases:
 
@@ -26,13 +27,13 @@ class Replication:
        checkpoint replaces a waiting one.
     2. *In flight.* The message has been sent. The phase ends when the holder acknowledges or refuses it, or when it is
        cancelled because the table has changed or the task has left.
-    3. *Confirmed.* The replica is on the holder's disk, and is the base for the next delta (see `replicas.deltas`).
+    3. *Confirmed.* The replica is on the holder's disk, so the next one may be sent as a delta against it.
 
     Invariants:
 
     - At most one replica of a task is in flight, and a newer checkpoint does not replace it.
-    - Normally only the newest checkpoint is sent next. In a lockstep method every checkpoint is sent, oldest first,
-      because tasks that restart from replicas must go back to a label that they all have.
+    - Normally only the newest checkpoint is sent next. In a *lockstep* learning method, all tasks must resume from the
+      same label, so every checkpoint is sent, oldest first.
     - A holder that refuses a replica or makes no progress (see `replicas.timeouts`) is no longer waited for. It is
       still offered replicas, after a refusal only from the next view on. The first one that it stores makes it count
       again.
@@ -55,7 +56,7 @@ class Replication:
     def enqueue(self, record: CheckpointRecord) -> None:
         """Remember a checkpoint whose replica may not have arrived.
 
-        It is offered again with the next table, or at the end of a fetch.
+        It is offered again with the next table, or when the host has finished asking other nodes for a checkpoint.
         """
         self._waiting[record.task] = record
 
@@ -78,7 +79,7 @@ class Replication:
         """Send a task's newest durable checkpoint to its replica holder, or let it wait for its turn.
 
         `resend` cancels a replica in flight, which may have been lost with its receiver when the table changed. Return
-        whether the checkpoint has to wait for its replica before it counts as safe.
+        whether the host must wait for the holder's acknowledgement before it treats the checkpoint as safe from loss.
         """
         self._waiting.pop(record.task, None)
         if resend:
@@ -155,6 +156,7 @@ class Replication:
         ):
             return True  # without an address the replica waits for the next table
         older = self._older_unreplicated(record, replica_holder)
+        # `pin` keeps blobs in memory even if their files are deleted. It returns False if one is already gone.
         if older is not None and self._blobs.pin(older.blobs):
             record = older
         else:
@@ -172,7 +174,7 @@ class Replication:
 
     def _older_unreplicated(self, record: CheckpointRecord, replica_holder: str) -> CheckpointRecord | None:
         """Return the checkpoint that a lockstep method must replicate before this one, or None."""
-        if record.root_safe_label is None:
+        if record.root_safe_label is None:  # only lockstep methods set it
             return None
         confirmed = self._last_replica_at(replica_holder, record.task)
         confirmed_label = -1 if confirmed is None else confirmed.label

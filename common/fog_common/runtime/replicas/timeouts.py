@@ -1,8 +1,8 @@
 """Timeouts for transfers of checkpoints, which are extended for as long as the transfer makes progress.
 
-A host waits for another node either to send it a task's checkpoint or to store a replica. It gives up if the node
-neither finishes nor transfers `MIN_PROGRESS_BYTES` within `TIMEOUT_S`. Time without a connection to the broker does not
-count.
+This node waits for another one either to send the checkpoint of a task (a job's server or trainer, say), or to store a
+copy of one. It gives up if the other node neither finishes nor transfers `MIN_PROGRESS_BYTES` within `TIMEOUT_S`. Time
+without a connection to the broker does not count.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Final
 TIMEOUT_S: Final = 60.0
 """This is longer than the coordinator takes to replace a node that is gone."""
 MIN_PROGRESS_BYTES: Final = 16_000
-"""Two of the smallest chunks, so that a slow link that several transfers share does not time out."""
+"""About two of the smallest transfer chunks, so that a slow link that several transfers share does not time out."""
 
 
 class ProgressTimeouts:
