@@ -145,7 +145,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         if arguments.command == "run":
             with warnings.catch_warnings(record=True) as caught:  # the log begins only once the file is read
                 config, empty_keys = read_config(arguments.config)
-            return run(config, [*(str(warning.message) for warning in caught), *empty_keys.values()], list(empty_keys))
+            config_warnings = [str(warning.message) for warning in caught]
+            return run(config, [*config_warnings, *empty_keys.values()], list(empty_keys))
         if arguments.command == "check":
             from fog_agent.commands.check import check
 
@@ -170,7 +171,7 @@ def _read_service_config(arguments: argparse.Namespace) -> AgentConfig:
     """Read the configuration. If it is the installed service's, use that service's state folder."""
     from fog_common.system.systemd_units import CONFIG_DIR
 
-    config = read_config(arguments.config)[0]
+    config, _ = read_config(arguments.config)
     if not config.state_dir and arguments.config.resolve() == Path("/") / CONFIG_DIR / "agent.yaml":
         config = replace(config, state_dir="/var/lib/foglearn-agent")  # the unit's StateDirectory
     return config
@@ -181,7 +182,8 @@ def _run_capture_command(arguments: argparse.Namespace) -> int:
 
     data, lines = run_capture(state_dir(_read_service_config(arguments)), arguments)
     with contextlib.suppress(BrokenPipeError):  # the reader may stop early, as `| head` does
-        print(json_envelope.success_json(msgspec.to_builtins(data)) if arguments.json else "\n".join(lines))  # noqa: T201
+        output = json_envelope.success_json(msgspec.to_builtins(data)) if arguments.json else "\n".join(lines)
+        print(output)  # noqa: T201
     return 0
 
 
@@ -192,11 +194,12 @@ def _run_ledger_command(arguments: argparse.Namespace) -> int:
     states = privacy_ledgers.PrivacyLedgerReader(config, state_dir(config)).states()
     if problems := [state.problem for state in states if state.problem]:
         raise ConfigError("; ".join(problems))
-    lines = [
-        f"privacy ledgers in {state_dir(config) / 'ledgers'}:",
-        *([f"  {state.text}" for state in states] or ["  none"]),
-    ]
-    print(json_envelope.success_json({"ledgers": msgspec.to_builtins(states)}) if arguments.json else "\n".join(lines))  # noqa: T201
+    lines = [f"privacy ledgers in {state_dir(config) / 'ledgers'}:"]
+    lines += [f"  {state.text}" for state in states] or ["  none"]
+    if arguments.json:
+        print(json_envelope.success_json({"ledgers": msgspec.to_builtins(states)}))  # noqa: T201
+    else:
+        print("\n".join(lines))  # noqa: T201
     return 0
 
 
@@ -207,7 +210,8 @@ def _run_join_command(arguments: argparse.Namespace) -> int:
     from fog_common.identity.enrolment_token import parse_enrolment_token
     from fog_common.system.systemd_units import CONFIG_DIR
 
-    path, prefix = arguments.config or arguments.prefix / CONFIG_DIR / "agent.yaml", arguments.prefix
+    prefix = arguments.prefix
+    path = arguments.config or prefix / CONFIG_DIR / "agent.yaml"
     token = parse_enrolment_token(sys.stdin.readline() if arguments.line == "-" else arguments.line)
     answer = join(token, path, arguments.keep_broker, prefix if arguments.install else None)
     print(  # noqa: T201

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from fog_agent.shared.capture_config import stored_models
 from fog_agent.shared.capture_store import CaptureStore
-from fog_agent.shared.captured_rows import CapturedRow, Feedback
+from fog_agent.shared.captured_rows import CapturedRow, Feedback, LabelOutcome
 from fog_agent.worker.monitor.feedback import MAX_LABELS
 from fog_common.errors import ConfigError
 from fog_common.wire.text import format_list, printable
@@ -34,15 +34,14 @@ CommandOutput = tuple[dict[str, Any], list[str]]
 
 def run_capture(folder: Path, arguments: argparse.Namespace) -> CommandOutput:
     """Run the command on a state folder. Raises ConfigError for bad arguments or files, and passes on store errors."""
-    if not os.access(folder, os.R_OK | os.X_OK) or (
-        (folder / "captured").exists() and not os.access(folder / "captured", os.R_OK)
-    ):
+    stores_folder = folder / "captured"
+    if not os.access(folder, os.R_OK | os.X_OK) or (stores_folder.exists() and not os.access(stores_folder, os.R_OK)):
         raise ConfigError(
             f"{folder} cannot be read; run this on a node whose agent has run, as the agent's user or with sudo"
         )
     models = stored_models(folder)
     if not (arguments.model or arguments.labels or arguments.erase or arguments.erase_all):
-        states = {model: CaptureStore(folder, model).state(0) for model in models}
+        states = {model: CaptureStore(folder, model).state(version=0) for model in models}
         lines = [
             f"{model}: {state.rows} examples in {state.size_bytes / 1e6:.1f} MB, {state.labelled} labelled"
             for model, state in states.items()
@@ -100,18 +99,16 @@ def import_labels(store: CaptureStore, file: Path, overwrite: bool = False) -> C
     """
     signature = store.signature()
     located_labels = _read_label_file(file, signature.classes if signature else (), overwrite)
-    feedback = [each for _, each in located_labels]
-    outcomes = [
-        each
-        for start in range(0, len(located_labels), MAX_LABELS)
-        for each in store.add_labels(feedback[start : start + MAX_LABELS])
-    ]
-    counts = Counter(each.result for each in outcomes)
+    labels = [label for _, label in located_labels]
+    outcomes: list[LabelOutcome] = []
+    for start in range(0, len(labels), MAX_LABELS):
+        outcomes += store.add_labels(labels[start : start + MAX_LABELS])
+    counts = Counter(outcome.result for outcome in outcomes)
     summary = ", ".join(f"{count} {result.replace('_', ' ')}" for result, count in sorted(counts.items()))
     refused = [
-        (each.result, f"{location}: {each.error}")
-        for (location, _), each in zip(located_labels, outcomes, strict=True)
-        if each.error
+        (outcome.result, f"{location}: {outcome.error}")
+        for (location, _), outcome in zip(located_labels, outcomes, strict=True)
+        if outcome.error
     ]
     all_refused = len(refused) == len(located_labels)
     for result, text in refused:
@@ -126,8 +123,8 @@ def _read_label_file(file: Path, classes: Sequence[str], overwrite: bool) -> lis
     The column `id` names an example by the id of its request, and the column `key` by its key in the store. The
     optional `row` is the example's index in a request with several, and `device` is the client that sent it.
     """
-    source = open_table([file], TableFormat(not_missing=tuple(classes)), ("id", "key", "label"))
-    names = [name.strip().lower() for name in source.names]
+    reader = open_table([file], TableFormat(not_missing=tuple(classes)), ("id", "key", "label"))
+    names = [name.strip().lower() for name in reader.names]
     column_names = {"id": "key" if "key" in names else "id", "label": "label", "row": "row", "device": "device"}
     if names.count(column_names["id"]) != 1 or names.count("label") != 1:
         raise ConfigError(
@@ -135,29 +132,29 @@ def _read_label_file(file: Path, classes: Sequence[str], overwrite: bool) -> lis
             f"found {printable(format_list(names), 200) if any(names) else 'no header'}"
         )
     column_indices = {field: names.index(name) for field, name in column_names.items() if name in names}
-    table, located_labels = source.read(dict.fromkeys(column_indices.values(), "word")), []
+    # A "word" column is text. Its `values` are indices into its distinct `words`, or -1 for an empty cell.
+    table = reader.read(dict.fromkeys(column_indices.values(), "word"))
+    located_labels = []
     if table.rows > MAX_LABEL_FILE_ROWS:
         raise ConfigError(f"{file} has {table.rows} rows, and the limit is {MAX_LABEL_FILE_ROWS}; split it")
     for row_index in range(table.rows):
-        cells = {
-            field: column.words[column.values[row_index]]
-            for field, column_index in column_indices.items()
-            if (column := table.columns[column_index]).values[row_index] >= 0
-        }
+        cells: dict[str, str] = {}
+        for field, column_index in column_indices.items():
+            column = table.columns[column_index]
+            word_index = column.values[row_index]
+            if word_index >= 0:
+                cells[field] = column.words[word_index]
         if "label" not in cells:
             continue
-        row = normalise_label(cells.get("row", ""))
-        if "id" not in cells or not re.fullmatch("[0-9]{0,9}", row):
+        index_text = normalise_label(cells.get("row", ""))
+        if "id" not in cells or not re.fullmatch("[0-9]{0,9}", index_text):
             raise ConfigError(
                 f"{table.locate_row(row_index)}: "
                 "expected an id, and in `row` a whole number or nothing; no label was stored"
             )
-        located_labels.append(
-            (
-                table.locate_row(row_index),
-                Feedback(cells["id"], cells["label"], int(row) if row else None, cells.get("device"), overwrite),
-            )
-        )
+        index_in_request = int(index_text) if index_text else None
+        label = Feedback(cells["id"], cells["label"], index_in_request, cells.get("device"), overwrite)
+        located_labels.append((table.locate_row(row_index), label))
     if not located_labels:
         raise ConfigError(f"{file} holds no label; fill in its column `label`")
     return located_labels

@@ -91,13 +91,14 @@ def check(config: AgentConfig, as_json: bool = False, config_problems: Sequence[
         print(document)  # noqa: T201
     else:
         for key, value in results.items():
-            lines = (
-                [each.text for each in value if isinstance(each, DatasetContents | WithheldError)]
-                if isinstance(value, list)
-                else [str(value)]
-            )
+            if isinstance(value, list):
+                lines = [item.text for item in value if isinstance(item, DatasetContents | WithheldError)]
+            else:
+                lines = [str(value)]
+            # `lines` is empty for a list of plain names, which are printed on one line.
             printable_lines = [printable(line) for line in lines] or [printable(", ".join(value)) or "none"]
-            print(f"{key:<10} {f'{chr(10):<12}'.join(printable_lines)}")  # noqa: T201
+            indented_line_break = "\n" + " " * 11
+            print(f"{key:<10} {indented_line_break.join(printable_lines)}")  # noqa: T201
         for problem in problems:
             os.write(2, f"fog-agent: {problem}\n".encode())
     return problems[0].exit_code if problems else 0
@@ -122,11 +123,10 @@ def _check_datasets(config: AgentConfig, problems: list[FogError]) -> list[Datas
     if missing:
         raise ConfigError(f"datasets: not found: {', '.join(missing)}; correct the paths")
     contents = inspect_datasets(datasets(config))
-    problems += [
-        ConfigError(f"datasets: {each.text}")
-        for each in contents
-        if each.problem and not each.open and each.name in config.datasets
-    ]
+    for dataset in contents:
+        # An `open` problem does not affect a job that says how to read the files.
+        if dataset.problem and not dataset.open and dataset.name in config.datasets:
+            problems.append(ConfigError(f"datasets: {dataset.text}"))
     return contents
 
 
@@ -143,9 +143,10 @@ def _check_workers(config: AgentConfig) -> str:
     A warm spawner is a process that has already imported torch, and from which workers are forked.
     """
     total, _ = hardware_probes.memory_bytes()
-    if config.memory_mb * 1_000_000 > total > 0:
+    if total > 0 and config.memory_mb * 1_000_000 > total:
         raise ConfigError(f"memory_mb: {config.memory_mb} MB is more than the {total // 1000000} MB of this machine")
-    for module in (entry.partition("@")[0].partition(":")[0] for entry in config.allow_models):
+    for allowed in config.allow_models:  # package.module[:Factory][@digest]
+        module = allowed.partition("@")[0].partition(":")[0]
         if importlib.util.find_spec(module.partition(".")[0]) is None:
             raise ConfigError(
                 f"allow_models: no module {module!r} can be imported here; "
@@ -196,8 +197,9 @@ def _check_http(config: AgentConfig) -> str:
     http = config.http
     if reason := disabled_reason(http):
         return f"models answer over the broker only: {reason}"
-    bearer_token(http, "label_token_file")
-    token, tls = bearer_token(http), server_tls_context(http)
+    bearer_token(http, "label_token_file")  # called only to raise if the file is unusable
+    token = bearer_token(http)
+    tls = server_tls_context(http)
     text = server_url(http, http.port) if http.port else f"a free port of {http.host}"
     if not token:
         text += ", for this machine only"
@@ -229,7 +231,8 @@ def check_energy_source(config: AgentConfig, sampler: NodeSampler) -> str:
 
     Raises ConfigError if the sensor that `energy.reader` names cannot be read.
     """
-    meter, name = sampler.meter, config.energy.reader
+    meter = sampler.meter
+    name = config.energy.reader
     # ON_MAINS is no fault. It means that a battery cannot measure consumption while the machine is plugged in.
     if (reason := meter.sensor_failures.get(name, ON_MAINS)) != ON_MAINS:
         raise ConfigError(
@@ -237,7 +240,9 @@ def check_energy_source(config: AgentConfig, sampler: NodeSampler) -> str:
             "use auto or model, or give this user the right to read it"
         )
     mains_note = ", while the battery is not discharging" if ON_MAINS in meter.sensor_failures.values() else ""
-    return meter.warning.removeprefix("energy is ") if meter.warning else f"{meter.source or 'unknown'}{mains_note}"
+    if meter.warning:
+        return meter.warning.removeprefix("energy is ")
+    return f"{meter.source or 'unknown'}{mains_note}"
 
 
 def _describe_sensors(config: AgentConfig, sampler: NodeSampler, readings: dict[str, float]) -> str:
@@ -283,7 +288,8 @@ def _check_broker(config: AgentConfig) -> str:
     config = _with_newest_certificate(config)
     bus = MqttBus(config.broker, f"{config.node}_check", events.put)
     bus.subscribe(*topics.inbox_filters(config.fleet, config.site, config.node, topics.CONTROL), qos=1)
-    address, started_at = config.broker.address_text, time.monotonic()
+    address = config.broker.address_text
+    started_at = time.monotonic()
     bus.start()
     try:
         event = events.get(timeout=CONNECT_TIMEOUT_S)
@@ -292,7 +298,7 @@ def _check_broker(config: AgentConfig) -> str:
     finally:
         bus.close()
     match event:
-        case Connected(_, ()):
+        case Connected(_, ()):  # no subscription was refused
             return (
                 f"answers at {address} {'with' if config.broker.has_tls else 'without'} TLS after "
                 f"{1000 * (time.monotonic() - started_at):.0f} ms"
@@ -302,7 +308,7 @@ def _check_broker(config: AgentConfig) -> str:
                 f"the broker at {address} refuses {config.broker.login_text} its inbox "
                 f"({', '.join(refused_filters)}); {INBOX_REFUSED_HINT}"
             )
-        case Disconnected(reason, True):
+        case Disconnected(reason, refused=True):
             raise Refused(reason)
         case Disconnected(reason):
             raise Unreachable(reason if address in reason else f"cannot reach the broker at {address}: {reason}")

@@ -57,8 +57,10 @@ def one_time_broker(token: EnrolmentToken) -> Iterator[BrokerConfig]:
         Refused: The server is not a broker of the token's fleet.
         Unreachable: The broker does not answer.
     """
-    *others, last = token.host.split(",")
-    token = replace(token, host=next((host for host in others if _is_reachable(host, token.password_port)), last))
+    # A broker cluster has several hosts. Take the first that answers, or else the last, whose error is then reported.
+    *other_hosts, last_host = token.host.split(",")
+    reachable_hosts = (host for host in other_hosts if _is_reachable(host, token.password_port))
+    token = replace(token, host=next(reachable_hosts, last_host))
     certificate = _fetch_certificate(token.host, token.password_port)
     if verified_holder_kind(certificate, token.ca_key) != "broker":
         raise Refused(
@@ -94,7 +96,9 @@ def _connect(host: str, port: int) -> socket.socket:
 
 def _fetch_certificate(host: str, port: int) -> bytes:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # nothing is sent over this connection
+    # Nothing is sent over this connection, so it needs no verification.
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     try:
         with _connect(host, port) as tcp_socket, context.wrap_socket(tcp_socket) as tls_socket:
             return tls_socket.getpeercert(binary_form=True) or b""
@@ -110,7 +114,10 @@ class EnrolmentClient:
     """
 
     def __init__(self, token: EnrolmentToken, key: PrivateKey, broker: BrokerConfig, user: str, site: str) -> None:
-        self._token, self._key, self._user, self._broker_address = token, key, user, broker.address_text
+        self._token = token
+        self._key = key
+        self._user = user
+        self._broker_address = broker.address_text
         self._request = EnrolRequest(token.node, token.key.user, site, encode_public_key(key.public_key()))
         self._events: queue.SimpleQueue[BusEvent] = queue.SimpleQueue()
         self._bus = MqttBus(broker, f"{token.node}_join", self._events.put)
@@ -130,7 +137,8 @@ class EnrolmentClient:
             Refused: The broker or the coordinator has rejected the request.
             Unreachable: No valid answer came in time. The request may be repeated with the same key.
         """
-        deadline, connected = time.monotonic() + ANSWER_TIMEOUT_S, False
+        deadline = time.monotonic() + ANSWER_TIMEOUT_S
+        connected = False
         reason = f"the broker at {self._broker_address} does not answer"
         while (remaining_s := deadline - time.monotonic()) > 0:
             try:
@@ -206,7 +214,8 @@ def check_not_expired(token: EnrolmentToken, answer: EnrolAnswer, now: float) ->
     `now` is Unix time. On a board whose clock is not set, the token's creation time is used instead.
     """
     expires_at = x509.load_der_x509_certificate(answer.certificate).not_valid_after_utc.timestamp()
-    if expires_at <= (now if now >= MIN_VALID_CLOCK else token.made_at):
+    plausible_now = now if now >= MIN_VALID_CLOCK else token.made_at
+    if expires_at <= plausible_now:
         raise Refused(
             f"the coordinator has issued a certificate that ended on {format_utc(expires_at)}, but the line was made "
             f"on {format_utc(token.made_at)} and this machine's clock says {format_utc(now)}; set the wrong clock, "

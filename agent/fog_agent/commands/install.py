@@ -16,6 +16,9 @@ from fog_common.system.board import has_nvidia_driver, is_jetson
 from fog_common.system.systemd_units import SystemdUnit, is_hidden_from_services, unit_templates
 
 UNIT: Final = SystemdUnit("fog-agent")
+UNIT_STOP_TIMEOUT_S: Final = 60
+"""The `TimeoutStopSec` in the unit file, after which systemd kills the service."""
+STOP_MARGIN_S: Final = 15
 CREDENTIAL_KEYS: Final = (
     *PEM_CONFIG_KEYS,
     "broker.password_file",
@@ -34,7 +37,8 @@ def install(config_path: Path, prefix: Path = Path("/"), start: bool = True, pri
         ConfigError: The configuration cannot run as a service.
         Refused: This user may not write the files.
     """
-    print(UNIT.install(plan_files(load_config(config_path), config_path, prefix), prefix, start, print_only))  # noqa: T201
+    files = plan_files(load_config(config_path), config_path, prefix)
+    print(UNIT.install(files, prefix, start, print_only))  # noqa: T201
     return 0
 
 
@@ -58,12 +62,15 @@ def plan_files(config: AgentConfig, config_path: Path, prefix: Path = Path("/"))
     files |= UNIT.plan_drop_in(
         "paths", (f'BindReadOnlyPaths="{path}"' for path in paths if is_hidden_from_services(path))
     )
-    if (stop_timeout_s := config.drain_s + config.stop_s + 15) > 60:
+    # On SIGTERM the agent waits up to `drain_s` for its work to be moved, and then `stop_s` for its workers to exit.
+    stop_timeout_s = config.drain_s + config.stop_s + STOP_MARGIN_S
+    if stop_timeout_s > UNIT_STOP_TIMEOUT_S:
         files |= UNIT.plan_drop_in("stop", [f"TimeoutStopSec={stop_timeout_s:.0f}"])
     # A sensor's drop-in grants more access, so it is added only if the configuration names that sensor.
     for name in (*_board_drop_ins(prefix), config.energy.reader):
         template = unit_templates().get(f"boards/{name}.conf", "")
-        files |= UNIT.plan_drop_in(name, template.partition("[Service]\n")[2].splitlines())
+        _, _, service_section = template.partition("[Service]\n")
+        files |= UNIT.plan_drop_in(name, service_section.splitlines())
     return files
 
 

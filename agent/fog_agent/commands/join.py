@@ -59,29 +59,33 @@ def join(token: EnrolmentToken, path: Path, keep_broker: bool = False, prefix: P
     # A token without a port for its one-time login works only with a broker user that the node already has.
     keep_broker = keep_broker or not token.password_port
     text = _read_existing_text(path)
-    keys = parse_mapping(text, str(path))
-    document = config.compose(text, str(path)) if keys else config.Document({}, str(path))
+    existing_settings = parse_mapping(text, str(path))
+    document = config.compose(text, str(path)) if existing_settings else config.Document({}, str(path))
     existing_config = _existing_config(token, path, document, keep_broker)
     if prefix is not None:
         _check_installable(existing_config, path, prefix)
     with contextlib.ExitStack() as stack:
         if keep_broker:
-            broker, user, site = existing_config.broker, token.node, existing_config.site
+            broker = existing_config.broker
+            user = token.node
+            site = existing_config.site
         else:
+            broker = stack.enter_context(one_time_broker(token))
+            user = token.key.user
             # The node has no site (group of nodes on one local network) yet, so it uses the coordinator's.
-            broker, user, site = stack.enter_context(one_time_broker(token)), token.key.user, CLOUD_SITE
+            site = CLOUD_SITE
         pending_key_path = path.absolute().with_name(f"{path.stem}.key.{token.key.user}")
-        is_new = not os.path.exists(pending_key_path)
+        is_new_key = not os.path.exists(pending_key_path)
         key = _load_or_create_key(pending_key_path)
         client = stack.enter_context(EnrolmentClient(token, key, broker, user, site))
         try:
             answer = client.request_certificate()
         except Refused:
-            if is_new:  # an older key stays, as an earlier attempt may have used the token for it
+            if is_new_key:  # an older key stays, as an earlier attempt may have used the token for it
                 pending_key_path.unlink()
             raise
         check_not_expired(token, answer, time.time())  # the pending key stays: the token was used for it
-        settings = _enrolled_settings(token, answer, path.stem, keys.get("broker") or {}, keep_broker)
+        settings = _enrolled_settings(token, answer, path.stem, existing_settings.get("broker") or {}, keep_broker)
         _write_enrolment_files(path, key, answer, replace_keys(text, settings))
         client.confirm_stored()
     return answer
@@ -97,19 +101,22 @@ def _read_existing_text(path: Path) -> str:
 
 def _existing_config(token: EnrolmentToken, path: Path, document: config.Document, keep_broker: bool) -> AgentConfig:
     """Return the configuration as it is before joining. Raises ConfigError if it is invalid or another node's."""
-    keys = document.root
+    settings = document.root
     for key, expected in (("node", token.node), ("fleet", token.fleet)):
-        if (found := document.number_literals.get((key,), keys.get(key, expected))) != expected:
+        # YAML reads a name such as 007 as a number, so compare the text as it was written.
+        found = document.number_literals.get((key,), settings.get(key, expected))
+        if found != expected:
             raise ConfigError(
                 f"{path} belongs to {key} {found!r}, but the line is for {expected!r}; "
                 f"use this machine's line, or remove `{key}:` from the file"
             )
-    if keep_broker and not keys.get("broker"):
+    if keep_broker and not settings.get("broker"):
         raise ConfigError(
             f"{path}: broker: the node needs its own user to enrol; "
             "set host, port, tls_ca, username and password_file there first"
         )
-    return resolve_pem_paths(replace(document, root={**keys, "node": token.node}).to(AgentConfig), path)
+    document_with_node = replace(document, root={**settings, "node": token.node})
+    return resolve_pem_paths(document_with_node.to(AgentConfig), path)
 
 
 def _check_installable(existing_config: AgentConfig, path: Path, prefix: Path) -> None:

@@ -55,7 +55,8 @@ class AssignmentTracker:
         """The stored tables by job, without the flags that say which files are present on this node."""
         self.job_ends: tuple[JobEnd, ...] = ()
         self.retry_at: float | None = None
-        self._effects, self._has_release_files = effects, has_release_files
+        self._effects = effects
+        self._has_release_files = has_release_files
         self._awaiting_model: dict[str, DesiredJob] = {}
         """The new tables that are not stored yet, because their model is still being downloaded."""
         self._failed_writes: set[str] = set()
@@ -99,7 +100,8 @@ class AssignmentTracker:
         if newest_ends != self.job_ends:
             self.job_ends = newest_ends
             self._effects.append(StoreJobEnds(newest_ends))
-        self._drop_ended([*((end.job, end.submitted_at) for end in desired.ended_jobs), *desired.removed_jobs.items()])
+        ended_jobs = [(end.job, end.submitted_at) for end in desired.ended_jobs]
+        self._drop_ended([*ended_jobs, *desired.removed_jobs.items()])
         self._store_tables(tables)
         serving_tables = {
             job: table for job, table in (self.tables | self._awaiting_model).items() if is_serving_entry(table)
@@ -128,7 +130,10 @@ class AssignmentTracker:
             self._failed_writes.discard(job)
         else:
             self._failed_writes.add(job)
-        self.retry_at = (self.retry_at or now + WRITE_RETRY_S) if self._failed_writes else None
+        if not self._failed_writes:
+            self.retry_at = None
+        elif not self.retry_at:
+            self.retry_at = now + WRITE_RETRY_S
 
     def on_timer(self, now: float) -> None:
         if self.retry_at is not None and now >= self.retry_at:
@@ -152,13 +157,10 @@ class AssignmentTracker:
 
     def _drop_ended(self, jobs: Iterable[tuple[str, float]]) -> None:
         """Drop the tables of these jobs, each given as its name and submission time."""
-        self.drop(
-            {
-                job: None
-                for job, submitted_at in jobs
-                if job in self.tables and self.tables[job].submitted_at == submitted_at
-            }
-        )
+        stored_jobs = [
+            job for job, submitted_at in jobs if job in self.tables and self.tables[job].submitted_at == submitted_at
+        ]
+        self.drop(dict.fromkeys(stored_jobs))  # without duplicates, in order
 
     def _would_stop_serving(self, table: DesiredJob, stored_table: DesiredJob) -> bool:
         """Return whether the new table needs missing model files that the stored one does not need."""
@@ -184,4 +186,5 @@ def _stable_fields(table: DesiredJob) -> tuple[object, ...]:
     stable = replace(
         table, min_incarnation=0, stale_incarnation=0, stored_rounds=0, age_s=0.0, memory_bytes=0, grant=None
     )
-    return stable, table.grant and table.grant.wrapped
+    wrapped_key = None if table.grant is None else table.grant.wrapped
+    return stable, wrapped_key

@@ -73,7 +73,8 @@ class StatsQueryHandler:
     """
 
     def __init__(self, node: str, effects: list[Effect]) -> None:
-        self._node, self._effects = node, effects
+        self._node = node
+        self._effects = effects
         self._measuring = False
         self._cached_answers: dict[str, StatsAnswer] = {}
 
@@ -90,13 +91,14 @@ class StatsQueryHandler:
             )
             self._effects.append(MeasureDataset(query))
         empty_answer = StatsAnswer(self._node, request_id, refusal=printable(refusal or "", 500))
-        self._effects.append(
-            SendControl(empty_answer if refusal else self._cached_answers.get(request_id, empty_answer))
-        )
+        answer = empty_answer if refusal else self._cached_answers.get(request_id, empty_answer)
+        self._effects.append(SendControl(answer))
 
     def on_measured(self, answer: StatsAnswer) -> None:
         self._measuring = False
-        self._cached_answers = dict([*self._cached_answers.items(), (answer.ticket, answer)][-MAX_CACHED_ANSWERS:])
+        request_id = answer.ticket
+        answers = [*self._cached_answers.items(), (request_id, answer)]
+        self._cached_answers = dict(answers[-MAX_CACHED_ANSWERS:])
         self._effects.append(SendControl(answer))
 
 
@@ -113,6 +115,7 @@ TRANSFER_STALL_S: Final = 30.0
 """How long a transfer may make no progress on one connection before the agent probes its broker."""
 MIN_RATE_ANNOUNCE_INTERVAL_S: Final = 600.0
 """The shortest time between two announcements of a bandwidth that was measured from transfers."""
+MAX_SUPERSEDED_NONCES: Final = 8
 
 
 class NodeSample(Struct, frozen=True):
@@ -179,7 +182,9 @@ class AgentCore:
             submitted: For each job name, the submission time of the job whose files are on this node.
             files: Opens the node's file store when a job first needs a file. With None, files are kept in memory.
         """
-        self.node, self.nonce, self.profile = node, nonce, profile
+        self.node = node
+        self.nonce = nonce
+        self.profile = profile
         self.rejected_messages = 0
         """The number of messages that did not come from the coordinator, plus the invalid jobs that were left out."""
         self.sample = NodeSample()
@@ -203,7 +208,9 @@ class AgentCore:
         self.stats_queries = StatsQueryHandler(node, self._effects)
         self._open_store = files
         self._started_at = now
-        self._desired_number = self._max_payload_bytes = self._term = 0
+        self._desired_number = 0
+        self._max_payload_bytes = 0
+        self._term = 0
         self._devices = DeviceTable()
         self._coordinator_nonce = ""
         self._superseded_nonces: tuple[str, ...] = ()
@@ -285,7 +292,9 @@ class AgentCore:
         """The limits for the node's connections. Training workers and the download share the rate limit equally."""
         max_bytes_per_s = self._supervisor.limits.policy.max_bytes_per_s
         if max_bytes_per_s:
-            share_count = self._supervisor.training_worker_count + (self._download is not None)
+            share_count = self._supervisor.training_worker_count
+            if self._download is not None:
+                share_count += 1
             max_bytes_per_s /= max(1, share_count)
         return LinkLimits(self.metered, max_bytes_per_s)
 
@@ -342,7 +351,8 @@ class AgentCore:
         """Handle a new connection. `max_payload` is the broker's announced payload limit in bytes, or 0 if unknown."""
         self._heartbeats.on_connected(now, urgent=self._has_bulk_traffic)
         self._link_prober.on_connected(max_payload)
-        self._max_payload_bytes, self._connected_at = max_payload, now
+        self._max_payload_bytes = max_payload
+        self._connected_at = now
 
     def on_disconnected(self) -> None:
         """Handle a lost connection. Workers keep running, and a drain waits for the broker until its deadline."""
@@ -359,9 +369,14 @@ class AgentCore:
         if download is not None:
             supervised = self._supervisor.first_job_needing(download.file)
             if supervised is not None:
-                downloads.append(
-                    TransferState(supervised.job, COORDINATOR, False, download.stored_bytes, download.file.size_bytes)
+                transfer = TransferState(
+                    supervised.job,
+                    peer=COORDINATOR,
+                    sending=False,
+                    done_bytes=download.stored_bytes,
+                    size_bytes=download.file.size_bytes,
                 )
+                downloads.append(transfer)
         self.link.traffic_counter.on_date(today)
         self.link.on_stats(now, AGENT_CONNECTION, stats, downloads)
         self._on_link_changed(now)
@@ -407,7 +422,8 @@ class AgentCore:
 
     def on_unsealed(self, digest: str, reason: str | None, now: float) -> None:
         """Handle the outcome of decrypting a download (`UnsealChunks`). `reason` says why it failed, or is None."""
-        if (file_cache := self._supervisor.file_cache) is not None and file_cache.on_unsealed(now, digest, reason):
+        file_cache = self._supervisor.file_cache
+        if file_cache is not None and file_cache.on_unsealed(now, digest, reason):
             self._on_files_changed(now)
 
     def on_worker_state(self, job: str, state: WorkerState, urgent: bool, now: float) -> None:
@@ -478,10 +494,9 @@ class AgentCore:
         private_placeholder = DatasetContents(
             "", problem="it has a privacy budget, so only `fog-agent check` on the node shows what it holds", open=True
         )
+        budgets = self._supervisor.limits.policy.privacy_budgets
         contents = tuple(
-            replace(private_placeholder, name=dataset.name)
-            if dataset.name in self._supervisor.limits.policy.privacy_budgets
-            else dataset
+            replace(private_placeholder, name=dataset.name) if dataset.name in budgets else dataset
             for dataset in contents
         )
         self.profile = replace(self.profile, contents=contents)
@@ -499,15 +514,17 @@ class AgentCore:
             self._heartbeats.on_profile_changed(now)
 
     def _on_link_changed(self, now: float) -> None:
-        """Enforce the monthly traffic limit, announce a changed bandwidth, and probe the broker if a transfer stalls."""
+        """Enforce the monthly traffic limit, announce a changed bandwidth, and probe the link if a transfer stalls."""
         if (refusal := self.link.traffic_counter.refusal) != self._supervisor.monthly_limit_refusal:
             self._supervisor.on_monthly_limit(refusal, now)
             self.on_warning("month", refusal, now)
-        announced_rate, measured_rate = self.profile.bandwidth_bytes_s, self.link.bandwidth_bytes_per_s
-        rate = measured_rate and self._cap_rate(measured_rate)
+        announced_rate = self.profile.bandwidth_bytes_s
+        measured_rate = self.link.bandwidth_bytes_per_s
+        rate = self._cap_rate(measured_rate) if measured_rate else None
         if rate:
             may_announce_again = now >= self._rate_announced_at + MIN_RATE_ANNOUNCE_INTERVAL_S
-            if not announced_rate or (may_announce_again and not announced_rate / 2 < rate < announced_rate * 2):
+            is_near_announced = bool(announced_rate and announced_rate / 2 < rate < announced_rate * 2)
+            if not announced_rate or (may_announce_again and not is_near_announced):
                 self._rate_announced_at = now
                 self._update_profile(now, bandwidth_bytes_s=rate)
         stall_s = min(self.link.longest_stall_s(now), now - self._connected_at)
@@ -569,11 +586,14 @@ class AgentCore:
     def _active_file_cache(self) -> FileCache | None:
         """The file cache, or None if there is none yet or a daily limit forbids downloads."""
         file_cache = self._supervisor.file_cache
-        return file_cache if file_cache is not None and not self._supervisor.enforcer.daily_limit_refusal() else None
+        if file_cache is None or self._supervisor.enforcer.daily_limit_refusal():
+            return None
+        return file_cache
 
     @property
     def _download(self) -> FileFetch | None:
-        return None if (file_cache := self._active_file_cache) is None else file_cache.download
+        file_cache = self._active_file_cache
+        return None if file_cache is None else file_cache.download
 
     @property
     def _has_bulk_traffic(self) -> bool:
@@ -583,11 +603,14 @@ class AgentCore:
     def _set_download_limits(self, file_cache: FileCache) -> None:
         max_bytes_per_s = self._supervisor.limits.policy.max_bytes_per_s
         file_cache.rtt_s = self._link_prober.min_rtt_s or 0.0
-        file_cache.max_bytes_per_s = max_bytes_per_s and max_bytes_per_s / (self._supervisor.training_worker_count + 1)
+        if max_bytes_per_s:
+            max_bytes_per_s /= self._supervisor.training_worker_count + 1
+        file_cache.max_bytes_per_s = max_bytes_per_s
 
     def _set_link_kind(self, link: LinkKind | UnsetType, now: float) -> None:
         """Apply the coordinator's setting of whether this node's link is metered."""
-        was_metered, self._coordinator_link_kind = self.metered, link
+        was_metered = self.metered
+        self._coordinator_link_kind = link
         if self.metered and not was_metered:
             self._link_prober.cancel()
         if self.metered != was_metered or self._can_slow_heartbeats != self._heartbeats.slow_heartbeats:
@@ -633,7 +656,7 @@ class AgentCore:
             return
         if desired.nonce != self._coordinator_nonce:
             if self._coordinator_nonce:
-                self._superseded_nonces = (*self._superseded_nonces[-7:], self._coordinator_nonce)
+                self._superseded_nonces = (*self._superseded_nonces, self._coordinator_nonce)[-MAX_SUPERSEDED_NONCES:]
             self._coordinator_nonce = desired.nonce
         if desired.revoked:
             self.on_revoked("it is revoked; enrol it under another name", now)
@@ -660,9 +683,8 @@ class AgentCore:
         changed |= self._supervisor.on_desired(
             desired_jobs, now, {*desired.paused_jobs, *desired.untouched_jobs}, desired.removed_jobs
         )
-        changed |= self._store_assignments(
-            desired, [*(desired_jobs[name] for name in received_tables), *retained_tables]
-        )
+        tables_to_store = [desired_jobs[name] for name in received_tables] + retained_tables
+        changed |= self._store_assignments(desired, tables_to_store)
         if changed or self.draining:
             self._heartbeats.on_state_changed(now)
 
@@ -696,7 +718,10 @@ class AgentCore:
 
             store = self._open_store() if self._open_store is not None else None
             self._supervisor.file_cache = FileCache(
-                store, self._effects, bool(self.profile.certificate), self._supervisor.limits.sealed_only
+                store,
+                self._effects,
+                has_identity=bool(self.profile.certificate),
+                sealed_only=self._supervisor.limits.sealed_only,
             )
             self._supervisor.file_cache.set_suspension(now, self._supervisor.monthly_limit_refusal)
 
@@ -716,7 +741,8 @@ class AgentCore:
             )
         if policy.logs is None and policy.privacy_budgets:
             return SendControl(LogChunk(self.node, query.request_id, refusal=PRIVATE_LOG_REFUSAL))
-        return SendLog(query, query.job in self.jobs and self.jobs[query.job].running)
+        is_running = query.job in self.jobs and self.jobs[query.job].running
+        return SendLog(query, is_running)
 
     def _stats_refusal(self, query: StatsQuery) -> str | None:
         limits = self._supervisor.limits
@@ -790,7 +816,8 @@ class AgentCore:
         final_states = self._supervisor.take_final_states()
         # After the final states of some workers, a second heartbeat soon reports that they are gone.
         self._heartbeats.on_heartbeat_sent(now, repeat_soon=bool(final_states))
-        gauges, counters = dict(self.sample.gauges), dict(self.sample.counters)
+        gauges = dict(self.sample.gauges)
+        counters = dict(self.sample.counters)
         if self.rtt_s is not None:
             gauges["rtt_seconds"] = self.rtt_s
         if self.rejected_messages:

@@ -59,7 +59,8 @@ class FileCache:
         If `store` is None, files are kept in memory. `has_identity` says whether the node has a key to decrypt sealed
         (end-to-end encrypted) chunks, and `sealed_only` makes it refuse all others.
         """
-        self._store, self._effects = store or MemoryFileStore(), effects
+        self._store = store or MemoryFileStore()
+        self._effects = effects
         # Sealed chunks are spooled: kept on disk as they are, until a child process decrypts them.
         self._chunk_policy = ChunkPolicy(allow_plaintext=not sealed_only, spool_sealed=has_identity)
         self._unsealing: set[str] = set()
@@ -81,7 +82,8 @@ class FileCache:
     # -- out ---------------------------------------------------------------------------------
 
     def has(self, file: StoredFile) -> bool:
-        return (entry := self._entries.get(file)) is not None and entry.present
+        entry = self._entries.get(file)
+        return entry is not None and entry.present
 
     @property
     def download(self) -> FileFetch | None:
@@ -110,10 +112,10 @@ class FileCache:
                 return most_failed.text, is_refusal
             file = most_failed.file
             return f"fetching file {file.digest[:12]} of {file.size_bytes / 1000000.0:.1f} MB", is_refusal
-        is_rechecking = any(
-            entry.present and entry.fetch is not None for entry in filter(None, map(self._entries.get, job.all_files))
-        )
-        return "checking its files" if is_rechecking else None, False
+        entries = (self._entries.get(file) for file in job.all_files)
+        if any(entry is not None and entry.present and entry.fetch is not None for entry in entries):
+            return "checking its files", False
+        return None, False
 
     def with_file_presence(self, job: DesiredJob) -> DesiredJob:
         """Return the job with each release (version of its served model) marked as present on this node or not."""
@@ -170,7 +172,8 @@ class FileCache:
 
     def on_connected(self, now: float) -> None:
         """Resume the download. Call this after the node has announced itself, as an offline node is sent nothing."""
-        if self._offline and (download := self.download) is not None:
+        download = self.download
+        if self._offline and download is not None:
             download.on_connected(now)
         self._offline = False
 
@@ -180,13 +183,15 @@ class FileCache:
     def set_suspension(self, now: float, reason: str | None) -> None:
         """Suspend downloads for `reason`, or resume them if it is None. Files on disk are still verified."""
         self._suspension_reason = reason
-        if reason and (entry := self._active_entry) is not None and entry.fetch is not None:
+        entry = self._active_entry
+        if reason and entry is not None and entry.fetch is not None:
             entry.state = replace(entry.state, received_bytes=entry.fetch.stored_bytes)
-            self._active_entry, entry.fetch, entry.next_attempt_at = None, None, now
+            self._interrupt_download(now, entry)
 
     def on_frame(self, now: float, payload: bytes) -> bool:
         """Handle a downloaded frame, and return whether an attempt has ended. Raises WireError if malformed."""
-        if (entry := self._active_entry) is None or entry.fetch is None:
+        entry = self._active_entry
+        if entry is None or entry.fetch is None:
             return False
         self._apply_link_limits(entry.fetch)
         entry.fetch.on_frame(now, payload)
@@ -197,7 +202,8 @@ class FileCache:
         self._unsealing.discard(digest)
         ended = False
         for file, entry in self._entries.items():
-            if file.digest == digest and (fetch := entry.fetch) is not None and fetch.awaits_unsealing:
+            fetch = entry.fetch
+            if file.digest == digest and fetch is not None and fetch.awaits_unsealing:
                 fetch.on_unsealed(now, reason)
                 ended |= self._process_fetch(now, entry, fetch)
         return ended
@@ -211,7 +217,8 @@ class FileCache:
                 entry.fetch = FileFetch(now, self._store, file, policy=self._chunk_policy)
                 entry.next_attempt_at = None
                 self._active_entry = entry
-            if (fetch := entry.fetch) is not None and self._can_run(fetch):
+            fetch = entry.fetch
+            if fetch is not None and self._can_run(fetch):
                 self._apply_link_limits(fetch)
                 fetch.on_timer(now)
                 ended |= self._process_fetch(now, entry, fetch)
@@ -253,8 +260,14 @@ class FileCache:
         if stalled and any(
             other.next_attempt_at is not None and now >= other.next_attempt_at for other in self._entries.values()
         ):
-            self._active_entry, entry.fetch, entry.next_attempt_at = None, None, now
-            self._entries[entry.state.file] = self._entries.pop(entry.state.file)
+            self._interrupt_download(now, entry)
+            self._entries[entry.state.file] = self._entries.pop(entry.state.file)  # to the end of the queue
+
+    def _interrupt_download(self, now: float, entry: _CacheEntry) -> None:
+        """End the download in progress without counting a failure, so that it can resume at any time."""
+        self._active_entry = None
+        entry.fetch = None
+        entry.next_attempt_at = now
 
     def _process_fetch(self, now: float, entry: _CacheEntry, fetch: FileFetch) -> bool:
         """Emit the effects of a fetch, record its outcome if it has ended, and return whether it has."""
@@ -264,7 +277,8 @@ class FileCache:
             self._effects.append(UnsealChunks(fetch.file.digest))
         if not (fetch.ended or fetch.found_damaged):
             return False
-        entry.fetch, entry.present = None, fetch.done
+        entry.fetch = None
+        entry.present = fetch.done
         if self._active_entry is entry:
             self._active_entry = None
         if fetch.done:
@@ -273,13 +287,9 @@ class FileCache:
                 self._effects.append(Log(f"file fetched digest={fetch.file.digest[:12]} bytes={fetch.received_bytes}"))
         elif fetch.found_damaged:
             entry.corruption_count += 1
-            self._schedule_retry(
-                now,
-                entry,
-                FileState(fetch.file, 0, "it was damaged or lost on this node's disk", entry.corruption_count),
-                BACKOFF_MAX_S,
-            )
-        elif fetch.disk_full and self._delete_unused(0):
+            state = FileState(fetch.file, 0, "it was damaged or lost on this node's disk", entry.corruption_count)
+            self._schedule_retry(now, entry, state, BACKOFF_MAX_S)
+        elif fetch.disk_full and self._delete_unused(keep_count=0):
             entry.next_attempt_at = now
         else:
             state = FileState(fetch.file, fetch.stored_bytes, fetch.error or "", entry.state.failures + 1)

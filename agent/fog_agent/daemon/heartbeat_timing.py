@@ -19,6 +19,8 @@ COALESCE_S: Final = 0.05
 PRESENCE_REFRESH_S: Final = 300.0
 """The interval at which the presence is published again. Its echo also measures the round trip to the broker."""
 SLOW_PRESENCE_REFRESH_S: Final = 3600.0
+FIRST_CONNECT_JITTER_S: Final = 0.05
+RECONNECT_JITTER_S: Final = 2.0
 URGENT_JITTER_S: Final = 0.25
 
 
@@ -42,14 +44,18 @@ class HeartbeatScheduler:
         `nonce` is the random id of this agent process, and `site` is the node's group on one local network. Messages to
         publish or log are appended to `effects`, for the daemon to carry out.
         """
-        self.node, self.nonce, self.site = node, nonce, site
+        self.node = node
+        self.nonce = nonce
+        self.site = site
         self.connected = False
         self.has_connected = False
         """Whether the node has been connected at least once."""
         self.slow_heartbeats = False
         """Whether the node saves traffic by sending heartbeats only every `SLOW_HEARTBEAT_S`."""
         self._heartbeats_since_change = 0
-        self._heartbeat_s, self._rng, self._effects = heartbeat_s, rng, effects
+        self._heartbeat_s = heartbeat_s
+        self._rng = rng
+        self._effects = effects
         self._announce_at: float | None = None
         self._heartbeat_at: float | None = None
         self._presence_refresh_at: float | None = None
@@ -66,8 +72,8 @@ class HeartbeatScheduler:
         waiting for the announcement and the link may not last.
         """
         self.connected = True
-        reconnect_jitter_s = min(URGENT_JITTER_S if urgent else 2.0, self._heartbeat_s / 2)
-        jitter_s = reconnect_jitter_s if self.has_connected else 0.05
+        reconnect_jitter_s = min(URGENT_JITTER_S if urgent else RECONNECT_JITTER_S, self._heartbeat_s / 2)
+        jitter_s = reconnect_jitter_s if self.has_connected else FIRST_CONNECT_JITTER_S
         self.has_connected = True
         self.schedule_announcement(now + self._rng.uniform(0.0, jitter_s))
 
@@ -81,7 +87,8 @@ class HeartbeatScheduler:
             if self.connected and not shutting_down:
                 self.schedule_announcement(now + self._rng.uniform(0.2, 1.0))
         elif presence.nonce == self.nonce and self._presence_sent_at is not None:
-            rtt_s, self._presence_sent_at = now - self._presence_sent_at, None
+            rtt_s = now - self._presence_sent_at
+            self._presence_sent_at = None
             return rtt_s
         elif presence.nonce != self.nonce:
             self._effects.append(
@@ -130,7 +137,10 @@ class HeartbeatScheduler:
 
         Each change is reported twice, in case one is lost. After that, one in `heartbeats_per_report` is a full report.
         """
-        return self._heartbeats_since_change > 1 and (self._heartbeats_since_change - 1) % heartbeats_per_report != 0
+        sent_count = self._heartbeats_since_change
+        if sent_count <= 1:
+            return False
+        return (sent_count - 1) % heartbeats_per_report != 0
 
     def publish_presence(self, now: float) -> None:
         self._effects.append(PublishPresence(Presence(self.node, self.nonce, online=True, site=self.site)))

@@ -16,6 +16,8 @@ UNASSIGNED_RETENTION_S: Final = 3600.0
 """How long a job must be missing from the coordinator's list of jobs for this node, on one unbroken connection, before
 its files are deleted.
 """
+UNKNOWN_TIME: Final = 0.0
+"""The submission time of a job whose files were written by an earlier version of the agent, which did not store it."""
 
 
 class JobFileCleanup:
@@ -34,8 +36,7 @@ class JobFileCleanup:
         to the `submitted_at` of the job whose files are here.
         """
         self.incarnations = incarnations
-        # A time of 0 means that it is unknown, because an earlier version of the agent wrote the files.
-        self._submission_times = dict.fromkeys(incarnations, 0.0) | dict(submission_times)
+        self._submission_times = dict.fromkeys(incarnations, UNKNOWN_TIME) | dict(submission_times)
         self._effects = effects
         self._unassigned_since: dict[str, float] = {}
         """For each job, the time since which the coordinator has not assigned it to this node."""
@@ -64,15 +65,17 @@ class JobFileCleanup:
 
         `required` says whether the write must succeed for the worker to start.
         """
-        if self._submission_times.get(job.job, 0.0) not in (0.0, job.submitted_at):
+        stored_time = self._submission_times.get(job.job, UNKNOWN_TIME)
+        if stored_time not in (UNKNOWN_TIME, job.submitted_at):
             self._delete(job.job, "a new job has its name")
-        self.incarnations[job.job], self._submission_times[job.job] = incarnation, job.submitted_at
+        self.incarnations[job.job] = incarnation
+        self._submission_times[job.job] = job.submitted_at
         self._effects.append(SaveIncarnation(job.job, incarnation, job.submitted_at, required))
 
     def delete_removed(self, running_jobs: Collection[str]) -> None:
         """Delete the files of removed jobs, except for `running_jobs`, whose workers have not exited yet."""
         for name, submitted_at in self._removed_jobs.items():
-            if name not in running_jobs and self._submission_times.get(name) in (0.0, submitted_at):
+            if name not in running_jobs and self._submission_times.get(name) in (UNKNOWN_TIME, submitted_at):
                 self._delete(name, "it was removed")
 
     def delete_unassigned(self, now: float, supervised_jobs: Collection[str]) -> None:
@@ -81,7 +84,8 @@ class JobFileCleanup:
         When a job is moved off this node, it stays assigned here until the new node has the checkpoints, so none is
         deleted too early.
         """
-        for name in [name for name, since in self._unassigned_since.items() if now >= since + UNASSIGNED_RETENTION_S]:
+        expired_jobs = [name for name, since in self._unassigned_since.items() if now >= since + UNASSIGNED_RETENTION_S]
+        for name in expired_jobs:
             del self._unassigned_since[name]
             if name not in supervised_jobs:
                 del self.incarnations[name]

@@ -41,9 +41,8 @@ class LinkMonitor:
         """Record the current statistics of a connection. `source` is a job's name or `AGENT_CONNECTION`."""
         previous = self._stats.get(source, LinkStats())
         self._stats[source] = stats
-        self.traffic_counter.add(
-            max(0, stats.sent_bytes + stats.received_bytes - previous.sent_bytes - previous.received_bytes)
-        )
+        new_bytes = stats.sent_bytes + stats.received_bytes - previous.sent_bytes - previous.received_bytes
+        self.traffic_counter.add(max(0, new_bytes))
         if stats.up_bytes_per_s not in (None, previous.up_bytes_per_s):
             self._up_bytes_per_s = stats.up_bytes_per_s
         if stats.down_bytes_per_s not in (None, previous.down_bytes_per_s):

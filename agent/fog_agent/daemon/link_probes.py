@@ -6,7 +6,7 @@ it appends `ProbeLink` effects, which ask the daemon to publish a probe over MQT
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, NamedTuple
 
 from fog_agent.daemon.effects import Effect, ProbeLink
 from fog_common.wire.control import messages
@@ -26,6 +26,12 @@ MAX_CHUNK_TRANSFER_S: Final = 4.0
 """If a full chunk would take longer than this in each direction, the link is too slow to probe with one."""
 MIN_CHUNK_BYTES: Final = 4096
 """The smallest size that is tried. A broker that drops even this is unusable."""
+
+
+class _SentProbe(NamedTuple):
+    number: int
+    sent_at: float
+    size_bytes: int
 
 
 class LinkProber:
@@ -48,12 +54,14 @@ class LinkProber:
         self.rtt_s: float | None = None
         self.max_payload_bytes = 0
         """The largest message that returned, if the broker drops larger ones. It is 0 if no such limit is known."""
-        self._first_probe_bytes, self._chunk_bytes, self._effects = first_probe_bytes, chunk_bytes, effects
+        self._first_probe_bytes = first_probe_bytes
+        self._chunk_bytes = chunk_bytes
+        self._effects = effects
         self._rtt_samples: tuple[float, ...] = ()
         self._has_probed = self._interrupted = False
         self._last_stall_probe_at: float | None = None
-        self._last_probe = (0, 0.0, 0)
-        """The number, send time and size of the last probe. The size is 0 once no echo is awaited."""
+        self._last_probe = _SentProbe(0, 0.0, 0)
+        """The last probe that was sent. Its size is set to 0 once no echo is awaited."""
         self._connection_unprobed = False
         """Whether the current connection is unmeasured. It may lead to another broker, or the limit may have changed.
         """
@@ -63,8 +71,8 @@ class LinkProber:
         """The sizes of the largest probe that returned, of the smallest that the broker drops, and of one that was lost
         only once, perhaps by chance. Each is 0 if there is none.
         """
-        self._overtaken_probes: dict[int, tuple[float, int]] = {}
-        """The send time and size, by probe number, of the large probes whose empty follower returned first."""
+        self._overtaken_probes: dict[int, _SentProbe] = {}
+        """The large probes whose empty follower returned first, by number."""
 
     @property
     def min_rtt_s(self) -> float | None:
@@ -82,10 +90,10 @@ class LinkProber:
 
     def on_disconnected(self) -> None:
         """Count a pending large probe as lost, because some brokers disconnect a client whose message is too large."""
-        if self._last_probe[2] > RTT_PROBE_BYTES and self._chunk_bytes:
+        if self._last_probe.size_bytes > RTT_PROBE_BYTES and self._chunk_bytes:
             self._interrupted = True
             self._record_lost_probe()
-        self._last_probe = (self._last_probe[0], 0.0, 0)
+        self._last_probe = _SentProbe(self._last_probe.number, 0.0, 0)
         self._overtaken_probes.clear()
 
     def start_if_needed(self, now: float, rate_known: bool, save_traffic: bool) -> None:
@@ -94,26 +102,23 @@ class LinkProber:
         An interrupted measurement is always repeated. Unless `save_traffic` is set, one also begins if there has been
         none, if the bandwidth is still unknown, or on a new connection after a size limit was found.
         """
-        needs_probe = (
-            not self._has_probed or not rate_known or (self._connection_unprobed and self.max_payload_bytes > 0)
-        )
+        limit_may_have_changed = self._connection_unprobed and self.max_payload_bytes > 0
+        needs_probe = not self._has_probed or not rate_known or limit_may_have_changed
         if self._interrupted or (needs_probe and not save_traffic):
             self._begin_measurement(now)
 
     def on_transfer_stalled(self, now: float) -> None:
         """Probe an unmeasured connection on which a transfer has stalled, in case the broker drops its chunks."""
-        if (
-            self._connection_unprobed
-            and self._chunk_bytes
-            and (self._last_stall_probe_at is None or now - self._last_stall_probe_at >= MIN_REPROBE_INTERVAL_S)
-        ):
+        may_probe_again = self._last_stall_probe_at is None or now - self._last_stall_probe_at >= MIN_REPROBE_INTERVAL_S
+        if self._connection_unprobed and self._chunk_bytes and may_probe_again:
             self._last_stall_probe_at = now
             self._begin_measurement(now)
 
     def cancel(self) -> None:
         """Abandon a measurement that has not sent a large probe yet."""
-        if self._last_probe[2] == RTT_PROBE_BYTES:
-            self._last_probe, self._connection_unprobed = (self._last_probe[0], 0.0, 0), True
+        if self._last_probe.size_bytes == RTT_PROBE_BYTES:
+            self._last_probe = _SentProbe(self._last_probe.number, 0.0, 0)
+            self._connection_unprobed = True
 
     def _begin_measurement(self, now: float) -> None:
         if not self._first_probe_bytes:
@@ -135,14 +140,15 @@ class LinkProber:
         """
         probe_number, sent_at, size_bytes = self._last_probe
         if size_bytes and probe.number == probe_number + 1:  # the empty follower came before the large probe
-            self._overtaken_probes[probe_number] = (sent_at, size_bytes)
+            self._overtaken_probes[probe_number] = self._last_probe
             self._record_lost_probe()
             self._send_next_or_finish(now, self._target_bytes())
             return None
         late_probe = self._overtaken_probes.pop(probe.number, None)
-        if late_probe is not None and late_probe[1] > self._largest_echoed_bytes:
+        if late_probe is not None and late_probe.size_bytes > self._largest_echoed_bytes:
             # The probe was only overtaken, so the broker does deliver messages up to its size.
-            sent_at, size_bytes = late_probe
+            sent_at = late_probe.sent_at
+            size_bytes = late_probe.size_bytes
             if self._smallest_dropped_bytes <= size_bytes:
                 self._smallest_dropped_bytes = 0
             if self._lost_once_bytes <= size_bytes:
@@ -177,19 +183,22 @@ class LinkProber:
         if size_bytes > self._largest_echoed_bytes and size_bytes >= min(MIN_CHUNK_BYTES, self._max_probe_bytes):
             self._send_probe(size_bytes, now)
             return
-        self._last_probe = (self._last_probe[0], now, 0)
-        self.max_payload_bytes = (self._largest_echoed_bytes or MIN_CHUNK_BYTES) if self._smallest_dropped_bytes else 0
+        self._last_probe = _SentProbe(self._last_probe.number, now, 0)
+        if self._smallest_dropped_bytes:
+            self.max_payload_bytes = self._largest_echoed_bytes or MIN_CHUNK_BYTES
+        else:
+            self.max_payload_bytes = 0
 
     def _record_lost_probe(self) -> None:
         """Record that the last probe did not return. A size that is lost twice in a row counts as dropped."""
-        size_bytes = self._last_probe[2]
+        size_bytes = self._last_probe.size_bytes
         if size_bytes == self._lost_once_bytes:
             self._smallest_dropped_bytes = size_bytes
         self._lost_once_bytes = size_bytes
 
     def _send_probe(self, size_bytes: int, now: float) -> None:
-        probe_number = self._last_probe[0] + 2  # the odd numbers are those of the empty followers
-        self._last_probe = (probe_number, now, size_bytes)
+        probe_number = self._last_probe.number + 2  # the odd numbers are those of the empty followers
+        self._last_probe = _SentProbe(probe_number, now, size_bytes)
         if size_bytes == RTT_PROBE_BYTES:
             self._effects.append(ProbeLink(Probe(probe_number, bytes(size_bytes))))
             return

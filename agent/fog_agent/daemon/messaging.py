@@ -78,23 +78,21 @@ class AgentMessaging:
             case SendControl(Heartbeat() | HeartbeatDelta() as heartbeat):
                 # The next heartbeat replaces a lost one, so QoS 0 is enough. The rare heartbeats of a link that is
                 # paid by the byte use QoS 1, because the acknowledgement saves the connection a keepalive ping.
-                return self._encode(
-                    self._control_topic, self._delta_encode(heartbeat), qos=int(self._core.slow_heartbeats)
-                )
+                qos = 1 if self._core.slow_heartbeats else 0
+                return self._encode(self._control_topic, self._delta_encode(heartbeat), qos)
             case SendControl(message):
                 if isinstance(message, Announce):
                     self._delta_writer.reset()
                 # A lost log chunk or statistics answer is requested again. The other messages need QoS 1.
-                return self._encode(
-                    self._control_topic, message, qos=0 if isinstance(message, LogChunk | StatsAnswer) else 1
-                )
+                qos = 0 if isinstance(message, LogChunk | StatsAnswer) else 1
+                return self._encode(self._control_topic, message, qos)
             case PublishPresence(presence):
                 return self._encode(self._presence_topic, presence, qos=1, retain=True)
             case SendFileFrame(payload):
-                return [OutgoingMessage(self._files_topic, payload, 0, False)]
+                return [OutgoingMessage(self._files_topic, payload, qos=0, retain=False)]
             case ProbeLink(probe):
                 # A probe is never fragmented, because its length is what it tests.
-                return [OutgoingMessage(self._probe_topic, messages.encode(probe), 0, False)]
+                return [OutgoingMessage(self._probe_topic, messages.encode(probe), qos=0, retain=False)]
 
     def on_bus_event(self, now: float, event: BusEvent) -> None:
         """Pass a bus event to the core. Raises WireError, with a `reason`, if a message is dropped."""

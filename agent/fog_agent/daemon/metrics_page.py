@@ -14,6 +14,7 @@ from fog_common.telemetry.inference_counters import REQUESTS_COUNTER, add_reques
 from fog_common.telemetry.metrics import Samples, add_link_samples, add_node_samples, add_worker_samples
 
 HOST = "127.0.0.1"
+BANDWIDTH_GAUGE = "bandwidth_bytes_per_second"
 
 
 def serve_metrics(config: AgentConfig, core: AgentCore) -> PageServer:
@@ -28,28 +29,31 @@ def serve_metrics(config: AgentConfig, core: AgentCore) -> PageServer:
 
 def collect_samples(config: AgentConfig, core: AgentCore) -> Samples:
     """Return the metric samples of the node and its running workers."""
-    sample, samples = core.sample, Samples()
+    node_measurements = core.sample
+    samples = Samples()
     # Each metric is a list of (label values, value).
     samples["fog_build_info"] = [((core.profile.version or "unknown",), 1.0)]
     samples["fog_node_up"] = [((config.node, config.site), 1.0)]
-    gauges = dict(sample.gauges)
+    gauges = dict(node_measurements.gauges)
     if core.rtt_s is not None:
         gauges["rtt_seconds"] = core.rtt_s
-    states = [
+    worker_states = [
         supervised.state
         for supervised in list(core.jobs.values())
         if supervised.running and supervised.state is not None
     ]
-    for state in states:
+    for state in worker_states:
         add_worker_samples(samples, state.job, config.node, state.gauges)
         if REQUESTS_COUNTER in state.counters:
             add_request_samples(samples, state.job, state.counters, {config.node: state.counters[REQUESTS_COUNTER]})
     if core.profile.bandwidth_bytes_s is not None:
-        gauges["bandwidth_bytes_per_second"] = core.profile.bandwidth_bytes_s
-    elif bandwidths := [
-        state.gauges["bandwidth_bytes_per_second"] for state in states if "bandwidth_bytes_per_second" in state.gauges
-    ]:
-        gauges["bandwidth_bytes_per_second"] = max(bandwidths)
-    add_node_samples(samples, config.node, config.site, gauges, sample.counters)
+        gauges[BANDWIDTH_GAUGE] = core.profile.bandwidth_bytes_s
+    else:
+        worker_bandwidths = [
+            state.gauges[BANDWIDTH_GAUGE] for state in worker_states if BANDWIDTH_GAUGE in state.gauges
+        ]
+        if worker_bandwidths:
+            gauges[BANDWIDTH_GAUGE] = max(worker_bandwidths)
+    add_node_samples(samples, config.node, config.site, gauges, node_measurements.counters)
     add_link_samples(samples, config.node, config.site, core.link.report(core.metered))
     return samples

@@ -47,6 +47,7 @@ from fog_common.wire.data.data_stats import StatsAnswer
 log = logging.getLogger(__name__)
 
 MAX_SLEEP_S: Final = 60.0
+MEMORY_CHECK_INTERVAL_S: Final = 1.0
 CAPTURE_EXPIRY_INTERVAL_S: Final = 3600.0
 """The interval at which the inference requests that the node has captured for labelling are checked for their age."""
 MAX_SAMPLE_AGE_S: Final = 0.2
@@ -82,7 +83,11 @@ class Daemon:
         sampler: NodeSampler,
         measure_profile: Callable[[], Profile],
     ) -> None:
-        self._config, self._core, self._messaging, self._inbox, self._bus = config, core, messaging, inbox, bus
+        self._config = config
+        self._core = core
+        self._messaging = messaging
+        self._inbox = inbox
+        self._bus = bus
         self._state_dir = state_dir
         self._workers = workers
         self._sampler = sampler
@@ -100,7 +105,8 @@ class Daemon:
         """Slows training down as the node's owner has asked, for example on a hot machine or a low battery."""
         self._watchdog = WatchdogNotifier()
         self._systemd_status = ""
-        self._rejection_log_throttle, self._sample_error_log_throttle = LogThrottle(), LogThrottle()
+        self._rejection_log_throttle = LogThrottle()
+        self._sample_error_log_throttle = LogThrottle()
         self._renewer = CertificateRenewer(config.identity, inbox.put)
 
     def run(self) -> int:
@@ -190,7 +196,7 @@ class Daemon:
     def _reject(self, event: Received, reason: str, error: Exception) -> None:
         """Count a message that was dropped, and log it unless its sender has caused too many such lines."""
         self._sampler.increment(f"rejected_{reason}")
-        sender = event.topic.split("/")[-2:-1]
+        sender = event.topic.split("/")[-2:-1]  # the topic's last level but one, or nothing if it has only one
         count, should_log = self._rejection_log_throttle.add(*sender, reason)
         if should_log:
             unexpected_error = None if isinstance(error, WireError) else error  # our own bug gets a traceback
@@ -216,7 +222,8 @@ class Daemon:
         """
         if now >= self._next_sample_at or (timer_due and now >= self._last_sample_at + MAX_SAMPLE_AGE_S):
             self._last_sample_at = now
-            metrics_enabled, has_memory_limit = self._config.metrics, self._config.memory_mb > 0
+            metrics_enabled = self._config.metrics
+            has_memory_limit = self._config.memory_mb > 0
             rss_by_job = self._workers.resident_bytes() if metrics_enabled or has_memory_limit else {}
             if metrics_enabled:
                 self._measure_node(now, rss_by_job)
@@ -229,7 +236,7 @@ class Daemon:
             gauges = self._core.sample.gauges
             self._workers.throttle(self._throttler.decide_throttle(now, minute_of_day, gauges))
             self._core.on_warning("training", self._throttler.missing_sensor_warning(gauges), now)
-            interval_s = 1.0 if rss_by_job and has_memory_limit else self._config.heartbeat_s
+            interval_s = MEMORY_CHECK_INTERVAL_S if rss_by_job and has_memory_limit else self._config.heartbeat_s
             if metrics_enabled:
                 interval_s = min(interval_s, self._sampler.meter.period_s)
             self._next_sample_at = now + interval_s
@@ -244,24 +251,26 @@ class Daemon:
         self._watchdog.notify_if_due(now)
         running_workers = sum(supervised.running for supervised in self._core.jobs.values())
         connection_status = "connected" if self._core.connected else "offline"
-        status = (
-            f"STATUS={'draining' if self._core.draining else connection_status}, {running_workers} worker(s), "
-            f"{len(self._core.jobs)} job(s)"
-        )
+        phase = "draining" if self._core.draining else connection_status
+        status = f"STATUS={phase}, {running_workers} worker(s), {len(self._core.jobs)} job(s)"
         if status != self._systemd_status:
             self._systemd_status = status
             notify(status)
 
     def _measure_link(self, now: float) -> None:
-        self._core.on_link_stats(self._bus.stats, Date(*time.localtime()[:3]), now)
+        stats = self._bus.stats
+        today = time.localtime()
+        self._core.on_link_stats(stats, Date(today.tm_year, today.tm_mon, today.tm_mday), now)
         self._traffic_file.save_if_due(now, self._core.link.traffic_counter.traffic)
 
     def _measure_node(self, now: float, rss_by_job: dict[str, int]) -> None:
-        core, sampler = self._core, self._sampler
+        core = self._core
+        sampler = self._sampler
         try:
             core.on_sample(sampler.sample(now, rss_by_job))
         except Exception:  # a fault in measuring must not end the daemon, and its workers with it
-            if self._sample_error_log_throttle.add()[1]:
+            _, should_log = self._sample_error_log_throttle.add()
+            if should_log:
                 log.exception("the node cannot be measured; heartbeats repeat the last measurements")
         for subject, text in sampler.warnings.items():
             core.on_warning(subject, text, now)
@@ -285,7 +294,8 @@ class Daemon:
             for effect in effects:
                 match effect:
                     case do.SaveIncarnation(job, incarnation):
-                        if (reason := self._save_incarnations(effect)) and effect.required:
+                        reason = self._save_incarnations(effect)
+                        if reason and effect.required:
                             unsaved_jobs.add(job)
                             self._core.on_worker_exited(job, incarnation, EXIT_CANNOT_START, now, reason)
                     case do.StoreTable(job, table):  # the job's spec and the placement of its tasks

@@ -95,9 +95,10 @@ def worker_state(supervised: SupervisedJob, now: float, fetching: tuple[FileStat
     `fetching` lists the job's files that are still missing. Problems are limited in number and length, because user
     code can raise errors of any size, and the broker would drop an oversized heartbeat.
     """
-    submitted_at = (
-        supervised.submitted_at if supervised.running or supervised.desired is None else supervised.desired.submitted_at
-    )
+    if supervised.running or supervised.desired is None:
+        submitted_at = supervised.submitted_at
+    else:
+        submitted_at = supervised.desired.submitted_at
     state = replace(
         _base_state(supervised, now),
         submitted_at=submitted_at,
@@ -128,11 +129,10 @@ def _base_state(supervised: SupervisedJob, now: float) -> WorkerState:
             supervised.state, age_s=max(0.0, now - supervised.state_received_at), start_s=supervised.startup_s
         )
     if supervised.refused:
-        problems = (
-            supervised.state.problems
-            if supervised.state is not None and supervised.state.problems
-            else (supervised.reason,)
-        )
+        if supervised.state is not None and supervised.state.problems:
+            problems = supervised.state.problems
+        else:
+            problems = (supervised.reason,)
         details = UNSET if supervised.state is None else supervised.state.error_details
         return WorkerState(
             supervised.job,
@@ -184,12 +184,9 @@ def is_serving_steadily(supervised: SupervisedJob) -> bool:
 
 def failed_versions(state: WorkerState | None) -> set[int]:
     """Return the model versions that the worker could not load."""
-    return {
-        version
-        for task in (state.tasks if state is not None else ())
-        if task.serving is not None
-        for version in task.serving.failed_versions
-    }
+    if state is None:
+        return set()
+    return {version for task in state.tasks if task.serving is not None for version in task.serving.failed_versions}
 
 
 def memory_need_mb(desired: DesiredJob | None, use_estimate: bool = False) -> int:
@@ -201,7 +198,9 @@ def memory_need_mb(desired: DesiredJob | None, use_estimate: bool = False) -> in
     needed_mb = resources.get("memory_mb") if isinstance(resources, dict) else None
     if isinstance(needed_mb, int):
         return needed_mb
-    return desired.memory_bytes // 1_000_000 if use_estimate and desired is not None else 0
+    if use_estimate and desired is not None:
+        return desired.memory_bytes // 1_000_000
+    return 0
 
 
 def model_versions(desired: DesiredJob) -> set[int]:

@@ -47,7 +47,8 @@ class PolicyEnforcer:
     """
 
     def __init__(self, node: str, policy: Policy) -> None:
-        self._node, self._policy = node, policy
+        self._node = node
+        self._policy = policy
         self._daily_usage = {"bytes": 0.0, "joules": 0.0, "hours": 0.0}
         self._day_ends_at: float | None = None
         """The end of the current day, or None if none has begun."""
@@ -65,7 +66,8 @@ class PolicyEnforcer:
             self._daily_usage["hours"] += (now - self._hours_counted_until) / 3600
         self._hours_counted_until = now if running else None
         if self._day_ends_at is not None and now >= self._day_ends_at:
-            self._daily_usage, self._day_ends_at = dict.fromkeys(self._daily_usage, 0.0), None
+            self._daily_usage = dict.fromkeys(self._daily_usage, 0.0)
+            self._day_ends_at = None
         if running and self._day_ends_at is None:
             self._day_ends_at = now + DAY_S
 
@@ -75,7 +77,8 @@ class PolicyEnforcer:
         self._daily_usage["bytes"] += max(0, total_bytes - self._last_bytes_by_worker.pop(worker, 0))
         self._last_bytes_by_worker[worker] = total_bytes
         if len(self._last_bytes_by_worker) > MAX_TRACKED_WORKERS:
-            del self._last_bytes_by_worker[next(iter(self._last_bytes_by_worker))]
+            least_recent_worker = next(iter(self._last_bytes_by_worker))
+            del self._last_bytes_by_worker[least_recent_worker]
 
     def on_fetched(self, now: float, size_bytes: int) -> None:
         """Count downloaded bytes. Like a worker, a download begins a day."""
@@ -92,7 +95,7 @@ class PolicyEnforcer:
         """Return a message about the first daily limit that has been reached, or None if none has."""
         for name, used in self._daily_usage.items():
             limit = getattr(self._policy.day, name)
-            if limit is not None and used >= limit * (1 - 1e-9):
+            if limit is not None and used >= limit * (1 - 1e-9):  # allow for rounding in the sums
                 return (
                     f"this node has used its daily limit of {limit:g} {name} (policy.day in its agent's configuration)"
                 )
@@ -215,7 +218,9 @@ class Supervisor:
         self.draining = False
         self.shutting_down = False
         self.exited = False
-        self._rng, self._effects, self._notify_changed = rng, effects, notify_changed
+        self._rng = rng
+        self._effects = effects
+        self._notify_changed = notify_changed
         self._drain_deadline: float | None = None
         self._final_states: list[WorkerState] = []
         """The last states of workers whose jobs were withdrawn. The next heartbeat carries their final counters."""
@@ -287,10 +292,8 @@ class Supervisor:
         """
         changed = False
         if self.file_cache is not None:
-            self.file_cache.on_desired(
-                now,
-                [with_needed_files(job, self._node) for job in desired_jobs.values() if not self.enforcer.refusal(job)],
-            )
+            allowed_jobs = (job for job in desired_jobs.values() if not self.enforcer.refusal(job))
+            self.file_cache.on_desired(now, [with_needed_files(job, self._node) for job in allowed_jobs])
             desired_jobs = {name: self.file_cache.with_file_presence(job) for name, job in desired_jobs.items()}
         for name, supervised in self.jobs.items():
             if name not in desired_jobs and supervised.desired is not None:
@@ -408,9 +411,8 @@ class Supervisor:
         if supervised.desired is None:
             del self.jobs[job]
             if supervised.state is not None:
-                self._final_states.append(
-                    with_downloaded_bytes(replace(supervised.state, submitted_at=supervised.submitted_at), supervised)
-                )
+                final_state = replace(supervised.state, submitted_at=supervised.submitted_at)
+                self._final_states.append(with_downloaded_bytes(final_state, supervised))
             self._effects.append(Log(f"worker ended job={job}"))
         elif stop_requested and not supervised.killed:  # the job was stopped, then wanted again
             supervised.retry_at = 0.0
@@ -451,11 +453,9 @@ class Supervisor:
         """Kill the largest worker if the resident memory of all workers, given by job, exceeds the limit."""
         limit_bytes = self.limits.memory_mb * 1_000_000
         bytes_by_job = {job: size for job, size in used_bytes.items() if job in self.jobs and self.jobs[job].running}
-        if (
-            not limit_bytes
-            or sum(bytes_by_job.values()) <= limit_bytes
-            or any(self.jobs[job].killed for job in bytes_by_job)
-        ):
+        if not limit_bytes or sum(bytes_by_job.values()) <= limit_bytes:
+            return
+        if any(self.jobs[job].killed for job in bytes_by_job):  # its memory is about to be freed
             return
         job = max(bytes_by_job, key=lambda name: (bytes_by_job[name], name))
         self._kill_worker(
@@ -487,7 +487,8 @@ class Supervisor:
         """Stop all workers, then exit."""
         if self.shutting_down:
             return
-        self.shutting_down, self._drain_deadline = True, None
+        self.shutting_down = True
+        self._drain_deadline = None
         self._effects.append(Log(f"leaving: {reason}"))
         self._reconcile(now)
 
@@ -564,7 +565,10 @@ class Supervisor:
                 continue
             policy_refusal = self.enforcer.refusal(supervised.desired) or self._monthly_limit_refusal_for(supervised)
             supervised.denied_by_policy = bool(policy_refusal)
-            blocker, is_refusal = (policy_refusal, True) if policy_refusal else self._start_blocker(supervised, now)
+            blocker = policy_refusal
+            is_refusal = True
+            if not policy_refusal:
+                blocker, is_refusal = self._start_blocker(supervised, now)
             if blocker:
                 if supervised.reason != blocker or supervised.refused != is_refusal:
                     supervised.reason = blocker
@@ -589,32 +593,23 @@ class Supervisor:
         needed_mb = memory_need_mb(supervised.desired)
         limit_mb = self.limits.memory_mb
         if limit_mb and needed_mb > limit_mb:
-            return (
-                (
-                    f"needs {needed_mb} MB, "
-                    f"this node's workers may use {limit_mb} MB (memory_mb in the agent's configuration)"
-                ),
-                True,
+            reason = (
+                f"needs {needed_mb} MB, "
+                f"this node's workers may use {limit_mb} MB (memory_mb in the agent's configuration)"
             )
+            return reason, True
         training_jobs = [other for other in others if not other.is_serving_job]
         if not supervised.is_serving_job and len(training_jobs) >= self.limits.max_workers:
             names = ", ".join(other.job for other in training_jobs)
-            return (
-                f"waits for {names}: this node runs {self.limits.max_workers} worker(s) at a time (max_workers)",
-                False,
-            )
+            reason = f"waits for {names}: this node runs {self.limits.max_workers} worker(s) at a time (max_workers)"
+            return reason, False
         # Memory estimates count only where a serving job shares the node, as `max_workers` does not limit those.
-        use_estimates = bool(others) and any(each.is_serving_job for each in (supervised, *others))
+        use_estimates = bool(others) and any(job.is_serving_job for job in (supervised, *others))
         needed_mb = memory_need_mb(supervised.desired, use_estimates)
         used_mb = sum(memory_need_mb(other.desired, use_estimates) for other in others)
         if limit_mb and used_mb + needed_mb > limit_mb:
-            return (
-                (
-                    "waits for memory: "
-                    f"needs {needed_mb} MB, {max(0, limit_mb - used_mb)} of {limit_mb} MB are free (memory_mb)"
-                ),
-                False,
-            )
+            free_mb = max(0, limit_mb - used_mb)
+            return f"waits for memory: needs {needed_mb} MB, {free_mb} of {limit_mb} MB are free (memory_mb)", False
         if self.file_cache is None or supervised.desired is None:
             return None, False
         return self.file_cache.start_blocker(supervised.desired)
@@ -668,7 +663,8 @@ class Supervisor:
 
     def _kill_worker(self, supervised: SupervisedJob, reason: str, now: float) -> None:
         """Kill a worker now. Heartbeats report the reason, and the worker is restarted after a backoff."""
-        supervised.killed, supervised.reason = True, reason
+        supervised.killed = True
+        supervised.reason = reason
         supervised.stop_deadline = supervised.stop_deadline or now + self.limits.stop_s
         self._effects += [
             Log(f"worker killed job={supervised.job} reason={reason!r}", warning=True),

@@ -35,7 +35,8 @@ class TransferTracker:
 
     def update(self, now: float, transfers: Iterable[TransferState]) -> None:
         """Record all transfers in progress. One whose size has changed or whose progress has fallen counts as new."""
-        previous, self._transfers = self._transfers, {}
+        previous = self._transfers
+        self._transfers = {}
         for state in transfers:
             key = (state.peer, state.sending)
             tracked = previous.get(key)
@@ -46,7 +47,8 @@ class TransferTracker:
             ):
                 tracked = _TrackedTransfer(state, now, state.done_bytes, now)
             elif state.done_bytes > tracked.state.done_bytes:
-                tracked.state, tracked.last_progress_at = state, now
+                tracked.state = state
+                tracked.last_progress_at = now
             self._transfers[key] = tracked
 
     def longest_stall_s(self, now: float) -> float:
@@ -57,7 +59,8 @@ class TransferTracker:
         """Return the transfers that have run long enough to report, each with its estimated remaining time."""
         states = []
         for tracked in self._transfers.values():
-            state, elapsed_s = tracked.state, now - tracked.first_seen_at
+            state = tracked.state
+            elapsed_s = now - tracked.first_seen_at
             if elapsed_s >= MIN_REPORTED_DURATION_S:
                 transferred_bytes = state.done_bytes - tracked.initial_done_bytes
                 left_s: float | None = None

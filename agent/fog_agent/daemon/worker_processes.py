@@ -161,9 +161,13 @@ class WorkerProcesses:
     def __init__(
         self, config: AgentConfig, state_dir: Path, datasets: dict[str, str], on_event: Callable[[WorkerEvent], None]
     ) -> None:
-        self._config, self._state_dir, self._datasets, self._on_event = config, state_dir, datasets, on_event
+        self._config = config
+        self._state_dir = state_dir
+        self._datasets = datasets
+        self._on_event = on_event
         self._running: dict[str, _WorkerProcess] = {}
-        self._throttle, self._link_limits = Throttle(), LinkLimits()
+        self._throttle = Throttle()
+        self._link_limits = LinkLimits()
         self._warm_spawner = WarmSpawner(state_dir / "spawner.sock") if config.warm_spawner else None
 
     def start(self, job: str, incarnation: int, torch_free: bool = False, http: HttpConfig | None = None) -> None:
@@ -191,7 +195,7 @@ class WorkerProcesses:
             modules=config.policy.modules,
             methods=config.methods,
             chunk_bytes=config.chunk_bytes,
-            memory_bytes=config.memory_mb * 1_000_000 or memory_bytes()[0],
+            memory_bytes=config.memory_mb * 1_000_000 or memory_bytes()[0],  # with no limit, the machine's total
             sd_card=on_sd_card(config, self._state_dir),
             rows=config.policy.rows,
             privacy_budgets=config.policy.privacy_budgets,
@@ -256,8 +260,12 @@ class WorkerProcesses:
         """Return each running worker's resident memory by job, including the child processes that run user code."""
         sizes = {}
         for job, worker in self._running.items():
-            if worker.pid and (size := resident_bytes(worker.pid)):
-                sizes[job] = size + (sum(map(resident_bytes, child_pids(worker.pid))) if worker.has_children else 0)
+            size = resident_bytes(worker.pid) if worker.pid else 0
+            if not size:
+                continue
+            if worker.has_children:
+                size += sum(map(resident_bytes, child_pids(worker.pid)))
+            sizes[job] = size
         return sizes
 
     def kill_all(self) -> None:
@@ -278,7 +286,10 @@ class _WorkerProcess:
     def __init__(
         self, setup: WorkerSetup, launch: Launcher, log: LogFile, on_event: Callable[[WorkerEvent], None]
     ) -> None:
-        self._setup, self._launch, self._log, self._on_event = setup, launch, log, on_event
+        self._setup = setup
+        self._launch = launch
+        self._log = log
+        self._on_event = on_event
         self._pending_assignment: deque[DesiredJob] = deque(maxlen=1)
         self._pending_throttle: deque[Throttle] = deque(maxlen=1)
         self._pending_link_limits: deque[LinkLimits] = deque(maxlen=1)
@@ -327,7 +338,8 @@ class _WorkerProcess:
 
     def _run_process(self) -> None:
         """Start the process and wait for its exit. This is the `life` thread, whose death also kills the process."""
-        setup, oom_kills_before = self._setup, oom_kill_count()
+        setup = self._setup
+        oom_kills_before = oom_kill_count()
         try:
             with self._worker_socket, self._capture_output() as log_fd:
                 process = self._process = self._launch(self._worker_socket, log_fd)
@@ -338,7 +350,8 @@ class _WorkerProcess:
             )
         except Exception as error:  # any failure must reach the supervisor as an exit
             self.kill()
-            exit_code, hint = EXIT_CANNOT_START, f"cannot start: {error}"
+            exit_code = EXIT_CANNOT_START
+            hint = f"cannot start: {error}"
         self._writer_wakeups.put(False)
         self._daemon_socket.close()
         if self._stop_requested and not exit_code:
@@ -356,7 +369,8 @@ class _WorkerProcess:
         """
         # EXIT_NEEDS_FULL_WORKER is our own exit, of a worker that was started without torch and now needs it.
         is_foglearn_output = exit_code == EXIT_NEEDS_FULL_WORKER or not self._runs_user_code
-        if not hint or exit_code == -signal.SIGKILL or (is_foglearn_output and not self._log.private):
+        quotes_log = bool(hint) and exit_code != -signal.SIGKILL
+        if not quotes_log or (is_foglearn_output and not self._log.private):
             return hint if exit_code >= 0 else without_values(hint)
         withheld_errors.record(
             Path(self._setup.state_dir), self._setup.job, f"its worker ended: {exit_reason(exit_code, hint)}"
@@ -471,7 +485,8 @@ def _exit_hint(exit_code: int, last_lines: list[str], oom_kills_before: int | No
         return "out of memory (the kernel killed a process)" if oom_kills_now > oom_kills_before else ""
     if not exit_code:
         return ""
-    return " | ".join(last_lines if exit_code < 0 else last_lines[-1:])
+    killed_by_signal = exit_code < 0
+    return " | ".join(last_lines if killed_by_signal else last_lines[-1:])
 
 
 def _has_user_code(spec: Mapping[str, Any]) -> bool:
@@ -499,6 +514,9 @@ def child_pids(pid: int) -> list[int]:
     pids = []
     for stat in glob.glob("/proc/[0-9]*/stat"):
         with contextlib.suppress(OSError, IndexError, ValueError):
-            if int(Path(stat).read_bytes().rpartition(b")")[2].split()[1]) == pid:
+            # The file reads "PID (COMMAND) STATE PARENT_PID ...", and the command may itself contain brackets.
+            fields_after_command = Path(stat).read_bytes().rpartition(b")")[2].split()
+            parent_pid = int(fields_after_command[1])
+            if parent_pid == pid:
                 pids.append(int(Path(stat).parent.name))
     return pids

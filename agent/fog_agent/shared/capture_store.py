@@ -88,7 +88,9 @@ class CaptureStore:
     """
 
     def __init__(self, state_dir: Path, model: str) -> None:
-        self.state_dir, self.model, self.file = state_dir, model, store_file(state_dir, model)
+        self.state_dir = state_dir
+        self.model = model
+        self.file = store_file(state_dir, model)
 
     def add(
         self, rows: Sequence[tuple[CapturedRow, InferTensors]], signature: Signature, policy: CapturePolicy
@@ -112,14 +114,10 @@ class CaptureStore:
                         "raise policy.capture.max_mb"
                     )
                 is_held_out = row.use == "random" and int.from_bytes(blake3(content).digest(4)) % HELD_OUT_EVERY == 0
-                values = (
-                    *msgspec.structs.astuple(replace(row, use="held_out") if is_held_out else row),
-                    input_digest,
-                    content,
-                )
-                database.execute(
-                    f"INSERT INTO rows ({_ROW_COLUMNS}, form, inputs) VALUES ({', '.join('?' * len(values))})", values
-                )
+                stored_row = replace(row, use="held_out") if is_held_out else row
+                values = (*msgspec.structs.astuple(stored_row), input_digest, content)
+                placeholders = ", ".join("?" * len(values))
+                database.execute(f"INSERT INTO rows ({_ROW_COLUMNS}, form, inputs) VALUES ({placeholders})", values)
                 if _used_bytes(database) > policy.max_mb * 1_000_000:
                     _evict_oldest(database, policy.max_mb * 1_000_000)
 
@@ -175,10 +173,10 @@ class CaptureStore:
         ones.
         """
         with self._open() as database:
-            rows, labels_total = database.execute(
+            row_count, labels_total = database.execute(
                 "SELECT (SELECT count(*) FROM rows), labels_total FROM facts"
             ).fetchone()
-            labelled, held_out = database.execute(
+            labelled_count, held_out_count = database.execute(
                 f"SELECT count(*), total(use = 'held_out') FROM rows WHERE {_IS_LABELLED}"
             ).fetchone()
             newest_query = (
@@ -189,10 +187,10 @@ class CaptureStore:
                 f"SELECT count(*), avg(good) FROM ({newest_query})", (version, MAX_ACCURACY_ROWS)
             ).fetchone()
             return CaptureState(
-                rows,
-                _used_bytes(database) if rows else 0,
-                labelled,
-                int(held_out),
+                row_count,
+                _used_bytes(database) if row_count else 0,
+                labelled_count,
+                int(held_out_count),
                 labels_total,
                 scored_count,
                 accuracy,
@@ -216,11 +214,12 @@ class CaptureStore:
         """
         with self._open() as database:
             count = sum(
-                database.execute("DELETE FROM rows WHERE key = :id OR id = :id", {"id": short_id(each)}).rowcount
-                for each in ids
+                database.execute("DELETE FROM rows WHERE key = :id OR id = :id", {"id": short_id(key_or_id)}).rowcount
+                for key_or_id in ids
             )
-            for snapshot in self._training_snapshots() if count else ():
-                snapshot.unlink()
+            if count:
+                for snapshot in self._training_snapshots():
+                    snapshot.unlink()
             return count
 
     def erase_all(self) -> None:
@@ -245,15 +244,15 @@ class CaptureStore:
             if create and not self.file.exists():
                 self.file.parent.mkdir(0o700, exist_ok=True)
                 self.file.touch(0o600)
-            with closing(
-                sqlite3.connect(self.file if self.file.exists() else ":memory:", timeout=30, isolation_level=None)
-            ) as database:
+            location = self.file if self.file.exists() else ":memory:"
+            with closing(sqlite3.connect(location, timeout=30, isolation_level=None)) as database:
                 database.execute("PRAGMA secure_delete = ON")
                 database.execute("BEGIN IMMEDIATE")
                 if format_version := database.execute("PRAGMA user_version").fetchone()[0]:
                     check_format(str(self.file), format_version, STORE_FORMAT)
-                for statement in () if format_version else _SCHEMA:
-                    database.execute(statement)
+                else:
+                    for statement in _SCHEMA:
+                        database.execute(statement)
                 database.execute("DELETE FROM rows WHERE at < ? - 86400 * (SELECT max_days FROM facts)", (time.time(),))
                 yield database
                 database.execute("COMMIT")
@@ -284,10 +283,10 @@ def _read_signature(database: sqlite3.Connection) -> Signature | None:
 
 
 def _used_bytes(database: sqlite3.Connection) -> int:
-    pages, free, page_bytes = (
+    pages, free_pages, page_bytes = (
         int(database.execute(f"PRAGMA {name}").fetchone()[0]) for name in ("page_count", "freelist_count", "page_size")
     )
-    return (pages - free) * page_bytes
+    return (pages - free_pages) * page_bytes
 
 
 def _evict_oldest(database: sqlite3.Connection, max_bytes: int) -> None:
@@ -299,12 +298,14 @@ def _evict_oldest(database: sqlite3.Connection, max_bytes: int) -> None:
         )
         if _used_bytes(database) <= max_bytes:
             return
-        rows, labelled = database.execute(
+        row_count, labelled_count = database.execute(
             "SELECT (SELECT count(*) FROM rows), count(*) FROM rows WHERE label IS NOT NULL"
         ).fetchone()
         oldest_query = "SELECT seq FROM rows WHERE (label IS NOT NULL) = ? ORDER BY seq LIMIT ?"
-        evict_labelled = labelled > MAX_LABELLED_SHARE * rows
-        deleted = database.execute(f"DELETE FROM rows WHERE seq IN ({oldest_query})", (evict_labelled, 1 + rows // 100))
+        evict_labelled = labelled_count > MAX_LABELLED_SHARE * row_count
+        deleted = database.execute(
+            f"DELETE FROM rows WHERE seq IN ({oldest_query})", (evict_labelled, 1 + row_count // 100)
+        )
         if not deleted.rowcount:
             return
 

@@ -240,19 +240,20 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
             raise ValueError(
                 "warm_spawner: cannot be combined with `spawner` or `worker_command`; leave one of them out"
             )
-        if self.providers is not None and (
-            not self.providers or "cpu" in self.providers[:-1] or len(set(self.providers)) < len(self.providers)
-        ):
-            raise ValueError(
-                "providers: name one or more, each once, and `cpu` only as the last; "
-                "leave the key out to let the node choose"
-            )
+        if self.providers is not None:
+            has_duplicates = len(set(self.providers)) < len(self.providers)
+            if not self.providers or "cpu" in self.providers[:-1] or has_duplicates:
+                raise ValueError(
+                    "providers: name one or more, each once, and `cpu` only as the last; "
+                    "leave the key out to let the node choose"
+                )
         check_reader(self.energy.reader)
 
 
 def load_config(path: str | Path) -> AgentConfig:
     """Read a configuration file. A ConfigError names the file, line, key, value found and values allowed."""
-    return read_config(path)[0]
+    config, _ = read_config(path)
+    return config
 
 
 def read_config(path: str | Path) -> tuple[AgentConfig, dict[str, str]]:

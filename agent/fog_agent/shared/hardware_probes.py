@@ -80,9 +80,7 @@ def measure_profile(
         links=dict(config.links),
         rows=config.policy.rows,  # the nodes with which this one may exchange training examples
         insecure=config.broker.insecure,
-        certificate=read_certificate_der(config.identity.certificate, "identity.certificate")
-        if config.identity is not None
-        else b"",
+        certificate=_read_certificate(config),
         **(msgspec.structs.asdict(speed) if speed else {}),
         machine=machine_id(root) if config.shares_machine else "",
         # The energy model: watts when idle, watts for each busy core, and joules for each byte sent or received.
@@ -90,6 +88,12 @@ def measure_profile(
         core_w=power.board.core_w,
         byte_j=power.radio.end_to_end_j_per_byte / 2,
     )
+
+
+def _read_certificate(config: AgentConfig) -> bytes:
+    if config.identity is None:
+        return b""
+    return read_certificate_der(config.identity.certificate, "identity.certificate")
 
 
 def machine_id(root: Path = Path("/")) -> str:
@@ -115,7 +119,9 @@ def save_speed(folder: Path, speed: NodeSpeed) -> None:
 
 def cpu_quota(root: Path = Path("/")) -> float | None:
     """Return how many cores this process's control group may use, or None if there is no limit."""
-    quota, period = map(parse_int, (read_string(_cgroup_folder(root) / "cpu.max") or "").partition(" ")[::2])
+    quota_text, _, period_text = (read_string(_cgroup_folder(root) / "cpu.max") or "").partition(" ")
+    quota = parse_int(quota_text)
+    period = parse_int(period_text)
     return quota / period if quota and period and min(quota, period) > 0 else None
 
 
@@ -141,7 +147,9 @@ def memory_bytes(root: Path = Path("/")) -> tuple[int, int]:
     """Return the total and the available memory, within the control group's limit. Both are 0 if unknown."""
     sizes: dict[str, int] = {}
     if (lines := read_string(root / "proc/meminfo")) is None:
-        return _memory_from_psutil() if root == Path("/") and sys.platform != "linux" else (0, 0)
+        if root == Path("/") and sys.platform != "linux":
+            return _memory_from_psutil()
+        return 0, 0
     for line in lines.splitlines():
         key, _, rest = line.partition(":")
         if key in {"MemTotal", "MemAvailable"}:
@@ -151,9 +159,11 @@ def memory_bytes(root: Path = Path("/")) -> tuple[int, int]:
     total = sizes.get("MemTotal", 0)
     free = min(total, sizes.get("MemAvailable", 0))
     cgroup = _cgroup_folder(root)
-    limit, used = read_int(cgroup / "memory.max"), read_int(cgroup / "memory.current")
+    limit = read_int(cgroup / "memory.max")
+    used = read_int(cgroup / "memory.current")
     if limit is not None and 0 <= limit < total:
-        total, free = limit, min(free, max(0, limit - max(0, used or 0)))
+        total = limit
+        free = min(free, max(0, limit - max(0, used or 0)))
     return total, free
 
 
@@ -184,7 +194,7 @@ def battery_level(root: Path = Path("/")) -> float | None:
     """Return the battery's charge from 0 to 1, or None without a battery. This call may block."""
     folder = battery_folder(root)
     percent = None if folder is None else read_int(folder / "capacity")
-    if percent is None or not 0 <= percent <= 110:  # a worn gauge shows a little over 100
+    if percent is None or not 0 <= percent <= 110:  # a worn battery's gauge can show a little over 100
         return None
     return min(1.0, percent / 100)
 
@@ -197,22 +207,26 @@ def temperature_c(root: Path = Path("/")) -> float | None:
     cpu_readings: list[float] = []
     other_readings: list[float] = []
     for zone in sorted((root / "sys/class/thermal").glob("thermal_zone*")):
-        reading = read_int(zone / "temp")
-        if reading is None or not -40_000 < reading < 150_000:
+        millidegrees = read_int(zone / "temp")
+        if millidegrees is None or not -40_000 < millidegrees < 150_000:
             continue
         zone_type = (read_string(zone / "type") or "").lower()
         if any(word in zone_type for word in ("cpu", "pkg", "soc", "core")):
-            cpu_readings.append(reading / 1000)
+            cpu_readings.append(millidegrees / 1000)
         else:
-            other_readings.append(reading / 1000)
+            other_readings.append(millidegrees / 1000)
     return max(cpu_readings or other_readings, default=None)
 
 
 def cpu_ratio(before: tuple[float, float] | None, after: tuple[float, float] | None) -> float | None:
     """Return the CPU utilisation from 0 to 1 between two results of `cpu_times`, or None if it is unknown."""
-    if before is None or after is None or after[1] <= before[1]:
+    if before is None or after is None:
         return None
-    return min(1.0, max(0.0, (after[0] - before[0]) / (after[1] - before[1])))
+    busy_before, total_before = before
+    busy_after, total_after = after
+    if total_after <= total_before:
+        return None
+    return min(1.0, max(0.0, (busy_after - busy_before) / (total_after - total_before)))
 
 
 def cpu_times(root: Path = Path("/")) -> tuple[float, float] | None:

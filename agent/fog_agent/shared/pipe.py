@@ -43,13 +43,13 @@ def receive(sock: socket.socket) -> Frame | None:
 
 
 def _receive_exactly(sock: socket.socket, size: int) -> bytes | None:
-    parts = bytearray()
-    while len(parts) < size:
+    received = bytearray()
+    while len(received) < size:
         try:
-            part = sock.recv(size - len(parts))
+            chunk = sock.recv(size - len(received))
         except OSError:
             return None
-        if not part:
+        if not chunk:
             return None
-        parts += part
-    return bytes(parts)
+        received += chunk
+    return bytes(received)

@@ -28,12 +28,15 @@ def renewal_problem(identity: IdentityConfig, certificate: bytes) -> str | None:
     """
     keys = Keyring.read(identity)
     try:
-        old, new = keys.local_holder, keys.verify_certificate(certificate)
+        old = keys.local_holder
+        new = keys.verify_certificate(certificate)
     except WireError as error:
         return str(error)
     if (new.name, new.kind, new.public_key) != (old.name, old.kind, old.public_key):
         return "the certificate belongs to another holder or key"
-    return "the certificate ends no later than the present one" if new.expires_at <= old.expires_at else None
+    if new.expires_at <= old.expires_at:
+        return "the certificate ends no later than the present one"
+    return None
 
 
 def renew(identity: IdentityConfig, certificate: bytes) -> None:

@@ -56,7 +56,8 @@ def prepare_for_renewal(config: AgentConfig, state_dir: Path) -> AgentConfig:
         return config
     path = _stored_certificate_path(identity, state_dir)
     try:
-        if path.exists() and (reason := _stored_certificate_problem(identity, path)):
+        reason = _stored_certificate_problem(identity, path) if path.exists() else None
+        if reason:
             log.warning("certificate unreadable, set aside; using the configured one path=%s error=%s", path, reason)
             os.replace(path, path.with_suffix(".damaged"))
         if not path.exists():
@@ -96,7 +97,8 @@ def _stored_certificate_problem(identity: IdentityConfig, path: Path) -> str | N
         return str(error)
     if stored == read_certificate_der(identity.certificate, "identity.certificate"):
         return None
-    return _run_checker("judge", identity, stored)[0].decode(errors="replace") or None
+    output, _ = _run_checker("judge", identity, stored)
+    return output.decode(errors="replace") or None
 
 
 def _stored_certificate_path(identity: IdentityConfig, state_dir: Path) -> Path:
@@ -112,7 +114,8 @@ class CertificateRenewer:
     """
 
     def __init__(self, identity: IdentityConfig | None, on_event: Callable[[RenewalFinished], None]) -> None:
-        self._identity, self._on_event = identity, on_event
+        self._identity = identity
+        self._on_event = on_event
         self._thread: threading.Thread | None = None
 
     def start_renewal(self, certificate: bytes) -> None:
@@ -125,7 +128,8 @@ class CertificateRenewer:
             self._thread.start()
 
     def _store(self, identity: IdentityConfig, certificate: bytes) -> None:
-        self._on_event(RenewalFinished(_run_checker("store", identity, certificate)[1]))
+        _, failure = _run_checker("store", identity, certificate)
+        self._on_event(RenewalFinished(failure))
 
 
 def _run_checker(action: str, identity: IdentityConfig, certificate: bytes) -> tuple[bytes, str | None]:

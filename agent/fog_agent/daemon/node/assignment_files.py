@@ -47,7 +47,8 @@ class AssignmentFiles:
     """The files of one node, in the agent's state folder. A failed write is reported and never raised."""
 
     def __init__(self, state_dir: Path, fleet: str, node: str) -> None:
-        self._folder, self._owner = state_dir / "assignments", f"{fleet}/{node}"
+        self._folder = state_dir / "assignments"
+        self._owner = f"{fleet}/{node}"
 
     def read(self) -> StoredAssignments:
         """Return everything that is stored.
@@ -59,9 +60,11 @@ class AssignmentFiles:
             jobs = sorted(filter(is_id, os.listdir(self._folder)))
         except OSError:
             return StoredAssignments()
-        tables = tuple(table for job in jobs if (table := self._read(job, DesiredJob)) is not None)
+        tables = [self._read(job, DesiredJob) for job in jobs]
         return StoredAssignments(
-            tables, self._read(JOB_ENDS_FILE, tuple[JobEnd, ...]) or (), self._read(TERM_FILE, NonNegativeInt) or 0
+            tables=tuple(table for table in tables if table is not None),
+            job_ends=self._read(JOB_ENDS_FILE, tuple[JobEnd, ...]) or (),
+            term=self._read(TERM_FILE, NonNegativeInt) or 0,
         )
 
     def write_table(self, job: str, table: DesiredJob | None) -> str | None:

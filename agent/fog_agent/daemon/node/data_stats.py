@@ -28,10 +28,12 @@ def _measure(config: AgentConfig, query: StatsQuery) -> StatsAnswer:
             raise ConfigError("it has no such data set")
         # The paths of the CA, the certificate and the key, with which the child encrypts its answer.
         identity = () if config.identity is None else msgspec.structs.astuple(config.identity)
-        work_item = StatsWorkItem(config.node, query, path, "class_counts" in config.policy.withhold, identity)
+        withholds_class_counts = "class_counts" in config.policy.withhold
+        work_item = StatsWorkItem(config.node, query, path, withholds_class_counts, identity)
         output, failure = run_module("fog_learning.data.stats.answer", stdin=msgspec.msgpack.encode(work_item))
         if failure:  # `unsealed` is the form of the error that quotes no data, and so may travel unencrypted
             raise ConfigError(f"its reader has ended: {failure.unsealed}")
         return msgspec.msgpack.decode(output, type=StatsAnswer)
     except (ConfigError, msgspec.MsgspecError, UnicodeError) as error:
-        return StatsAnswer(config.node, query.request.ticket, refusal=printable(str(error), 500))
+        request_id = query.request.ticket
+        return StatsAnswer(config.node, request_id, refusal=printable(str(error), 500))

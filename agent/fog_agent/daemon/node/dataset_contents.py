@@ -25,11 +25,12 @@ class DatasetsInspected(Struct, frozen=True):
 
 def inspect_in_background(dataset_paths: Mapping[str, str], on_event: Callable[[DatasetsInspected], None]) -> None:
     """Inspect the data sets, given as paths by name, on another thread, and pass the result to `on_event`."""
-    threading.Thread(
-        target=lambda: on_event(DatasetsInspected(tuple(inspect_datasets(dataset_paths, headers_only=True)))),
-        name="data sets",
-        daemon=True,
-    ).start()
+
+    def inspect_and_report() -> None:
+        contents = inspect_datasets(dataset_paths, headers_only=True)
+        on_event(DatasetsInspected(tuple(contents)))
+
+    threading.Thread(target=inspect_and_report, name="data sets", daemon=True).start()
 
 
 def inspect_datasets(dataset_paths: Mapping[str, str], headers_only: bool = False) -> list[DatasetContents]:

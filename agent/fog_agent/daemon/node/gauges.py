@@ -29,7 +29,8 @@ class _Sensor:
     """Reads a hardware sensor that may fail or block, and remembers its last value."""
 
     def __init__(self, name: str, read: Callable[[], float | None], wait_s: float) -> None:
-        self.name, self._read = name, read
+        self.name = name
+        self._read = read
         self._caller: GuardedCaller[float] = GuardedCaller(name, wait_s)
         self._value: float | None = None
         self.warning: str | None = None
@@ -40,11 +41,10 @@ class _Sensor:
     def value(self) -> float | None:
         if (result := self._caller.take_result()) is not None:
             self._value = result.value
-            self.warning = (
-                f"the {self.name} is not reported, because its sensor cannot be read ({result.failure})"
-                if result.failure
-                else None
-            )
+            if result.failure:
+                self.warning = f"the {self.name} is not reported, because its sensor cannot be read ({result.failure})"
+            else:
+                self.warning = None
         return self._value
 
 
@@ -56,7 +56,9 @@ class NodeSampler:
 
     def __init__(self, meter: EnergyMeter, folder: Path, root: Path = Path("/")) -> None:
         """Create a sampler. Free disk space is that of `folder`, and /proc and /sys are looked up below `root`."""
-        self.meter, self._folder, self._root = meter, folder, root
+        self.meter = meter
+        self._folder = folder
+        self._root = root
         self._counters: dict[str, float] = {}
         self._exited_worker_totals = [0.0] * 4
         """The CPU seconds and the bytes sent, received and written to disk by workers that have exited."""
@@ -114,12 +116,13 @@ class NodeSampler:
 
     def sample(self, now: float, rss_by_job: dict[str, int]) -> NodeSample:
         """Measure the node now. `rss_by_job` holds the resident memory of each worker in bytes."""
-        cpu_s, sent, received, written = (
+        workers_cpu_s, sent, received, written = (
             exited_total + sum(totals[i] for _, totals in self._live_worker_totals.values())
             for i, exited_total in enumerate(self._exited_worker_totals)
         )
+        daemon_cpu_s = time.process_time()
         daemon_usage = (
-            time.process_time(),
+            daemon_cpu_s,
             self._counters.get("ctl_sent_bytes", 0.0),
             self._counters.get("ctl_received_bytes", 0.0),
         )
@@ -127,26 +130,29 @@ class NodeSampler:
         data_counters = {name: value for name, value in byte_totals.items() if value}
         self._temperature.start()
         self._battery.start()
-        joules_by_source = self.meter.sample(now, cpu_s, sent, received, daemon_usage)
-        previous_cpu_times, self._cpu_times = self._cpu_times, hardware_probes.cpu_times(self._root)
-        total, free = hardware_probes.memory_bytes(self._root)
-        grams = carbon_g(sum(joules_by_source.values()), self.meter.config.gco2_per_kwh) if joules_by_source else None
+        joules_by_source = self.meter.sample(now, workers_cpu_s, sent, received, daemon_usage)
+        previous_cpu_times = self._cpu_times
+        self._cpu_times = hardware_probes.cpu_times(self._root)
+        total_memory, free_memory = hardware_probes.memory_bytes(self._root)
+        co2_grams = None
+        if joules_by_source:
+            co2_grams = carbon_g(sum(joules_by_source.values()), self.meter.config.gco2_per_kwh)
         readings = {
             "cpu_ratio": hardware_probes.cpu_ratio(previous_cpu_times, self._cpu_times),
-            "memory_used_bytes": float(total - free) if total else None,
-            "memory_free_bytes": float(free) if total else None,
+            "memory_used_bytes": float(total_memory - free_memory) if total_memory else None,
+            "memory_free_bytes": float(free_memory) if total_memory else None,
             "disk_free_bytes": hardware_probes.disk_free_bytes(self._folder),
             "temperature_celsius": self._temperature.value(),
             "battery_ratio": self._battery.value(),
             "rss_bytes": float(resident_bytes(os.getpid())) or None,
             "workers_rss_bytes": float(sum(rss_by_job.values())) or None,
             "power_watts": self.meter.watts,
-            "carbon_g": grams,
+            "carbon_g": co2_grams,
         }
         return NodeSample(
             gauges={name: value for name, value in readings.items() if value is not None},
             counters={
-                "cpu_seconds": cpu_s + daemon_usage[0],
+                "cpu_seconds": workers_cpu_s + daemon_cpu_s,
                 **data_counters,
                 **self._counters,
                 **self.meter.joules_by_use,

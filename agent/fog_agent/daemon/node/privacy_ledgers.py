@@ -20,7 +20,8 @@ class PrivacyLedgerReader:
     """Reads the ledgers again only when their files have changed."""
 
     def __init__(self, config: AgentConfig, state_folder: Path) -> None:
-        self._ledgers, self._budgets = FolderLedgerStore(state_folder), config.policy.privacy_budgets
+        self._ledgers = FolderLedgerStore(state_folder)
+        self._budgets = config.policy.privacy_budgets
         self._file_stats: object = None
         self._states: tuple[PrivacyLedgerState, ...] = ()
 
@@ -33,7 +34,8 @@ class PrivacyLedgerReader:
         except OSError:
             file_stats = {}
         if file_stats != self._file_stats:
-            self._file_stats, self._states = file_stats, self._ledgers.states(self._budgets)
+            self._states = self._ledgers.states(self._budgets)
+            self._file_stats = file_stats
         return self._states
 
 
@@ -61,8 +63,9 @@ def create(config: AgentConfig, names: Sequence[str]) -> None:
             state_folder.mkdir(parents=True, exist_ok=True, mode=0o750)
             with ledgers.locked():
                 ledgers.create(name)
-            for path in (ledgers.folder, ledgers.path(name)) if os.geteuid() == 0 else ():
-                os.chown(path, state_folder.stat().st_uid, state_folder.stat().st_gid, follow_symlinks=False)
+            if os.geteuid() == 0:
+                for path in (ledgers.folder, ledgers.path(name)):
+                    os.chown(path, state_folder.stat().st_uid, state_folder.stat().st_gid, follow_symlinks=False)
         except OSError as error:
             raise ConfigError(
                 f"cannot write {ledgers.path(name)}: {error.strerror}; run this as root, or as the agent's user"

@@ -26,6 +26,6 @@ def run_module(module: str, *arguments: str, stdin: bytes = b"") -> tuple[bytes,
     stderr_lines = completed.stderr.decode(errors="replace").strip().splitlines()
     if not completed.returncode:
         return completed.stdout, None
-    return completed.stdout, Problem(
-        exit_reason(completed.returncode, stderr_lines[-1] if stderr_lines else ""), exit_reason(completed.returncode)
-    )
+    last_line = stderr_lines[-1] if stderr_lines else ""
+    problem = Problem(exit_reason(completed.returncode, last_line), public=exit_reason(completed.returncode))
+    return completed.stdout, problem

@@ -38,7 +38,8 @@ class TrafficFile:
     """
 
     def __init__(self, folder: Path, boot_id_path: Path = BOOT_ID_PATH) -> None:
-        self._path, self._boot_id = folder / FILE_NAME, ""
+        self._path = folder / FILE_NAME
+        self._boot_id = ""
         with suppress(OSError):
             self._boot_id = boot_id_path.read_text().strip()
         stored = read_state(self._path, _StoredTraffic)
@@ -50,9 +51,8 @@ class TrafficFile:
 
     def save_if_due(self, now: float, traffic: Traffic) -> None:
         """Write at the first call, and then only if enough has changed."""
-        changed = (
-            abs(traffic.month_bytes - self.traffic.month_bytes) >= MAX_UNSAVED_BYTES or traffic.day != self.traffic.day
-        )
+        unsaved_bytes = abs(traffic.month_bytes - self.traffic.month_bytes)
+        changed = unsaved_bytes >= MAX_UNSAVED_BYTES or traffic.day != self.traffic.day
         if self._last_save_attempt_at is None or (changed and now - self._last_save_attempt_at >= MIN_SAVE_INTERVAL_S):
             self._last_save_attempt_at = now
             self.save(traffic)

@@ -29,16 +29,13 @@ class UnsealingFinished(Struct, frozen=True):
 def unseal_in_background(
     identity: IdentityConfig, state_dir: Path, digest: str, on_event: Callable[[UnsealingFinished], None]
 ) -> None:
-    def work() -> None:
+    def unseal_and_report() -> None:
         output, failure = run_module(__name__, str(state_dir), digest, identity.ca, identity.certificate, identity.key)
-        on_event(
-            UnsealingFinished(
-                digest,
-                f"its pieces cannot be opened: {failure}" if failure else output.decode(errors="replace") or None,
-            )
-        )
+        # The child prints why some chunks could not be decrypted, and nothing if all were.
+        reason = f"its pieces cannot be opened: {failure}" if failure else output.decode(errors="replace")
+        on_event(UnsealingFinished(digest, reason or None))
 
-    threading.Thread(target=work, name="sealed pieces", daemon=True).start()
+    threading.Thread(target=unseal_and_report, name="sealed pieces", daemon=True).start()
 
 
 def _unseal(state_dir: str, digest: str, *identity: str) -> str | None:
@@ -51,9 +48,9 @@ def _unseal(state_dir: str, digest: str, *identity: str) -> str | None:
     from fog_common.identity.keyring import Keyring
 
     try:
-        return open_spool(
-            FolderFileStore.in_state_dir(Path(state_dir)), digest, ChunkOpener(Keyring.read(IdentityConfig(*identity)))
-        )
+        store = FolderFileStore.in_state_dir(Path(state_dir))
+        keyring = Keyring.read(IdentityConfig(*identity))
+        return open_spool(store, digest, ChunkOpener(keyring))
     except ConfigError as error:
         return str(error)
 

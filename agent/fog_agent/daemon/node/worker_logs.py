@@ -68,20 +68,17 @@ class LogFile:
                     with contextlib.suppress(FileNotFoundError):
                         file = stack.enter_context(open(path, "rb"))
                         if first_line := _complete_lines(file.readline(MAX_LOG_CHUNK_BYTES)):
-                            files = {1 + zlib.crc32(first_line): file, **files}
+                            checksum = 1 + zlib.crc32(first_line)  # 0 is the position before the first file
+                            files = {checksum: file, **files}
                 if not files:
                     return LogChunk(node, query.request_id, running=running)
                 if query.after is None:
-                    return LogChunk(node, query.request_id, *_read_tail(files, query.lines), running=running)
+                    text, end = _read_tail(files, query.lines)
+                    return LogChunk(node, query.request_id, text, end, running=running)
                 text, end, has_more = _read_after(files, query.after)
+                was_rotated_away = query.after.file not in (0, *files)
                 return LogChunk(
-                    node,
-                    query.request_id,
-                    text,
-                    end,
-                    gap=query.after.file not in (0, *files),
-                    has_more=has_more,
-                    running=running,
+                    node, query.request_id, text, end, gap=was_rotated_away, has_more=has_more, running=running
                 )
         except OSError as error:
             return LogChunk(node, query.request_id, refusal=f"the file cannot be read: {error.strerror}")
@@ -92,11 +89,14 @@ def _read_tail(files: dict[int, BinaryIO], line_count: int) -> tuple[bytes, LogC
 
     `files` holds the open files, oldest first, keyed by a checksum of their first line, which survives rotation.
     """
-    text, end = b"", LogCursor()
+    text = b""
+    end = LogCursor()
     for checksum, file in files.items():
-        start_offset = file.seek(max(0, file.seek(0, os.SEEK_END) - 2 * MAX_LOG_CHUNK_BYTES))
+        file_size = file.seek(0, os.SEEK_END)
+        start_offset = file.seek(max(0, file_size - 2 * MAX_LOG_CHUNK_BYTES))
         data = _complete_lines(file.read(2 * MAX_LOG_CHUNK_BYTES))
-        text, end = text + data, LogCursor(checksum, start_offset + len(data))
+        text = text + data
+        end = LogCursor(checksum, start_offset + len(data))
     if len(text) > MAX_LOG_CHUNK_BYTES:
         text = text[-MAX_LOG_CHUNK_BYTES:].partition(b"\n")[2]
     return b"".join(text.splitlines(keepends=True)[-line_count:]), end
@@ -116,4 +116,6 @@ def _read_after(files: dict[int, BinaryIO], cursor: LogCursor) -> tuple[bytes, L
 
 def _complete_lines(data: bytes) -> bytes:
     """Drop a last line that is still being written. A single line that fills a whole chunk is returned in part."""
-    return data[: data.rfind(b"\n") + 1] or (data if len(data) >= MAX_LOG_CHUNK_BYTES else b"")
+    if lines := data[: data.rfind(b"\n") + 1]:
+        return lines
+    return data if len(data) >= MAX_LOG_CHUNK_BYTES else b""
