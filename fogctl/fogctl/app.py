@@ -127,15 +127,15 @@ def run(arguments: list[str]) -> int:
 
     A usage error, such as a missing argument or an unknown option, counts as bad input and returns 2.
     """
-    for group in ("methods", "models"):  # `fogctl models` stands for `fogctl models list`
-        if arguments[:1] == [group] and (
-            len(arguments) == 1 or (arguments[1].startswith("-") and arguments[1] not in ("-h", "--help"))
-        ):
+    if arguments and arguments[0] in ("methods", "models"):  # `fogctl models` stands for `fogctl models list`
+        lacks_subcommand = len(arguments) == 1 or arguments[1].startswith("-")
+        asks_for_help = len(arguments) > 1 and arguments[1] in ("-h", "--help")
+        if lacks_subcommand and not asks_for_help:
             arguments.insert(1, "list")
     try:
         exit_code = _build_parser()(arguments, prog_name="fogctl", standalone_mode=False)
     except typer.Abort:
-        return 130
+        return 130  # interrupted, as by Ctrl-C
     except typer.Exit as exit_signal:
         return exit_signal.exit_code
     except Exception as error:
@@ -145,9 +145,9 @@ def run(arguments: list[str]) -> int:
         message = format_message() or "no command given"
         context = getattr(error, "ctx", None)
         command_path = context.command_path if context is not None else "fogctl"
-        Output(json="--json" in arguments).error(
-            UsageError(f"{message.rstrip('.')}{' ' if message.endswith('?') else '; '}see `{command_path} --help`"), 2
-        )
+        separator = " " if message.endswith("?") else "; "
+        out = Output(json="--json" in arguments)
+        out.error(UsageError(f"{message.rstrip('.')}{separator}see `{command_path} --help`"), 2)
         return 2
     return exit_code if isinstance(exit_code, int) else 0
 

@@ -58,10 +58,11 @@ def compare_clocks(pong: Pong, now: float) -> Iterator[ClockFinding]:
         )
     else:
         reference_offset_s = -coordinator_offset_s
+        nodes_text = f" and {_node_count_text(len(agree_with_us))}" if agree_with_us else ""
         message = (
             f"the coordinator's clock says {format_utc(pong.now)}, "
-            f"{format_clock_skew(coordinator_offset_s)} this machine"
-        ) + (f" and {_node_count_text(len(agree_with_us))}" if agree_with_us else "")
+            f"{format_clock_skew(coordinator_offset_s)} this machine{nodes_text}"
+        )
         remedy = (
             f"set {'its clock' if agree_with_us else 'the wrong clock'} {NTP_HINT}: "
             "certificates follow the coordinator's, which needs no restart"
@@ -70,7 +71,8 @@ def compare_clocks(pong: Pong, now: float) -> Iterator[ClockFinding]:
     nodes_by_offset: dict[str, list[str]] = {}
     for node, node_offset_s in sorted(pong.clocks.items()):
         if abs(node_offset_s - reference_offset_s) > MAX_CLOCK_SKEW_S:
-            nodes_by_offset.setdefault(format_clock_skew(node_offset_s - reference_offset_s), []).append(node)
+            offset_text = format_clock_skew(node_offset_s - reference_offset_s)
+            nodes_by_offset.setdefault(offset_text, []).append(node)
     for offset_text, names in nodes_by_offset.items():
         node_list = format_list(names, MAX_NODES_NAMED)
         message = f"{node_list}: {offset_text} {'this machine' if reference_offset_s else 'the coordinator'}"

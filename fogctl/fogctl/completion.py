@@ -18,31 +18,34 @@ TIMEOUT_S: Final = 2.0
 
 
 def job_names(ctx: typer.Context) -> list[tuple[str, str]]:
-    reply = _answer(ctx, ListJobs())
+    reply = _ask_quietly(ctx, ListJobs())
     return [(job.job, job.state) for job in reply.jobs] if reply is not None else []
 
 
 def node_names(ctx: typer.Context) -> list[tuple[str, str]]:
-    reply = _answer(ctx, ListNodes())
+    reply = _ask_quietly(ctx, ListNodes())
     return [(node.node, node.state) for node in reply.nodes] if reply is not None else []
 
 
 def model_names(ctx: typer.Context) -> list[tuple[str, str]]:
     """Return every model name, version and tag, each paired with the version to which it refers."""
-    reply, names = _answer(ctx, ListModels()), dict[str, str]()
-    for row in reply.versions if reply is not None else ():
-        name = row.model.partition(":")[0]
-        for text in (name, row.model, *(f"{name}:{tag}" for tag in row.tags)):
-            names.setdefault(text, row.model)
-    return list(names.items())
+    reply = _ask_quietly(ctx, ListModels())
+    if reply is None:
+        return []
+    version_by_completion: dict[str, str] = {}
+    for version in reply.versions:
+        name = version.model.partition(":")[0]  # `model` is NAME:N
+        for completion in (name, version.model, *(f"{name}:{tag}" for tag in version.tags)):
+            version_by_completion.setdefault(completion, version.model)
+    return list(version_by_completion.items())
 
 
-def _answer(ctx: typer.Context, question: ApiRequest[ReplyBody]) -> ReplyBody | None:
+def _ask_quietly(ctx: typer.Context, request: ApiRequest[ReplyBody]) -> ReplyBody | None:
     """Ask the coordinator, or return None on failure. An error message would garble the line that is being typed."""
     session = Session(timeout=TIMEOUT_S)
     for key in ("broker", "fleet", "user", "password_file", "config"):
         setattr(session, key, ctx.params.get(key))
     try:
-        return session.ask(question)
+        return session.ask(request)
     except (FogError, OSError):
         return None

@@ -83,6 +83,5 @@ def read_job_spec(
     """Read a job file, check it with `validate_job`, and return the plain dictionary that the coordinator takes."""
     from foglearn.jobfile import read_document
 
-    return job_spec(
-        validate_job(read_document(path), name=name, overrides=overrides, seed=seed, flat_fleet=flat_fleet)[0]
-    )
+    job, _ = validate_job(read_document(path), name=name, overrides=overrides, seed=seed, flat_fleet=flat_fleet)
+    return job_spec(job)

@@ -40,28 +40,25 @@ def override_learner(
 
     if trained_section is UNSET:
         raise ConfigError(f"{result_name} is not the result of a Learner; leave out --project and --set learner.…")
-    section, folder = (
-        {key: value for key, value in trained_section.items() if key in CODE_KEYS},
-        project and project.expanduser(),
-    )
+    section = {key: value for key, value in trained_section.items() if key in CODE_KEYS}
+    folder = project.expanduser() if project is not None else None
     if folder is not None and folder.is_file():
         section = _read_learner_section(folder)
         folder = Path(section.get("project") or folder.parent)
-    document, changeable_keys = (
-        config.Document({"learner": section}, ""),
-        [f"learner.{key}" for key in CODE_KEYS if key != "shipped"],
-    )
-    for key, value in (config.parse_assignment(text, "--set") for text in overrides):
-        if ".".join(key.split(".")[:2]) not in changeable_keys:
+    document = config.Document({"learner": section}, "")
+    changeable_keys = [f"learner.{key}" for key in CODE_KEYS if key != "shipped"]
+    for text in overrides:
+        key, value = config.parse_assignment(text, "--set")
+        outer_key = ".".join(key.split(".")[:2])  # learner.arguments.lr becomes learner.arguments
+        if outer_key not in changeable_keys:
             raise ConfigError(f"--set: {key}: an export can change only {', '.join(changeable_keys)}")
         document = document.with_override("--set", key, value)
     section = {key: value for key, value in document.root["learner"].items() if key in CODE_KEYS}
     learner_section = config.convert(section, LearnerSection, key="learner")
     if folder is None:
-        if (
-            learner_section.shipped is not None
-            and learner_section.shipped.entry.partition(" ")[2] != learner_section.reference
-        ):
+        shipped = learner_section.shipped
+        # The signed entry point is a keyword and the reference, as in 'import module:Class'.
+        if shipped is not None and shipped.entry.partition(" ")[2] != learner_section.reference:
             raise ConfigError(
                 "--set: the project's signature covers the name of its Learner; give the folder again, with --project"
             )
@@ -72,7 +69,8 @@ def override_learner(
             f"--project: {folder} has no module {module}, which holds the Learner {learner_section.reference}; "
             "give the job's folder"
         )
-    return {key: value for key, value in section.items() if key != "shipped"} | {"project": str(folder.resolve())}
+    section_without_archive = {key: value for key, value in section.items() if key != "shipped"}
+    return section_without_archive | {"project": str(folder.resolve())}
 
 
 def _read_learner_section(job_file: Path) -> dict[str, Any]:

@@ -57,7 +57,7 @@ def replay_episodes(
         Refused: The job needs code that `allow_models` does not allow.
     """
     status = _read_status(result_file)
-    plan = plan_of(status.spec)[1]
+    _, plan = plan_of(status.spec)
     if not isinstance(plan, TeamPlan):
         raise ConfigError(f"{result_file}: its job has no agents that act; `fogctl predict` runs its model")
     settings = plan.environment
@@ -77,22 +77,18 @@ def replay_episodes(
         **episode_totals.to_metrics(),
         "returns": episode_totals.returns.tolist(),
     }
-    rows = [("episodes", f"{len(seeds)} of {settings.title}, from seed {seeds[0]}")]
-    rows.append(
-        (
-            "return of the team",
-            f"{data['return']:.4f} (from {episode_totals.returns.min():.4g} to {episode_totals.returns.max():.4g})",
-        )
-    )
-    rows += [("served fraction", f"{data['served']:.4f}")] if "served" in data else []
+    lowest_return, highest_return = episode_totals.returns.min(), episode_totals.returns.max()
+    rows = [
+        ("episodes", f"{len(seeds)} of {settings.title}, from seed {seeds[0]}"),
+        ("return of the team", f"{data['return']:.4f} (from {lowest_return:.4g} to {highest_return:.4g})"),
+    ]
+    if "served" in data:  # the fraction of the ground users' requests that the drones have served
+        rows.append(("served fraction", f"{data['served']:.4f}"))
     if animation_file is not None and isinstance(settings, UavSettings):
         flight = record_flight(settings, plan.agents, policy, seeds[0], plan.is_joint)
+        title = printable(f"{status.spec.name}: {plan.mix}, episode of seed {seeds[0]}")
         try:
-            data["animation"] = str(
-                write_flight(
-                    flight, printable(f"{status.spec.name}: {plan.mix}, episode of seed {seeds[0]}"), animation_file
-                )
-            )
+            data["animation"] = str(write_flight(flight, title, animation_file))
         except OSError as error:
             raise ConfigError(f"--out: {animation_file} cannot be written: {error.strerror}") from None
         rows.append(("animation", str(animation_file)))
@@ -114,11 +110,10 @@ def _load_policy(
     result_file: Path, status: _Status, plan: TeamPlan, spaces: Spaces, allow_models: Sequence[str]
 ) -> ActingPolicy:
     """Load the network of each slot (an agent's numbered place in the team), and return their greedy policy."""
-    node_by_slot = (
-        dict.fromkeys(range(plan.slots), "")
-        if plan.share
-        else {model.slot: model.node for model in status.own_models or () if model.digest}
-    )
+    if plan.share:  # all agents use the job's one network, which belongs to no node
+        node_by_slot = dict.fromkeys(range(plan.slots), "")
+    else:
+        node_by_slot = {model.slot: model.node for model in status.own_models or () if model.digest}
     if missing_slots := [str(slot) for slot in range(plan.slots) if slot not in node_by_slot]:
         raise ConfigError(
             f"{result_file} lacks the network of agent {', '.join(missing_slots)}; "

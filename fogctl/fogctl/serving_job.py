@@ -33,7 +33,8 @@ def serving_spec(
     """Build and validate the serving job that these options describe.
 
     `selectors` (--on) choose the nodes that take requests, and `via` those that run the later layers of a split model.
-    `method_keys` are keys of the job's `method` section, named like their options. A ConfigError names the option that is wrong.
+    `method_keys` are keys of the job's `method` section, named like their options. A ConfigError names the option that
+    is wrong.
     """
     from foglearn.submission import serving_job
 
@@ -42,16 +43,15 @@ def serving_spec(
     for key, value in method_keys.items():
         if value is not None:
             document = document.with_override(f"--{key.replace('_', '-')}", f"method.{key}", value)
-    if "=" in (codec := method_keys.get("activations") or ""):
+    codec = method_keys.get("activations") or ""
+    if "=" in codec:  # a compression codec with a parameter, such as quantize=4
         codec_name, amount = config.parse_assignment(codec, "--activations")
         document = document.with_override("--activations", "method.activations", {codec_name: amount})
     if objective is not None:
         document = document.with_override("--objective", "placement.objective", objective)
-    job, _ = validate_job(
-        with_node_selection(with_node_selection(document, selectors), via, "--via", "placement"),
-        name=name,
-        overrides=overrides,
-    )
+    document = with_node_selection(document, selectors)
+    document = with_node_selection(document, via, "--via", "placement")
+    job, _ = validate_job(document, name=name, overrides=overrides)
     return job_spec(job)
 
 
@@ -66,8 +66,11 @@ def with_node_selection(
             raise ConfigError(f"{option}: expected tier=…, site=…, node=… or label.KEY=…, got {text!r}")
         if key in SELECT_KEYS:
             select.setdefault(SELECT_KEYS[key], []).extend(values.split(","))
-        elif select.setdefault("labels", {}).setdefault(key.removeprefix("label."), values) != values:
-            raise ConfigError(f"{option}: {key} is given twice, and a node has one value for it; leave one out")
+        else:
+            labels = select.setdefault("labels", {})
+            first_value = labels.setdefault(key.removeprefix("label."), values)
+            if first_value != values:
+                raise ConfigError(f"{option}: {key} is given twice, and a node has one value for it; leave one out")
     if {"tier", "names"} <= select.keys():
         raise ConfigError(f"{option}: node= names the nodes, whatever their tier; leave tier= out")
     for key, selected in select.items():

@@ -143,28 +143,26 @@ def command(
         handler_parameters = [
             parameter for parameter in signature.parameters.values() if parameter.annotation is not Session
         ]
-        kind = inspect.Parameter.KEYWORD_ONLY
+        keyword_only = inspect.Parameter.KEYWORD_ONLY
         shared_parameters = [
-            inspect.Parameter(key, kind, default=_OPTION_DEFAULTS.get(key), annotation=annotation)
+            inspect.Parameter(key, keyword_only, default=_OPTION_DEFAULTS.get(key), annotation=annotation)
             for key, annotation in shared_options.items()
         ]
 
         @functools.wraps(handler)
         def run(**arguments: Any) -> None:
             out = Output(json=arguments.pop("json_"), debug=arguments.pop("debug"))
-            session = Session(
-                out,
-                **{
-                    key: arguments.pop(key) for key in shared_options if key in arguments and key not in _OUTPUT_OPTIONS
-                },
-            )
+            connection_arguments = {
+                key: arguments.pop(key) for key in shared_options if key in arguments and key not in _OUTPUT_OPTIONS
+            }
+            session = Session(out, **connection_arguments)
             exit_code = run_reporting_errors(out, functools.partial(handler, session, **arguments))
             if exit_code:
                 raise typer.Exit(exit_code)
 
         # Typer builds the command's options from the signature and the annotations.
         run.__signature__ = signature.replace(  # type: ignore[attr-defined]
-            parameters=[*(p.replace(kind=kind) for p in handler_parameters), *shared_parameters]
+            parameters=[*(p.replace(kind=keyword_only) for p in handler_parameters), *shared_parameters]
         )
         run.__annotations__ = {p.name: p.annotation for p in [*handler_parameters, *shared_parameters]}
         app.command(name, **options)(run)

@@ -11,6 +11,7 @@ from __future__ import annotations
 import os
 import shlex
 import shutil
+import stat
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -159,22 +160,23 @@ def init(
     if not listen:
         from foglearn.fleet.rabbitmq import parse_cluster
 
-        if install or not (rabbitmq := rabbitmq or ",".join(cluster_in(out))):
+        if not install and not rabbitmq:
+            rabbitmq = ",".join(cluster_in(out))  # the cluster of an earlier run, if there was one
+        if install or not rabbitmq:
             raise ConfigError(
                 "give --listen ADDRESS for mosquitto on this machine, or --rabbitmq A,B,C with --out for a cluster"
             )
         hosts, port = parse_cluster(rabbitmq)
         listen = f"{hosts[0]}:{port}" if port else hosts[0]
-    fleet = validate_id(fleet_in(out) or DEFAULT_FLEET if fleet is None else fleet, "--fleet")
-    agents, operators, existing_members = (
-        [_parse_node(text) for text in node or []],
-        [_parse_operator(text) for text in operator or []],
-        members_in(out),
-    )
+    if fleet is None:
+        fleet = fleet_in(out) or DEFAULT_FLEET
+    fleet = validate_id(fleet, "--fleet")
+    agents = [_parse_node(text) for text in node or []]
+    operators = [_parse_operator(text) for text in operator or []]
+    existing_members = members_in(out)
     if not any(agent.tier == "cloud" for agent in agents):
-        agents += [member for member in existing_members if member.tier == "cloud"] or [
-            Member("cloud-1", "node", "cloud", "cloud")
-        ]
+        existing_cloud_nodes = [member for member in existing_members if member.tier == "cloud"]
+        agents += existing_cloud_nodes or [Member("cloud-1", "node", "cloud", "cloud")]
     operators = operators or [member for member in existing_members if member.role]
     if not operators and any(member.kind == "operator" for member in existing_members):
         raise ConfigError(
@@ -185,7 +187,11 @@ def init(
     members = [Member("coordinator", "coordinator"), *operators, *agents, *map(_parse_device, device or [])]
     if not hosts:
         _check_mosquitto_can_enter(out)
-    plaintext_action: PlaintextMode = "open" if insecure else "close" if close_plain else "keep"
+    plaintext_action: PlaintextMode = "keep"
+    if insecure:
+        plaintext_action = "open"
+    elif close_plain:
+        plaintext_action = "close"
     setup = write_fleet_folder(
         out,
         listen,
@@ -229,9 +235,9 @@ def crl(
             "a broker that has read this file (mosquitto: kill -HUP) refuses their next connection"
         )
     ]
-    session.out.result(
-        reply, lines + ([f"no certificate is known for {', '.join(reply.unknown)}"] if reply.unknown else [])
-    )
+    if reply.unknown:
+        lines.append(f"no certificate is known for {', '.join(reply.unknown)}")
+    session.out.result(reply, lines)
 
 
 def _output_folder(out: Path | None, install: bool) -> Path:
@@ -290,7 +296,8 @@ def _parse_node(text: str) -> Member:
     tier = tier or "edge"
     if tier not in TIERS:
         raise ConfigError(f"--node {text}: tier {tier!r} is not one of {', '.join(TIERS)}")
-    return Member(name, "node", tier, validate_id(site, "site") if site else CLOUD_SITE if tier == "cloud" else "home")
+    default_site = CLOUD_SITE if tier == "cloud" else "home"
+    return Member(name, "node", tier, validate_id(site, "site") if site else default_site)
 
 
 def _parse_site(text: str) -> tuple[str, str]:
@@ -314,7 +321,9 @@ def _mosquitto_command() -> str:
     """Return the command that starts mosquitto here. Debian installs it outside an ordinary user's PATH."""
     from foglearn.fleet.broker import find_mosquitto
 
-    return "mosquitto" if shutil.which("mosquitto") else find_mosquitto() or "mosquitto"
+    if shutil.which("mosquitto"):
+        return "mosquitto"
+    return find_mosquitto() or "mosquitto"
 
 
 def _check_mosquitto_can_enter(folder: Path) -> None:
@@ -324,9 +333,10 @@ def _check_mosquitto_can_enter(folder: Path) -> None:
     """
     if os.geteuid() != 0:
         return
-    if inaccessible := [
-        path for path in (folder, *folder.parents) if path.exists() and not path.stat().st_mode & 0o001
-    ]:
+    inaccessible = [
+        path for path in (folder, *folder.parents) if path.exists() and not path.stat().st_mode & stat.S_IXOTH
+    ]
+    if inaccessible:
         raise ConfigError(
             f"{inaccessible[-1]} cannot be read by the user mosquitto, "
             "which a broker switches to when root starts it; choose --out /etc/foglearn"
@@ -354,22 +364,17 @@ def _setup_instructions(setup: dict[str, Any]) -> list[str]:
     extra_files = {member["name"]: shlex.join(member["needs"]) for member in setup["members"]}
     lines = [f"# {line}" for line in setup.get("installed", ())] or _start_instructions(setup, config_files)
     for member in setup["members"]:
-        if member["kind"] == "operator" and "installed" in setup:
-            lines += [
-                (
-                    f"# operator {member['name']}, who may {ROLE_DESCRIPTIONS[member['role'] or 'admin']}: "
-                    f"{config_files[member['name']]} {extra_files[member['name']]}"
-                )
-            ]
-        elif member["kind"] == "operator":
-            lines += [
-                "",
-                f"# operator {member['name']}, who may {ROLE_DESCRIPTIONS[member['role'] or 'admin']}",
-                f"mkdir -p ~/.config/foglearn && cp {config_files[member['name']]} ~/.config/foglearn/fogctl.yaml",
-            ]
-            if extra_files[member["name"]]:
-                lines[-1] += f" && cp {extra_files[member['name']]} ~/.config/foglearn/"
-            lines += ["fogctl doctor"]
+        if member["kind"] != "operator":
+            continue
+        name = member["name"]
+        heading = f"# operator {name}, who may {ROLE_DESCRIPTIONS[member['role'] or 'admin']}"
+        if "installed" in setup:
+            lines.append(f"{heading}: {config_files[name]} {extra_files[name]}")
+        else:
+            copy_command = f"mkdir -p ~/.config/foglearn && cp {config_files[name]} ~/.config/foglearn/fogctl.yaml"
+            if extra_files[name]:
+                copy_command += f" && cp {extra_files[name]} ~/.config/foglearn/"
+            lines += ["", heading, copy_command, "fogctl doctor"]
     for member in setup["members"]:
         if member["kind"] == "node" and member["tier"] != "cloud":
             lines += ["", f"# node {member['name']} ({member['tier']}, site {member['site']}): copy it there"]
@@ -413,11 +418,10 @@ def _setup_instructions(setup: dict[str, Any]) -> list[str]:
         ]
         if not needs_restart:
             for member in new_members:
-                admit_command = (
-                    f"device add {member['name']}"
-                    if member["kind"] == "device"
-                    else f"node set {member['name']} --tier {member['tier']}"
-                )
+                if member["kind"] == "device":
+                    admit_command = f"device add {member['name']}"
+                else:
+                    admit_command = f"node set {member['name']} --tier {member['tier']}"
                 lines.append(f"fogctl {admit_command} --site {member['site']}")
     for name in setup["removed"]:
         lines += [
@@ -431,9 +435,8 @@ def _setup_instructions(setup: dict[str, Any]) -> list[str]:
 
 
 def _start_instructions(setup: dict[str, Any], config_files: dict[str, str]) -> list[str]:
-    restart_hint = (
-        "" if setup["members"][0]["new"] else "; if it is already running, restart it, and its clients will reconnect"
-    )
+    is_first_run = setup["members"][0]["new"]  # the first member is the coordinator
+    restart_hint = "" if is_first_run else "; if it is already running, restart it, and its clients will reconnect"
     lines = [f"# {line}" for line in setup["apparmor"]]
     lines += _cluster_start_instructions(setup["rabbitmq"]) or [
         f"# on this machine: the broker{restart_hint}",
@@ -453,13 +456,14 @@ def _cluster_start_instructions(nodes: list[dict[str, str]]) -> list[str]:
     """Return the commands that start each server of a RabbitMQ cluster. With mosquitto there are none."""
     lines = []
     for node in nodes:
-        host, name = node["host"], Path(node["folder"]).name
+        host = node["host"]
+        folder_name = Path(node["folder"]).name
         lines += [
             f"scp -r {shlex.quote(node['folder'])} {host}:",
             f"# on {host}, unless its node runs already (see `fogctl docs cluster`)",
             "sudo systemctl stop rabbitmq-server",
-            f"sudo install -o rabbitmq -m 600 -t /etc/rabbitmq {name}/*",
-            f"sudo install -o rabbitmq -m 400 {name}/erlang.cookie /var/lib/rabbitmq/.erlang.cookie",
+            f"sudo install -o rabbitmq -m 600 -t /etc/rabbitmq {folder_name}/*",
+            f"sudo install -o rabbitmq -m 400 {folder_name}/erlang.cookie /var/lib/rabbitmq/.erlang.cookie",
             "sudo systemctl start --no-block rabbitmq-server",
             "",
         ]
@@ -469,7 +473,8 @@ def _cluster_start_instructions(nodes: list[dict[str, str]]) -> list[str]:
 def _next_steps(setup: dict[str, Any]) -> list[str]:
     from foglearn.fleet.site_folder import SITE_FOLDER
 
-    ports, lines = setup["ports"], []
+    ports = setup["ports"]
+    lines = []
     if setup["missing_plugin"]:
         lines += [
             "",
@@ -492,16 +497,15 @@ def _next_steps(setup: dict[str, Any]) -> list[str]:
         lines += [
             "",
             (
-                "# when the jobs that are not sealed have ended: remove `insecure: "
-                f"true` from {unsealed_files} and the other nodes' files, and restart them"
+                "# when the jobs that are not sealed have ended: remove `insecure: true` "
+                f"from {unsealed_files} and the other nodes' files, and restart them"
             ),
         ]
     if ports["plain"]:
-        advice = (
-            "when all nodes have certificates, run this again with --close-plain"
-            if ports["certificates"]
-            else "without --insecure it gets TLS"
-        )
+        if ports["certificates"]:
+            advice = "when all nodes have certificates, run this again with --close-plain"
+        else:
+            advice = "without --insecure it gets TLS"
         lines += ["", f"# port {ports['plain']} is plain text, and jobs are not sealed; {advice}"]
     if ports["certificates"]:
         lines += ["", "# each further node: `fogctl enroll NAME --tier edge --site home` prints the line to type there"]

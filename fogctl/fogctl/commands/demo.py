@@ -41,6 +41,10 @@ if TYPE_CHECKING:
 DEFAULT_JOB_FILE: Final = examples_folder() / "digits.yaml"
 DEFAULT_SITES_JOB_FILE: Final = examples_folder() / "fog.yaml"
 """The default job with --sites."""
+MAX_TRAFFIC_ROWS: Final = 14
+"""The most rows of the table of broker traffic, including its header."""
+TRUNCATED_TRAFFIC_ROWS: Final = 12
+"""The rows that are kept of a longer table."""
 
 
 def demo(
@@ -117,11 +121,9 @@ def demo(
     folder = Path(tempfile.mkdtemp(prefix="foglearn-demo-"))
     try:
         session.allow_methods()
-        spec = without_labels(
-            read_job_spec(
-                job or (DEFAULT_SITES_JOB_FILE if sites else DEFAULT_JOB_FILE), name=name, overrides=sets, seed=seed
-            )
-        )
+        default_job = DEFAULT_SITES_JOB_FILE if sites else DEFAULT_JOB_FILE
+        spec = read_job_spec(job or default_job, name=name, overrides=sets, seed=seed)
+        spec = without_labels(spec)  # the demo's nodes have no labels by which a job could select them
         refuse_registry_models(spec)
         require_extra("demo", "sqlalchemy", "numpy" if spec.get("learner") else "torch", purpose="the demo")
         agent_count = agents or spec["nodes"]["count"] or 4
@@ -136,11 +138,11 @@ def demo(
                 with fleet.client_without_timeout(session.out.note) as client:
                     data["result"] = fetch_result(client, data["job"], out.expanduser())
                 lines += result_file_lines(data["result"])
-            lines += [f"kept in {folder}"] if keep else []
+            if keep:
+                lines.append(f"kept in {folder}")
             if stay or ui:
-                _keep_fleet_running(
-                    session, fleet, spec["name"] if method_of(job_from(spec)).gives_model else "", data, lines
-                )
+                model_name = spec["name"] if method_of(job_from(spec)).gives_model else ""
+                _keep_fleet_running(session, fleet, model_name, data, lines)
                 return
         session.out.result(data, lines)
     finally:
@@ -218,7 +220,8 @@ def run_demo(
     if unequal and agents < 3:
         raise ConfigError(f"--unequal: expected 3 agents or more, got {agents}")
     agent_options = method_options | {"allow_models": list(allow_models)}
-    fleet = (UnequalFleet if unequal else LocalFleet)(
+    fleet_class = UnequalFleet if unequal else LocalFleet
+    fleet = fleet_class(
         folder, agents, broker=broker, sites=sites, agent_options=agent_options, coordinator_options=method_options
     )
     check_node_selection(spec, fleet.tiers_and_sites())
@@ -231,10 +234,8 @@ def run_demo(
         if unequal:
             out.note(DESCRIPTION)
         for site, site_broker in fleet.site_brokers.items():
-            out.note(
-                f"{site}: broker {site_broker.name}, bridged to it; "
-                f"{', '.join(name for name in fleet.agents if fleet.site_of(name) == site)}"
-            )
+            site_agents = ", ".join(name for name in fleet.agents if fleet.site_of(name) == site)
+            out.note(f"{site}: broker {site_broker.name}, bridged to it; {site_agents}")
         with fleet.client_without_timeout(out.note) as client:
             fleet.wait_for_nodes(client, agents + 1, math.inf, out.note)
             web_server = stack.enter_context(_serve_web_page(session, fleet, client.user, write)) if ui else None
@@ -245,8 +246,8 @@ def run_demo(
             except FogError as error:
                 raise _with_withheld_details(error, fleet) from None
         broker_name = fleet.broker.name
-        broker_bytes = {name: dict(tap.bytes) for name, tap in fleet.traffic_counters.items()}
-        stray_bytes = sum(tap.stray_bytes for tap in fleet.traffic_counters.values())
+        broker_bytes = {name: dict(counter.bytes) for name, counter in fleet.traffic_counters.items()}
+        stray_bytes = sum(counter.stray_bytes for counter in fleet.traffic_counters.values())
         data = summary_json(status, broker_name, agents)
         data["total_s"] = round(time.monotonic() - started_at, 3)
         lines = ["", *summary_lines(status, details, ("broker", broker_name)), *broker_traffic_lines(broker_bytes)]
@@ -275,7 +276,8 @@ def _with_withheld_details(error: FogError, fleet: LocalFleet) -> FogError:
     )
     if RUN_CHECK_HINT not in str(error) or not details:
         return error
-    return type(error)(f"{str(error).replace(f'; {RUN_CHECK_HINT}', '')}; in full: {'; '.join(details)}")
+    message = str(error).replace(f"; {RUN_CHECK_HINT}", "")
+    return type(error)(f"{message}; in full: {'; '.join(details)}")
 
 
 @contextlib.contextmanager
@@ -297,20 +299,20 @@ def check_node_selection(spec: dict[str, Any], node_locations: dict[str, tuple[s
     `node_locations` maps each node to its tier and site.
     """
     nodes = spec["nodes"]
-    names, tiers, sites, count = (
-        nodes["select"]["names"],
-        nodes["select"]["tier"],
-        nodes["select"]["site"],
-        nodes["count"],
-    )
+    names = nodes["select"]["names"]
+    tiers = nodes["select"]["tier"]
+    sites = nodes["select"]["site"]
+    count = nodes["count"]
     available_text = ", ".join(f"{name} ({tier}, {site})" for name, (tier, site) in node_locations.items())
     if unknown := sorted(set(names) - node_locations.keys()):
         raise ConfigError(f"nodes.select.names: the demo has no {', '.join(unknown)}; it has {available_text}")
-    matching_nodes = [
-        name
-        for name, (tier, site) in node_locations.items()
-        if (name in names if names else not tiers or tier in tiers) and (not sites or site in sites)
-    ]
+    matching_nodes = []
+    for name, (tier, site) in node_locations.items():
+        tier_matches = not tiers or tier in tiers
+        site_matches = not sites or site in sites
+        is_selected = name in names if names else tier_matches  # names take the place of tiers
+        if is_selected and site_matches:
+            matching_nodes.append(name)
     if not matching_nodes:
         raise ConfigError(f"nodes.select: the demo has no such node; it has {available_text}")
     if count is not None and count > len(matching_nodes):
@@ -334,10 +336,10 @@ def broker_traffic_lines(bytes_by_broker: dict[str, dict[str, int]]) -> list[str
         ("bytes through", *planes),
         *((name, *(format_bytes(bytes_by_broker[name].get(plane, 0)) for plane in planes)) for name in names),
     ]
-    return [
-        "",
-        *align_columns(rows if len(rows) <= 14 else [*rows[:12], (f"… {len(rows) - 12} more", *("" for _ in planes))]),
-    ]
+    if len(rows) > MAX_TRAFFIC_ROWS:
+        last_row = (f"… {len(rows) - TRUNCATED_TRAFFIC_ROWS} more", *("" for _ in planes))
+        rows = [*rows[:TRUNCATED_TRAFFIC_ROWS], last_row]
+    return ["", *align_columns(rows)]
 
 
 def summary_json(status: JobStatus, broker: str, nodes: int) -> dict[str, Any]:
@@ -351,13 +353,14 @@ def summary_json(status: JobStatus, broker: str, nodes: int) -> dict[str, Any]:
     cost_fields = ("wall_s", "bytes", "joules", "round_bytes", "round_joules", "counted")
     history = [
         {
-            "round": entry.round,
-            **{name: entry.numbers.get(name) for name in reported_metrics},
-            **{name: getattr(entry, name) for name in cost_fields},
+            "round": round_summary.round,
+            **{name: round_summary.numbers.get(name) for name in reported_metrics},
+            **{name: getattr(round_summary, name) for name in cost_fields},
         }
-        for entry in status.history
+        for round_summary in status.history
     ]
     status_json = reply_to_json(status)
+    optional_keys = ("by_node", "own_models", "pairs", "class_metrics")
     return {
         "job": status.job,
         **{name: status.metrics.get(name) for name in reported_metrics},
@@ -369,9 +372,7 @@ def summary_json(status: JobStatus, broker: str, nodes: int) -> dict[str, Any]:
         "step_bytes": status_json["step_bytes"],
         "energy_j": status_json["energy_j"],
         "sources": status_json["sources"],
-        **{
-            key: status_json[key] for key in ("by_node", "own_models", "pairs", "class_metrics") if status_json.get(key)
-        },
+        **{key: status_json[key] for key in optional_keys if status_json.get(key)},
         "broker": broker,
         "history": history,
     }

@@ -7,7 +7,7 @@ serving nodes. The MQTT topics of a device contain its site, the name of its loc
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated
+from typing import Annotated, Final
 
 import typer
 
@@ -16,6 +16,8 @@ from fog_common.wire import topics
 from fog_common.wire.api.devices import DeviceList
 from fog_common.wire.api.requests import AddDevices, ListDevices, RevokeDevices
 from fogctl.session import Session, command
+
+MAX_DEVICES_NAMED: Final = 5
 
 app = typer.Typer(
     no_args_is_help=True, help="Manage devices, which send requests to served models as plain MQTT messages."
@@ -40,7 +42,8 @@ def add(
     """
     request = AddDevices(_validate_names(names), validate_id(site, "--site"))
     with session.client() as client:
-        reply, fleet = client.ask(request), client.settings.fleet
+        reply = client.ask(request)
+        fleet = client.settings.fleet
     user = names[0] if len(reply.devices) == 1 else "NAME"
     session.out.result(
         reply,
@@ -96,11 +99,9 @@ def _validate_names(names: Sequence[str]) -> tuple[str, ...]:
 
 
 def _device_names_text(reply: DeviceList) -> str:
-    return (
-        ", ".join(device.name for device in reply.devices)
-        if len(reply.devices) <= 5
-        else f"{len(reply.devices)} devices"
-    )
+    if len(reply.devices) > MAX_DEVICES_NAMED:
+        return f"{len(reply.devices)} devices"
+    return ", ".join(device.name for device in reply.devices)
 
 
 def _offline_lines(reply: DeviceList) -> list[str]:

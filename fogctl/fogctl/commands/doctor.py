@@ -72,12 +72,11 @@ def doctor(session: Session) -> None:
     checks = [*check_machine(), *check_fleet(session)]
     lines = []
     for check in checks:
-        lines += [
-            f"{STATE_LABELS[check.state]}  {check.name}: {check.found}",
-            *([f"      {check.do}"] if check.do else []),
-        ]
+        lines.append(f"{STATE_LABELS[check.state]}  {check.name}: {check.found}")
+        if check.do:
+            lines.append(f"      {check.do}")
     has_failed = any(check.state == "failed" for check in checks)
-    if not (has_failed and session.out.json):
+    if not (has_failed and session.out.json):  # otherwise the error carries the checks
         session.out.result({"checks": [asdict(check) for check in checks]}, lines)
     if has_failed:
         raise Unwell(checks)
@@ -96,7 +95,8 @@ def check_machine() -> Iterator[Check]:
         python,
         "" if is_supported else "install a 64-bit Python 3.11 or newer",
     )
-    installed, missing = [], []
+    installed = []
+    missing = []
     for name in ("foglearn", "paho-mqtt", "msgspec", "pyyaml", "blake3"):
         try:
             installed.append(f"{name} {version(name)}")
@@ -164,7 +164,9 @@ def _check_broker_nodes(settings: Settings, timeout_s: float) -> Iterator[Check]
     """Check each node of `broker.hosts` by itself."""
     from foglearn.client import Client
 
-    for endpoint in settings.broker.endpoints if settings.broker.hosts else ():
+    if not settings.broker.hosts:
+        return
+    for endpoint in settings.broker.endpoints:
         try:
             with Client(replace(settings, broker=endpoint), min(timeout_s, BROKER_NODE_TIMEOUT_S)):
                 yield Check("broker node", "ok", endpoint.address_text)
@@ -172,7 +174,7 @@ def _check_broker_nodes(settings: Settings, timeout_s: float) -> Iterator[Check]
             yield Check(
                 "broker node",
                 "warning",
-                str(error).partition("; is it")[0],
+                str(error).partition("; is it")[0],  # without the advice that is meant for a single broker
                 "clients use the other nodes; a cluster needs more than half of them",
             )
 
@@ -190,11 +192,10 @@ def _check_security(settings: Settings) -> Iterator[Check]:
     except FogError as error:
         yield Check("certificate", "failed", str(error), "", error.exit_code)
     if settings.broker.insecure:
-        exposure = (
-            "unsealed files and answers are accepted"
-            if settings.broker.has_tls
-            else "the network can read passwords and messages"
-        )
+        if settings.broker.has_tls:
+            exposure = "unsealed files and answers are accepted"
+        else:
+            exposure = "the network can read passwords and messages"
         yield Check(
             "plain text",
             "warning",
@@ -214,7 +215,7 @@ def _check_messaging(client: Client, anonymous: bool) -> Iterator[Check]:
             "failed",
             f"the broker refuses user {client.user!r} the subscription {', '.join(client.denied_subscriptions)}",
             "correct its access list",
-            4,
+            Refused.exit_code,
         )
         return
     started_at = time.monotonic()
@@ -228,12 +229,11 @@ def _check_messaging(client: Client, anonymous: bool) -> Iterator[Check]:
             f"let user {client.user!r} write as itself and read its inbox: see the acl of `fogctl broker init`",
         )
         return
-    yield Check("round trip", "ok", f"{(arrival_times[own_echo] - started_at) * 1000:.1f} ms")
+    round_trip_s = arrival_times[own_echo] - started_at
+    yield Check("round trip", "ok", f"{round_trip_s * 1000:.1f} ms")
     size_check = _check_message_size(client)  # first, because the broker may disconnect a client that forges
     forged_echo = client.send_echo("forged", sender="doctor-forged")
-    if client.wait_for_echoes(
-        {forged_echo}, required_ids={forged_echo}, timeout_s=arrival_times[own_echo] - started_at + GRACE_PERIOD_S
-    ):
+    if client.wait_for_echoes({forged_echo}, required_ids={forged_echo}, timeout_s=round_trip_s + GRACE_PERIOD_S):
         message = "anybody may send in anybody's name" if anonymous else "a message in another's name was delivered"
         yield Check(
             "access list",
@@ -262,14 +262,14 @@ def _check_message_size(client: Client) -> Check:
         arrival_times = client.wait_for_echoes(
             {long_echo, short_echo}, required_ids={short_echo}, timeout_s=client.timeout_s
         )
-        if long_echo in arrival_times or client.wait_for_echoes(
+        # Some brokers reorder messages, so the long one gets a little more time.
+        has_arrived = long_echo in arrival_times or client.wait_for_echoes(
             {long_echo}, required_ids={long_echo}, timeout_s=GRACE_PERIOD_S
-        ):  # some brokers reorder messages
-            return (
-                Check("message size", "ok", f"{size // 1024} KiB pass")
-                if size == MAX_PROBE_BYTES
-                else Check("message size", "warning", payload_limit_warning(size))
-            )
+        )
+        if has_arrived:
+            if size == MAX_PROBE_BYTES:
+                return Check("message size", "ok", f"{size // 1024} KiB pass")
+            return Check("message size", "warning", payload_limit_warning(size))
         size //= 2
     return Check(
         "message size",
@@ -284,21 +284,19 @@ def _check_coordinator(client: Client) -> Iterator[Check]:
     try:
         reply = client.ask(Ping())
     except FogError as error:
-        start_hint = (
-            f"start `fog-coordinator run` with this broker and fleet {client.settings.fleet!r}; "
-            "if it runs, see its log and check its clock"
-        )
-        hint = (
-            f"for comparison, this machine's clock says {format_utc(time.time())}"
-            if isinstance(error, Refused) and "clock" in str(error)
-            else start_hint
-        )
+        if isinstance(error, Refused) and "clock" in str(error):
+            hint = f"for comparison, this machine's clock says {format_utc(time.time())}"
+        else:
+            hint = (
+                f"start `fog-coordinator run` with this broker and fleet {client.settings.fleet!r}; "
+                "if it runs, see its log and check its clock"
+            )
         message = f"does not answer within {client.timeout_s:g} s" if isinstance(error, Unreachable) else str(error)
         yield Check("coordinator", "failed", message, hint, error.exit_code)
         return
     if reply.denied:
         text = f"answers, but the broker refuses it the subscription {', '.join(reply.denied)}"
-        yield Check("coordinator", "failed", text, "correct its access list", 4)
+        yield Check("coordinator", "failed", text, "correct its access list", Refused.exit_code)
         return
     online = reply.nodes_online
     text = (
@@ -311,17 +309,18 @@ def _check_coordinator(client: Client) -> Iterator[Check]:
         text,
         "" if online else "start `fog-agent run --config FILE` on the machines",
     )
-    if reply.unknown:
+    if reply.unknown:  # warnings about jobs that nodes run but the coordinator does not know
         hint = "restore its state from a backup, or end these jobs: see `fogctl docs upgrade`"
         yield Check("coordinator", "warning", "; ".join(reply.unknown), hint)
-    if reply.open:
+    unrestricted_sections = reply.open  # missing from the coordinator's configuration, so that anybody is trusted
+    if unrestricted_sections:
         consequences = {
             "nodes": "every node is admitted as it announces itself, and may run any task",
             "operators": "every operator may do everything",
         }
         message = (
-            f"its configuration has no {' and no '.join(f'`{name}:`' for name in reply.open)}: "
-            f"{'; '.join(consequences[name] for name in reply.open)}"
+            f"its configuration has no {' and no '.join(f'`{name}:`' for name in unrestricted_sections)}: "
+            f"{'; '.join(consequences[name] for name in unrestricted_sections)}"
         )
         yield Check(
             "trust",
@@ -329,7 +328,7 @@ def _check_coordinator(client: Client) -> Iterator[Check]:
             message,
             "fine for a test on one machine; for a network see `fogctl docs coordinator` and `fogctl broker init`",
         )
-    if reply.disk:
+    if reply.disk:  # what the coordinator cannot store
         yield Check(
             "disk",
             "failed",
@@ -337,4 +336,5 @@ def _check_coordinator(client: Client) -> Iterator[Check]:
             "the coordinator notices by itself when it can store again; see `fogctl docs coordinator`",
         )
     yield from (Check("clocks", *finding) for finding in compare_clocks(reply, time.time()))
-    yield from (Check("node", "warning", error) for error in reply.troubles if error != reply.disk)
+    node_problems = [problem for problem in reply.troubles if problem != reply.disk]
+    yield from (Check("node", "warning", problem) for problem in node_problems)

@@ -76,9 +76,9 @@ def enroll(
         raise ConfigError(f"--address: {reason.partition(';')[0]}")
     request = EnrolNodes(
         tuple(validate_id(name, "node") for name in nodes),
-        secrets.token_hex(8),
+        secrets.token_hex(8),  # an idempotency key: a repeated request gets the same secrets
         tier=config.convert(tier, Tier, key="--tier") if tier else None,
-        site=site and validate_id(site, "--site"),
+        site=validate_id(site, "--site") if site else "",
         expires_s=_parse_expiry_s(expires),
         replace=replace,
     )
@@ -101,14 +101,13 @@ def enroll(
     session.out.note(
         f"{locations}; a line works once, within {format_duration(request.expires_s)}, and must stay secret until then"
     )
-    if (
-        reply.tickets
-        and abs(clock_offset_s := max(issued.made_at for issued in reply.tickets) - time.time()) > MAX_CLOCK_SKEW_S
-    ):
-        session.out.note(
-            f"the coordinator's clock is {format_clock_skew(clock_offset_s)} this machine's, "
-            "and certificates follow it; run `fogctl doctor`"
-        )
+    if reply.tickets:
+        clock_offset_s = max(issued.made_at for issued in reply.tickets) - time.time()
+        if abs(clock_offset_s) > MAX_CLOCK_SKEW_S:
+            session.out.note(
+                f"the coordinator's clock is {format_clock_skew(clock_offset_s)} this machine's, "
+                "and certificates follow it; run `fogctl doctor`"
+            )
     if not reply.password_port:
         session.out.note(
             "the coordinator cannot create users at this broker: "
@@ -137,7 +136,8 @@ def issue_enrolment_tokens(
     from fog_common.identity.enrolment_token import EnrolmentToken
     from fog_common.identity.keyring import Keyring
 
-    settings, deadline = client.settings, time.monotonic() + client.timeout_s
+    settings = client.settings
+    deadline = time.monotonic() + client.timeout_s
     if settings.identity is None:
         raise ConfigError(
             "fogctl's configuration has no `identity:`, for which the lines are sealed; `fogctl broker init` writes one"
@@ -147,7 +147,8 @@ def issue_enrolment_tokens(
         if time.monotonic() >= deadline:
             raise TimedOut(f"no line works yet: {reply.pending}")
         time.sleep(POLL_INTERVAL_S)
-    if reply.certificate_ends_at is not None and reply.certificate_ends_at <= (now := time.time()):
+    now = time.time()
+    if reply.certificate_ends_at is not None and reply.certificate_ends_at <= now:
         raise Refused(
             f"the coordinator would issue certificates that ended on {format_utc(reply.certificate_ends_at)}, "
             f"and this machine's clock says {format_utc(now)}; "
@@ -172,7 +173,11 @@ def issue_enrolment_tokens(
 
 def _parse_expiry_s(text: str) -> float:
     match = re.fullmatch(r"(\d{1,7})([smhd])", text)
-    if match is None or not 0 < (seconds := int(match[1]) * SECONDS_PER_UNIT[match[2]]) <= MAX_TOKEN_LIFETIME_S:
+    seconds = 0
+    if match is not None:
+        amount, unit = match.groups()
+        seconds = int(amount) * SECONDS_PER_UNIT[unit]
+    if not 0 < seconds <= MAX_TOKEN_LIFETIME_S:
         raise ConfigError(
             f"--expires: expected a time of up to {MAX_TOKEN_LIFETIME_S // 86_400}d, such as 90s, 10m, "
             f"1h or 7d, got {text!r}"

@@ -99,10 +99,9 @@ def export(
     from foglearn.exporting import run_export
     from foglearn.projects import ship_projects
 
-    if unknown := [each for each in precision or () if each not in PRECISIONS]:
-        raise ConfigError(
-            f"--precision: {unknown[0]!r}: {unknown_name_message(unknown[0], list(PRECISIONS), 'precision')}"
-        )
+    for name in precision or ():
+        if name not in PRECISIONS:
+            raise ConfigError(f"--precision: {name!r}: {unknown_name_message(name, list(PRECISIONS), 'precision')}")
     if model.endswith(".safetensors"):
         if on or key or unsigned:
             raise ConfigError("a file is exported on this machine; leave out --on, --key and --unsigned")
@@ -117,44 +116,48 @@ def export(
         has_learner = version.card.learner is not UNSET
         if has_learner and "int8" in (precision or ()):
             raise ConfigError(f"--precision: {NO_INT8_MESSAGE}")
-        exported_on_node, has_side_heads = (
-            has_learner or needs_torch_to_export(version.card.model),
-            bool(version.card.model.get("exits")),
-        )
+        exported_on_node = has_learner or needs_torch_to_export(version.card.model)
+        has_side_heads = bool(version.card.model.get("exits"))
+        # With side heads, an export is complete only once a node has measured their accuracy (`exit_table`).
         already_exported = [
-            name for name, each in version.exports.items() if each.exit_table is not None or not has_side_heads
+            name for name, existing in version.exports.items() if existing.exit_table is not None or not has_side_heads
         ]
-        supported_precisions = [each for each in PRECISIONS if not (has_learner and each == "int8")]
-        to_export = [
-            each for each in supported_precisions if (each in precision if precision else each not in already_exported)
-        ]
+        supported_precisions = [name for name in PRECISIONS if not (has_learner and name == "int8")]
+        if precision:
+            to_export = [name for name in supported_precisions if name in precision]
+        else:
+            to_export = [name for name in supported_precisions if name not in already_exported]
         learner_override = None
         if project is not None or learner_overrides:
             section = override_learner(version.ref, version.exporting_learner, project, learner_overrides)
             learner_override = ship_projects(client, {"learner": section}, key, unsigned, session.out.note)["learner"]
             if not precision:  # redo the existing exports too, or their answers would differ
-                to_export = [each for each in supported_precisions if each == "float32" or each in version.exports]
+                to_export = [name for name in supported_precisions if name == "float32" or name in version.exports]
         specs = {
-            each: _export_job_spec(client, version, each, on or (), sets, learner_override)
-            for each in to_export
-            if exported_on_node or has_side_heads or each != "float32"
+            name: _export_job_spec(client, version, name, on or (), sets, learner_override)
+            for name in to_export
+            if exported_on_node or has_side_heads or name != "float32"
         }
         if not exported_on_node:  # the coordinator writes the float32 export, or says why it cannot
             poll(client, ReadModel(version.ref, "float32"), lambda details: "float32" in details.version.exports)
         for spec in specs.values():
             run_export(client, spec, session.out.note, at_most)
         reply = client.ask(ReadModel(version.ref))
-        for job in client.ask(ListJobs()).jobs if learner_override is not None else ():
-            if (
-                job.serving is not None
-                and job.state not in ENDED_STATES
-                and (job.serving.model, job.serving.version) == (version.name, version.number)
-            ):
-                write_note(
-                    f"warning: {job.job} still serves the earlier file; "
-                    f"run `fogctl job stop {job.job}`, and `fogctl serve {version.ref}`"
-                )
+        if learner_override is not None:
+            _warn_about_serving_jobs(client, version)
     session.out.result(reply, version_lines(reply))
+
+
+def _warn_about_serving_jobs(client: Client, version: ModelVersion) -> None:
+    """Warn about each job that still serves the export of `version` that has just been replaced."""
+    for job in client.ask(ListJobs()).jobs:
+        if job.serving is None or job.state in ENDED_STATES:
+            continue
+        if (job.serving.model, job.serving.version) == (version.name, version.number):
+            write_note(
+                f"warning: {job.job} still serves the earlier file; "
+                f"run `fogctl job stop {job.job}`, and `fogctl serve {version.ref}`"
+            )
 
 
 def _export_file(
@@ -179,19 +182,20 @@ def _export_file(
         )
     from fog_learning.serving.export.local import export_result
 
-    section, written_files = (
-        config.convert(override_learner(str(path), card.learner, project, overrides), LearnerSection),
-        [],
-    )
-    for precision in (each for each in PRECISIONS if each in precisions):
+    section = config.convert(override_learner(str(path), card.learner, project, overrides), LearnerSection)
+    written_files = []
+    for precision in PRECISIONS:
+        if precision not in precisions:
+            continue
         files = export_result(path, section, precision)
-        written_files.append(target := path.with_suffix(".onnx" if precision == "float32" else f".{precision}.onnx"))
+        target = path.with_suffix(".onnx" if precision == "float32" else f".{precision}.onnx")
+        written_files.append(target)
         write_atomically(target, files.full_model_bytes)
         for text in files.export.notes or ():
             session.out.note(f"warning: {text}")
     session.out.result(
         {"files": [*map(str, written_files)]},
-        [f"wrote {each}; `fogctl model push {each}` adds it to the registry" for each in written_files],
+        [f"wrote {file}; `fogctl model push {file}` adds it to the registry" for file in written_files],
     )
 
 
@@ -209,9 +213,8 @@ def _export_job_spec(
     """
     from foglearn.exporting import export_job
 
-    job_file = export_job(
-        client, version, precision, not selectors, any(text.startswith(("data.name=", "data=")) for text in overrides)
-    )
+    has_named_data = any(text.startswith(("data.name=", "data=")) for text in overrides)
+    job_file = export_job(client, version, precision, choose_node=not selectors, has_named_data=has_named_data)
     if learner is not None:
         job_file["model"]["learner"] = learner
     job, _ = validate_job(with_node_selection(config.Document(job_file, ""), selectors), overrides=overrides)

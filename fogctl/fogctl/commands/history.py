@@ -81,7 +81,7 @@ def _log_to_trackers(session: Session, job: str, logdir: Path | None, uri: str |
 
     def add_logger(logger: RoundLogger) -> None:
         loggers.append(logger)
-        stack.callback(lambda: logger.close(status))
+        stack.callback(lambda: logger.close(status))  # reads `status` on exit, so it gets the latest one
 
     def log_status(new_status: JobStatus) -> None:
         for logger in loggers:

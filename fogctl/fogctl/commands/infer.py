@@ -66,10 +66,5 @@ def infer(
         predictions = query_served_model(client, model, files, node, id, deadline or session.timeout, format or ())
     for note in predictions["notes"]:
         session.out.note(note)
-    session.out.result(
-        predictions,
-        [
-            *answer_lines(predictions),
-            f"answered by {predictions['model']}:{predictions['version']} on {', '.join(predictions['nodes'])}",
-        ],
-    )
+    answered_by = f"answered by {predictions['model']}:{predictions['version']} on {', '.join(predictions['nodes'])}"
+    session.out.result(predictions, [*answer_lines(predictions), answered_by])

@@ -111,9 +111,10 @@ def submit(
             session.out.result(reply, [f"{reply.job}: {reply.state}{remark}"])
             return
         session.out.note(f"{reply.job}: submitted{remark}")
-        (show_serving_progress if METHODS[spec["method"]["name"]].serves else _follow_to_end)(
-            session, client, reply.job, at_most
-        )
+        if METHODS[spec["method"]["name"]].serves:
+            show_serving_progress(session, client, reply.job, at_most)
+        else:
+            _follow_to_end(session, client, reply.job, at_most)
 
 
 @command(app, "list")
@@ -189,12 +190,11 @@ def cancel(
             )
             return
         if current.state not in ENDED_STATES and not yes and not session.out.json and sys.stdin.isatty():
-            model_text = "lose its model" if discard else "keep its newest model"
-            prompt = (
-                f"{job}: {current.line}. Cancel it?"
-                if current.serving
-                else f"{job} is in round {current.round} of {current.rounds}. Cancel it and {model_text}?"
-            )
+            if current.serving:
+                prompt = f"{job}: {current.line}. Cancel it?"
+            else:
+                model_text = "lose its model" if discard else "keep its newest model"
+                prompt = f"{job} is in round {current.round} of {current.rounds}. Cancel it and {model_text}?"
             typer.confirm(prompt, abort=True, err=True)
         client.ask(CancelJob(job, keep=not discard))
         final_status = wait_until_ended(client, job)
@@ -208,13 +208,13 @@ def cancel(
             [f"{job}: {final_status.line}", advice],
         )
         return
-    model_text = (
-        f"its model is kept{final_status.version and f' as {final_status.version}'}: `fogctl job result {job}`"
-        if final_status.digest
-        else "the registry keeps its model"
-        if final_status.serving
-        else "it has no model"
-    )
+    if final_status.digest:
+        version_text = f" as {final_status.version}" if final_status.version else ""
+        model_text = f"its model is kept{version_text}: `fogctl job result {job}`"
+    elif final_status.serving:
+        model_text = "the registry keeps its model"
+    else:
+        model_text = "it has no model"
     session.out.result(
         {"job": job, "state": final_status.state, "why": final_status.why, "digest": final_status.digest},
         [f"{job}: {final_status.line}; {model_text}"],
@@ -242,9 +242,8 @@ def resume(session: Session, job: JobArgument, wait: WaitOption = False, at_most
         elif wait:
             _follow_to_end(session, client, job, at_most, previous_status)
         else:
-            session.out.result(
-                reply, [f"{job}: {brief_status(client, job).line if reply.state == QUEUED else reply.state}"]
-            )
+            state_text = brief_status(client, job).line if reply.state == QUEUED else reply.state
+            session.out.result(reply, [f"{job}: {state_text}"])
 
 
 @command(app, "rm")
@@ -273,9 +272,8 @@ def remove(
                 f"{job} has a model of {current.round} rounds. Delete the job{model}?", abort=True, err=True
             )
         reply = client.ask(RemoveJob(job, digest if yes else ""))
-    session.out.result(
-        reply, [f"{job}: removed" + (f"; {current.version} stays in the registry" if current.version else "")]
-    )
+    remark = f"; {current.version} stays in the registry" if current.version else ""
+    session.out.result(reply, [f"{job}: removed{remark}"])
 
 
 @command(app, "result")
@@ -305,8 +303,9 @@ def result(
 
     with session.client() as client:
         written = fetch_result(client, job, out.expanduser(), round_)
-    metrics_text = ", ".join(format_named_metrics(dict(sorted(written["numbers"].items()))))
-    notes = [*map(": ".join, error_bar_rows(written["numbers"])), *class_metric_lines(written.get("class_metrics"))]
+    metrics = written["numbers"]
+    metrics_text = ", ".join(format_named_metrics(dict(sorted(metrics.items()))))
+    notes = [*map(": ".join, error_bar_rows(metrics)), *class_metric_lines(written.get("class_metrics"))]
     notes += [f"problem: {problem}" for problem in written.get("problems", ())]
     session.out.result(written, [f"{job}: {metrics_text or 'no metrics'}", *notes, *result_file_lines(written)])
 
@@ -340,8 +339,9 @@ def show_serving_progress(session: Session, client: Client, job: str, timeout_s:
     assert serving is not None
     heading = f"{serving.model}:{serving.version} ({serving.precision}) answers until `fogctl job stop {job}`"
     session.out.result(status, [heading, *server_lines(serving, "  ")])
-    for line in () if session.out.json else example_request_lines(serving):
-        write_line(line)  # not wrapped, so that it can be copied
+    if not session.out.json:
+        for line in example_request_lines(serving):
+            write_line(line)  # not wrapped, so that it can be copied
 
 
 def _follow_to_end(
@@ -363,20 +363,19 @@ def _follow_to_end(
 
 def _note_cell(job: JobSummary) -> str:
     """Return the job's status line without the state and the round, which have their own columns."""
-    if job.serving is not None and (
-        urls := list(dict.fromkeys(server.url for server in job.serving.nodes if server.url))
-    ):
-        return shorten(f"{job.line}; {', '.join(urls)}", MAX_NOTE_CHARS, placeholder=" …")
-    return shorten(
-        re.sub(rf"^(round \d+|{job.state}( after \d+ of \d+ rounds)?)([:,] |$)", "", job.line),
-        MAX_NOTE_CHARS,
-        placeholder=" …",
-    )
+    urls = []
+    if job.serving is not None:
+        urls = list(dict.fromkeys(server.url for server in job.serving.nodes if server.url))
+    if urls:
+        note = f"{job.line}; {', '.join(urls)}"
+    else:
+        state_or_round_prefix = rf"^(round \d+|{job.state}( after \d+ of \d+ rounds)?)([:,] |$)"
+        note = re.sub(state_or_round_prefix, "", job.line)
+    return shorten(note, MAX_NOTE_CHARS, placeholder=" …")
 
 
 def _run_time_text(job: JobSummary, now: float) -> str:
-    return (
-        "-"
-        if job.started_at is None
-        else format_duration((job.ended_at if job.ended_at is not None else now) - job.started_at - job.paused_s)
-    )
+    if job.started_at is None:
+        return "-"
+    end_time = job.ended_at if job.ended_at is not None else now
+    return format_duration(end_time - job.started_at - job.paused_s)

@@ -58,11 +58,8 @@ def logs(
             out.result(events, [_event_line(event) for event in events.events] or [f"{job}: nothing yet"])
         else:
             log = _fetch_worker_log(client, ReadWorkerLog(job, node, lines), session.timeout)
-            out.result(
-                log,
-                log.lines
-                or [f"{node} has no log of {job}: no worker has written yet, or the job ended over an hour ago"],
-            )
+            empty_text = f"{node} has no log of {job}: no worker has written yet, or the job ended over an hour ago"
+            out.result(log, log.lines or [empty_text])
 
 
 def follow_events(client: RequestClient, request: ReadLog, out: Output) -> None:
@@ -70,7 +67,8 @@ def follow_events(client: RequestClient, request: ReadLog, out: Output) -> None:
     while True:
         log = ask_with_retry(client, request)
         if log.events:
-            if 0 <= request.after < log.events[0].number - 1:
+            is_first_request = request.after < 0
+            if not is_first_request and log.events[0].number > request.after + 1:
                 out.note("some events are missing here: they came too fast")
             request = ReadLog(request.job, MAX_LINES, log.events[-1].number)
         for event in log.events:
@@ -98,10 +96,8 @@ def follow_worker_log(client: RequestClient, request: ReadWorkerLog, out: Output
             write_line(line)
         if log.ended:
             return
-        last_absence_reason, request = (
-            log.absent,
-            ReadWorkerLog(request.job, request.node, request.lines, log.end or request.after),
-        )
+        last_absence_reason = log.absent
+        request = ReadWorkerLog(request.job, request.node, request.lines, log.end or request.after)
         time.sleep(FETCH_RETRY_S if log.lines else job_polling.POLL_S)
 
 
@@ -115,9 +111,8 @@ def _fetch_worker_log(client: RequestClient, request: ReadWorkerLog, timeout_s: 
 
 
 def _log_unavailable_error(log: WorkerLog) -> TimedOut:
-    return TimedOut(
-        f"{log.absent or f'{log.node} does not answer'}; the log is logs/{log.job}.log in its agent's state folder"
-    )
+    reason = log.absent or f"{log.node} does not answer"
+    return TimedOut(f"{reason}; the log is logs/{log.job}.log in its agent's state folder")
 
 
 def _event_line(event: JobEvent) -> str:

@@ -50,11 +50,8 @@ def status(
 ) -> None:
     """Show what each loop does or waits for, and its last cycles."""
     reply = session.ask(ReadLoops(model))
-    session.out.result(
-        reply,
-        [line for loop in reply.loops for line in _loop_status_lines(loop)]
-        or ["no model has a loop; see `fogctl docs loop`"],
-    )
+    lines = [line for loop in reply.loops for line in _loop_status_lines(loop)]
+    session.out.result(reply, lines or ["no model has a loop; see `fogctl docs loop`"])
 
 
 @command(app, "stop")
@@ -115,5 +112,6 @@ def _loop_status_lines(loop: LoopStatus) -> list[str]:
             f"  cycle {cycle.number}, {format_timestamp(cycle.started_at)}, "
             f"from {loop.model}:{cycle.parent}: {cycle.reason}"
         )
-        lines.append(f"    {cycle.phase}{cycle.outcome and ': '}{cycle.outcome}")
+        outcome_text = f": {cycle.outcome}" if cycle.outcome else ""
+        lines.append(f"    {cycle.phase}{outcome_text}")
     return lines

@@ -30,7 +30,7 @@ def list_(session: Session) -> None:
     session.out.table(
         {"methods": data},
         ("name", "what", "source"),
-        [(m.name, m.title, m.source) for m in methods],
+        [(method.name, method.title, method.source) for method in methods],
         "no methods",
         ("source",),
     )
@@ -68,37 +68,34 @@ def show(
         "keys": keys,
     }
     data |= {"sections": list(method.sections), "headline": primary_metrics}
-    placement_texts = _TRAINING_PLACEMENT_TEXTS | (
-        {} if method.reads_data else {"slot": _SERVING_PLACEMENT_TEXTS["slot"]}
-    )
+    placement_texts = dict(_TRAINING_PLACEMENT_TEXTS)
+    if not method.reads_data:
+        placement_texts["slot"] = _SERVING_PLACEMENT_TEXTS["slot"]
+    role_rows = []
+    for role in method.roles:
+        if method.serves:
+            placement = _SERVING_PLACEMENT_TEXTS[role.bound]
+        else:
+            placement = placement_texts[role.bound]
+            if role.name == method.root:
+                placement += ", the root"
+        role_rows.append((role.name, placement))
     lines = [f"{name}: {method.title}", f"  {method.source}", "", "roles"]
-    lines += [
-        "  " + line
-        for line in align_columns(
-            [
-                (
-                    role.name,
-                    _SERVING_PLACEMENT_TEXTS[role.bound]
-                    if method.serves
-                    else placement_texts[role.bound] + ", the root" * (role.name == method.root),
-                )
-                for role in method.roles
-            ]
-        )
-    ]
-    lines += ["", "main metrics"] if primary_metrics else []
-    lines += [
-        f"  {metric.title}{f', in {metric.unit}' if metric.unit else ''}: {metric.better} is better"
-        for metric in method.judged_by()
-    ]
+    lines += ["  " + line for line in align_columns(role_rows)]
+    if primary_metrics:
+        lines += ["", "main metrics"]
+    for metric in method.judged_by():
+        unit_text = f", in {metric.unit}" if metric.unit else ""
+        lines.append(f"  {metric.title}{unit_text}: {metric.better} is better")
     lines += ["", "sections of the job file that it reads", "  " + (", ".join(method.sections) or "none")]
     lines += ["", "keys of the `method` section"]
     for key in keys:
-        lines += [
-            f"  {key['key']} = {key['default']} ({key['type']})",
-            *([f"    {key['about']}"] if key["about"] else []),
-        ]
-    session.out.result(data, lines if keys else [*lines, "  none"])
+        lines.append(f"  {key['key']} = {key['default']} ({key['type']})")
+        if key["about"]:
+            lines.append(f"    {key['about']}")
+    if not keys:
+        lines.append("  none")
+    session.out.result(data, lines)
 
 
 _LEGACY_WHERE_BY_BOUND = {"slot": "data", "free": "cloud", "tree": "layer"}
@@ -125,10 +122,15 @@ def _describe_plan_keys(plan: Any) -> list[dict[str, str]]:
         {
             "key": field.name,
             "type": describe_type(field.type),
-            "default": "(needed)"
-            if field.required
-            else format_literal(field.default if field.default is not msgspec.NODEFAULT else field.default_factory()),
+            "default": _default_text(field),
             "about": descriptions.get(field.name, ""),
         }
         for field in msgspec.structs.fields(plan)
     ]
+
+
+def _default_text(field: msgspec.structs.FieldInfo) -> str:
+    if field.required:
+        return "(needed)"
+    default = field.default if field.default is not msgspec.NODEFAULT else field.default_factory()
+    return format_literal(default)

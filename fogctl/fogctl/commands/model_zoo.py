@@ -77,20 +77,24 @@ def show(
             f"model {name} has no blocks to show, since its source decides them; see `fogctl docs {name}`"
         )
     is_custom = ":" in name
-    section = (
-        {"import": name, "arguments": _parse_settings(set_ or [])}
-        if is_custom
-        else {"name": name, **_parse_settings(set_ or [])}
-    )
-    spec = resolve_model(
-        section,
-        _parse_shape(input_) if input_ is not None else MODELS[name].example_shape if name in MODELS else (1, 28, 28),
-        classes,
-    )
-    blocks, no_cut_reasons = _custom_model_facts(spec) if is_custom else (spec.facts(), {})
+    parameter_values = _parse_settings(set_ or [])
+    section = {"import": name, "arguments": parameter_values} if is_custom else {"name": name, **parameter_values}
+    if input_ is not None:
+        input_shape = _parse_shape(input_)
+    elif name in MODELS:
+        input_shape = MODELS[name].example_shape
+    else:
+        input_shape = (1, 28, 28)
+    spec = resolve_model(section, input_shape, classes)
+    if is_custom:
+        blocks, no_cut_reasons = _custom_model_facts(spec)
+    else:
+        blocks = spec.facts()
+        no_cut_reasons = {}
     # The classifier of each early exit is listed as one more block.
     blocks += tuple(head.spec.facts()[0] for head in spec.exits)
-    parameters, flops = sum(block.parameters for block in blocks), sum(block.flops for block in blocks)
+    parameters = sum(block.parameters for block in blocks)
+    flops = sum(block.flops for block in blocks)
     rows = [
         (
             block.name,
@@ -156,8 +160,7 @@ def init(
         raise ConfigError(
             f"the job runs the code of {job.model['import']}; if you trust it, pass --allow-model {job.model['import']}"
         )
-    if "" not in sys.path:
-        sys.path.append("")  # last, so that a torch.py there is not taken for torch
+    _add_working_directory_to_path()
     try:
         from fog_learning.training.backends.base_weights import encode_full_model
         from fog_learning.training.backends.torch import TorchBackend
@@ -174,14 +177,18 @@ def init(
     session.out.result({"file": str(to), "size_bytes": len(content)}, [line])
 
 
+def _add_working_directory_to_path() -> None:
+    if "" not in sys.path:
+        sys.path.append("")  # last, so that a torch.py there is not taken for torch
+
+
 def _custom_model_facts(spec: ModelSpec) -> tuple[tuple[BlockFacts, ...], dict[str, str]]:
     """Measure the blocks of a custom model, whose module may also be in the working directory.
 
     Returns the blocks' sizes and costs, and for each block after which the model cannot be cut, the reason. Raises
     ConfigError if torch is missing.
     """
-    if "" not in sys.path:
-        sys.path.append("")  # last, so that a torch.py there is not taken for torch
+    _add_working_directory_to_path()
     try:
         from fog_learning.models.build import build_module
         from fog_learning.models.module_cuts import measure_blocks
@@ -212,12 +219,17 @@ def _parse_settings(pairs: list[str]) -> dict[str, Any]:
 
 def _parameter_defaults_text(struct_type: Any) -> str:
     return " ".join(
-        (
-            f"{field.name}={'(required)' if field.required else format_literal(field.default if field.default is not msgspec.NODEFAULT else field.default_factory())}"
-        )
+        f"{field.name}={_default_text(field)}"
         for field in msgspec.structs.fields(struct_type)
         if field.name != "base"  # describes pretrained weights, and is filled in when the job is submitted
     )
+
+
+def _default_text(field: msgspec.structs.FieldInfo) -> str:
+    if field.required:
+        return "(required)"
+    default = field.default if field.default is not msgspec.NODEFAULT else field.default_factory()
+    return format_literal(default)
 
 
 def _format_shape(shape: tuple[int, ...]) -> str:

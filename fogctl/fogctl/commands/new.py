@@ -52,8 +52,10 @@ def new(
     """Create a project for your own training code. It runs unchanged on sample data."""
     import yaml
 
-    folder, (example, *names) = folder.expanduser(), TEMPLATE_FILES[template]
-    files = {name: (examples_folder() / example / name).read_text(encoding="utf-8") for name in ("job.yaml", *names)}
+    folder = folder.expanduser()
+    example, code_file, *other_files = TEMPLATE_FILES[template]
+    file_names = ("job.yaml", code_file, *other_files)
+    files = {name: (examples_folder() / example / name).read_text(encoding="utf-8") for name in file_names}
     job_name = re.sub(r"[^a-z0-9]+", "-", folder.absolute().name.lower()).strip("-")[:32] or example
     files["job.yaml"] = files["job.yaml"].replace(f"\nname: {example}\n", "\n" + yaml.safe_dump({"name": job_name}))
     _write_project(folder, files)
@@ -64,7 +66,7 @@ def new(
         f"try it on this machine:  fogctl sim {job_path}",
         f"run it on your fleet:    fogctl submit {job_path}",
         "  (nodes run only code whose key they trust: see `fogctl model key --help`)",
-        f"then make it yours: the code is in {names[0]},",
+        f"then make it yours: the code is in {code_file},",
         "and `data` in job.yaml replaces the sample data",
     ]
     session.out.result({"folder": str(folder), "template": template.value, "files": list(files)}, lines, wrap=False)

@@ -52,9 +52,7 @@ def list_(session: Session) -> None:
             "yes" if node.torch else "no",
             printable(node.version) or "-",
             format_bytes(node.disk_free_bytes),
-            "-"
-            if node.certificate_ends_at is None
-            else time.strftime("%Y-%m-%d", time.gmtime(node.certificate_ends_at)),
+            _format_date(node.certificate_ends_at),
             _labels_text(node.labels) or "-",
             ", ".join(node.jobs) or "-",
             format_duration(reply.now - node.since),
@@ -113,15 +111,12 @@ def drain(
     Tasks that need the node's data finish their round and then wait for the node.
     """
     reply = session.ask(DrainNode(node, undo))
-    moving_text = f", moving {', '.join(reply.moving)}" if reply.moving else ""
-    session.out.result(
-        reply,
-        [
-            f"{node}: takes tasks again"
-            if undo
-            else f"{node}: draining{moving_text}; `fogctl node show {node}` says what it waits for"
-        ],
-    )
+    if undo:
+        line = f"{node}: takes tasks again"
+    else:
+        moving_text = f", moving {', '.join(reply.moving)}" if reply.moving else ""
+        line = f"{node}: draining{moving_text}; `fogctl node show {node}` says what it waits for"
+    session.out.result(reply, [line])
 
 
 @command(app, "set")
@@ -159,27 +154,25 @@ def set_(
 
     These settings override the coordinator's configuration file and what the node's agent announces.
     """
-    rights = _parse_rights("--right", right), _parse_rights("--no-right", no_right)
+    granted_rights = _parse_rights("--right", right)
+    withdrawn_rights = _parse_rights("--no-right", no_right)
     removed_labels = tuple(validate_id(key, "--no-label") for key in no_label or ())
-    request = SetNode(
-        node, tier, site, *rights, dict(map(_parse_label, label or ())) or UNSET, removed_labels or UNSET
-    )  # older coordinators know no labels
+    new_labels = dict(map(_parse_label, label or ()))
+    # Empty label fields are left out of the request, because older coordinators do not know them.
+    request = SetNode(node, tier, site, granted_rights, withdrawn_rights, new_labels or UNSET, removed_labels or UNSET)
     if link:
         request = replace(request, link=_parse_link_kind(link))
     reply = session.ask(request)
     for key in reply.labels.keys() & removed_labels:
         session.out.note(f"{node} still has the label {key} from its agent.yaml; remove it there")
-    labels = f"; labels: {_labels_text(reply.labels)}" if reply.labels else ""
-    unseen_remark = "" if reply.seen else "; it has not announced itself yet"
-    session.out.result(
-        reply,
-        [
-            (
-                f"{reply.node}: tier {reply.tier}, site {reply.site}, "
-                f"{_rights_text(reply.rights)}{labels}{f'; link: {link}' if link else ''}{unseen_remark}"
-            )
-        ],
-    )
+    line = f"{reply.node}: tier {reply.tier}, site {reply.site}, {_rights_text(reply.rights)}"
+    if reply.labels:
+        line += f"; labels: {_labels_text(reply.labels)}"
+    if link:
+        line += f"; link: {link}"
+    if not reply.seen:
+        line += "; it has not announced itself yet"
+    session.out.result(reply, [line])
 
 
 @command(app, "revoke")
@@ -189,7 +182,8 @@ def revoke(session: Session, node: NodeArgument) -> None:
     Its tasks move at once, and its name cannot be used again. This needs the role admin and cannot be undone.
     """
     with session.client() as client:
-        reply, deadline = client.ask(RevokeNode(validate_id(node, "node"))), time.monotonic() + BROKER_BLOCK_TIMEOUT_S
+        reply = client.ask(RevokeNode(validate_id(node, "node")))
+        deadline = time.monotonic() + BROKER_BLOCK_TIMEOUT_S
         # `barred` says whether the broker blocks the node yet. It is None if the coordinator cannot manage the broker.
         while reply.barred is False and time.monotonic() < deadline:
             client.process_next_event(time.monotonic() + 0.1)
@@ -204,15 +198,8 @@ def revoke(session: Session, node: NodeArgument) -> None:
             "the broker still lets it in: remove its password there, or give the broker the list of `fogctl broker crl`"
         ),
     }
-    session.out.result(
-        reply,
-        [
-            (
-                f"{node}: revoked{', and removed from ' + ', '.join(reply.jobs) if reply.jobs else ''}; "
-                f"{broker_outcomes[reply.barred]}"
-            )
-        ],
-    )
+    jobs_text = f", and removed from {', '.join(reply.jobs)}" if reply.jobs else ""
+    session.out.result(reply, [f"{node}: revoked{jobs_text}; {broker_outcomes[reply.barred]}"])
 
 
 @command(app, "rm")
@@ -237,6 +224,10 @@ def _parse_link_kind(text: str) -> LinkKind:
     if text not in get_args(LinkKind):
         raise ConfigError(f"--link: expected metered or normal, got {text!r}")
     return cast(LinkKind, text)
+
+
+def _format_date(unix_time: float | None) -> str:
+    return "-" if unix_time is None else time.strftime("%Y-%m-%d", time.gmtime(unix_time))
 
 
 def _labels_text(labels: Mapping[str, str]) -> str:

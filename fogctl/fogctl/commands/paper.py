@@ -128,8 +128,8 @@ def run(
     settings = ExperimentSettings(
         quick=quick, seeds=seeds, log=session.out.note, run_live=partial(_run_on_local_fleet, session) if live else None
     )
-    for selected in experiments:
-        selected.check_settings(settings)
+    for experiment in experiments:
+        experiment.check_settings(settings)
     if gif:
         _check_gif_option(experiments)
     flags = {
@@ -150,17 +150,12 @@ def run(
     reports: list[dict[str, Any]] = []
     with interrupt_on_signals(), closing(RunPool(parallel)) if parallel > 1 else nullcontext() as pool:
         settings = replace(settings, runner=Runner(store, pool, fresh))
-        for selected in experiments:
-            outcome, data = _run_experiment(session, selected, settings, command_line, folder)
-            lines = _render_report(
-                session,
-                selected,
-                outcome,
-                data,
-                out
-                or (Path(selected.name) if selected.always_writes_plots or (gif and selected.has_animations) else None),
-                gif,
-            )
+        for experiment in experiments:
+            outcome, data = _run_experiment(session, experiment, settings, command_line, folder)
+            report_folder = out
+            if out is None and (experiment.always_writes_plots or (gif and experiment.has_animations)):
+                report_folder = Path(experiment.name)
+            lines = _render_report(session, experiment, outcome, data, report_folder, gif)
             if not session.out.json:
                 session.out.result(data, ["", *lines] if reports else lines)
             reports.append(data)
@@ -189,7 +184,8 @@ def _run_experiment(
     from fog_lab.papers import report
 
     runner = settings.runner
-    started_at, earlier_run_count = time.monotonic(), len(runner.finished)
+    started_at = time.monotonic()
+    earlier_run_count = len(runner.finished)
     try:
         with ProgressView() as view:
             runner.on_progress = partial(_show_progress, view, experiment.name)
@@ -206,7 +202,8 @@ def _run_experiment(
             session.out.note(resume_hint)
         raise
     report.partial_file(folder, experiment).unlink(missing_ok=True)
-    date, runs = time.strftime("%Y-%m-%d", time.gmtime()), list(runner.finished.values())[earlier_run_count:]
+    date = time.strftime("%Y-%m-%d", time.gmtime())
+    runs = list(runner.finished.values())[earlier_run_count:]
     return outcome, report.as_json(
         experiment,
         outcome,
@@ -219,13 +216,15 @@ def _run_experiment(
 
 
 def _show_progress(view: ProgressView, name: str, progress: RunsProgress) -> None:
-    count = f"{progress.finished} of {progress.total} runs" + (
-        f", {progress.reused} from before" if progress.reused else ""
-    )
-    running = "".join(label for label, _ in progress.running[:1]) + (
-        f" and {len(progress.running) - 1} more" if len(progress.running) > 1 else ""
-    )
-    view.show(f"{name}, {progress.title}" if progress.title else name, progress.fraction, count, running)
+    count_text = f"{progress.finished} of {progress.total} runs"
+    if progress.reused:
+        count_text += f", {progress.reused} from before"
+    running_labels = [label for label, _ in progress.running]
+    running_text = running_labels[0] if running_labels else ""
+    if len(running_labels) > 1:
+        running_text += f" and {len(running_labels) - 1} more"
+    title = f"{name}, {progress.title}" if progress.title else name
+    view.show(title, progress.fraction, count_text, running_text)
 
 
 def _render_report(
@@ -252,7 +251,8 @@ def _render_report(
         ("simulated", outcome.simulated),
         ("assumptions", outcome.assumptions),
     ):
-        lines += ["", title, *(f"- {sentence}" for sentence in sentences)] if sentences else []
+        if sentences:
+            lines += ["", title, *(f"- {sentence}" for sentence in sentences)]
     if out is not None:
         files, no_plots_reason = report.write_report(out, experiment, outcome, data, gif)
         data["files"] = [str(file) for file in files]
@@ -281,9 +281,9 @@ def _run_on_local_fleet(session: Session, spec: dict[str, Any], agents: int, sit
         fleet.wait_for_nodes(client, agents + 1, math.inf, session.out.note)
         status = follow_job(client, client.ask(SubmitJob(spec)).job, session.out)
         require_finished(status)
-        broker_bytes = {name: dict(tap.bytes) for name, tap in fleet.traffic_counters.items()}
+        broker_bytes = {name: dict(counter.bytes) for name, counter in fleet.traffic_counters.items()}
         return {
             **reply_to_json(status),
             "broker_bytes": broker_bytes,
-            "stray_bytes": sum(tap.stray_bytes for tap in fleet.traffic_counters.values()),
+            "stray_bytes": sum(counter.stray_bytes for counter in fleet.traffic_counters.values()),
         }

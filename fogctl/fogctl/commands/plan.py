@@ -32,7 +32,7 @@ MEASUREMENT_TITLES: Final = {
 """Maps the name of a node's measurement to the words that the user sees."""
 EPILOG: Final = (
     "What the job's `placement.objective` minimises: "
-    f"{'; '.join(f'{row.name}: {row.help}' for row in OBJECTIVES.values())}."
+    f"{'; '.join(f'{objective.name}: {objective.help}' for objective in OBJECTIVES.values())}."
 )
 
 
@@ -57,11 +57,10 @@ def plan(
 
 def _plan_lines(reply: DryRun) -> Iterator[str]:
     criterion = f"by {reply.objective}" if reply.automatic else "by tier (no `placement` section)"
-    yield (
-        f"{reply.name} ({reply.method}), placed {criterion}"
-        if reply.choice
-        else f"{reply.name} ({reply.method}): {reply.note}"
-    )
+    if reply.choice:
+        yield f"{reply.name} ({reply.method}), placed {criterion}"
+    else:
+        yield f"{reply.name} ({reply.method}): {reply.note}"
     yield from format_table(("task", "nodes", "tier", "site"), _task_rows(reply.tasks), indent="  ")
     if reply.waits_for:
         yield f"  it would wait for {', '.join(reply.waits_for)}"
@@ -73,14 +72,13 @@ def _plan_lines(reply: DryRun) -> Iterator[str]:
     yield from (f"  {line}" for line in reply.tree)
     if reply.heads_with_data:  # a sentence on aggregating nodes that also train
         yield f"  {reply.heads_with_data}"
-    for item in reply.rows_stay:
-        others = f" and {item.count - len(item.receivers)} more" if item.count > len(item.receivers) else ""
-        yield f"  samples of {item.sender} do not go to {', '.join(item.receivers)}{others}: {item.why}"
+    for refusal in reply.rows_stay:  # the job would move samples between nodes, but these moves are not allowed
+        unnamed_count = refusal.count - len(refusal.receivers)
+        others = f" and {unnamed_count} more" if unnamed_count > 0 else ""
+        yield f"  samples of {refusal.sender} do not go to {', '.join(refusal.receivers)}{others}: {refusal.why}"
     if reply.checkpoint_bytes:  # known only for a large model
-        yield (
-            "  memory: "
-            f"{', '.join(f'{role} {memory_bytes / 1e6:.0f} MB' for role, memory_bytes in reply.memory_bytes.items())}"
-        )
+        memory_texts = [f"{role} {memory_bytes / 1e6:.0f} MB" for role, memory_bytes in reply.memory_bytes.items()]
+        yield f"  memory: {', '.join(memory_texts)}"
         pending_updates_text = (
             f", and up to {reply.waiting_bytes / 1e6:.0f} MB more on the server for updates"
             if reply.waiting_bytes
@@ -95,20 +93,22 @@ def _plan_lines(reply: DryRun) -> Iterator[str]:
         yield from (f"    {line}" for line in reply.codecs)
     if reply.choice is None:  # the method has no cost model
         return
-    plans = [("choice", reply.choice), *([("runner-up", reply.runner_up)] if reply.runner_up is not None else [])]
+    plans = [("choice", reply.choice)]
+    if reply.runner_up is not None:
+        plans.append(("runner-up", reply.runner_up))
     columns = ("modelled", "time per step", "bytes per step", "J per step, with idle", f"all {reply.rounds} rounds")
     rows = [
         (
             name,
-            format_step_time(item.step_s),
-            format_bytes(item.step_bytes),
-            f"{item.step_joules:.3g}",
-            format_duration(item.total_s),
+            format_step_time(placement.step_s),
+            format_bytes(placement.step_bytes),
+            f"{placement.step_joules:.3g}",
+            format_duration(placement.total_s),
         )
-        for name, item in plans
+        for name, placement in plans
     ]
     yield ""
-    yield from (f"  {name}: {item.title}" for name, item in plans)
+    yield from (f"  {name}: {placement.title}" for name, placement in plans)
     yield from format_table(columns, rows, indent="  ")
     yield "  in each step: " + ", ".join(f"{part.what} {format_step_time(part.seconds)}" for part in reply.choice.parts)
     if reply.choice.dominated_by_messaging:
@@ -120,8 +120,8 @@ def _plan_lines(reply: DryRun) -> Iterator[str]:
         saved_percent = 100 * (1 - faster.step_s / reply.choice.step_s)
         if saved_percent >= 1:
             yield (
-                "  hint: `placement: {objective: "
-                f"latency}}` in the job file would save {saved_percent:.0f} % of the time ({faster.title})"
+                "  hint: `placement: {objective: latency}` in the job file "
+                f"would save {saved_percent:.0f} % of the time ({faster.title})"
             )
     if reply.choice.guessed:
         yield f"  not measured yet, guessed by tier: {_guessed_values_text(reply.choice.guessed)}"
@@ -136,10 +136,10 @@ def _guessed_values_text(guessed: Sequence[str]) -> str:
     For example, 'pi-1: flops, rtt_s' and 'pi-2: flops, rtt_s' become 'speed, round trip of pi-1, pi-2'.
     """
     nodes_by_measurements: dict[str, list[str]] = {}
-    for node, _, measurements in (text.partition(": ") for text in guessed):
-        nodes_by_measurements.setdefault(
-            ", ".join(dict.fromkeys(MEASUREMENT_TITLES.get(name, name) for name in measurements.split(", "))), []
-        ).append(node)
+    for text in guessed:
+        node, _, measurement_names = text.partition(": ")
+        unique_titles = dict.fromkeys(MEASUREMENT_TITLES.get(name, name) for name in measurement_names.split(", "))
+        nodes_by_measurements.setdefault(", ".join(unique_titles), []).append(node)
     return "; ".join(
         f"{measurements} of {format_list(names, MAX_NODES_NAMED)}"
         for measurements, names in nodes_by_measurements.items()
@@ -152,11 +152,10 @@ def _task_rows(tasks: Sequence[PlannedTask]) -> list[tuple[str, str, str, str]]:
     tasks_by_role: dict[str, list[PlannedTask]] = {}
     for task in tasks:
         tasks_by_role.setdefault(task.role, []).append(task)
-    for role, members in tasks_by_role.items():
-        tiers, sites = (
-            ", ".join(sorted(names))
-            for names in ({member.tier for member in members}, {member.site for member in members})
-        )
-        node_list = format_list([member.node for member in members], MAX_NODES_NAMED)
-        rows.append((role if len(members) == 1 else f"{role} x {len(members)}", node_list, tiers, sites))
+    for role, role_tasks in tasks_by_role.items():
+        label = role if len(role_tasks) == 1 else f"{role} x {len(role_tasks)}"
+        node_list = format_list([task.node for task in role_tasks], MAX_NODES_NAMED)
+        tiers = ", ".join(sorted({task.tier for task in role_tasks}))
+        sites = ", ".join(sorted({task.site for task in role_tasks}))
+        rows.append((label, node_list, tiers, sites))
     return rows

@@ -79,21 +79,21 @@ def predict(
     from fog_learning.serving.results.result_file import read_learner_card
 
     path = result.expanduser()
-    card = None if path.suffix == ".onnx" else read_learner_card(path)
-    if card is not None and project is None and not allow_model:
+    learner_card = None if path.suffix == ".onnx" else read_learner_card(path)
+    if learner_card is not None and project is None and not allow_model:
         raise ConfigError(
             f"{result} is the result of a Learner, and only your code knows how a file becomes its inputs; give its "
             f"folder with --project. In Python, foglearn.load({str(result)!r}, project=FOLDER) gives the model"
         )
-    if card is None and project is not None:
+    if learner_card is None and project is not None:
         raise ConfigError(f"--project: {result} is not the result of a Learner; leave the option out")
-    if card is not None or path.suffix == ".onnx":
+    if learner_card is not None or path.suffix == ".onnx":
         if node or trained_on or scale or model:
             raise ConfigError(
                 "--node, --trained-on, --scale and --model do not apply to a Learner's result or an ONNX file; "
                 "leave them out"
             )
-        predictions = _predict_as_served(path, card, project, allow_model or (), files, format or ())
+        predictions = _predict_as_served(path, learner_card, project, allow_model or (), files, format or ())
     else:
         if find_spec("torch") is None:
             raise ConfigError("running a model needs torch: pip install 'foglearn[torch]'")
@@ -128,15 +128,18 @@ def _predict_as_served(
     from fogctl.prediction.request_rows import parse_table_format, predict_with_stdin
     from fogctl.prediction.served_answers import served_answers
 
-    local_model = (
-        load_onnx_model(path)
-        if card is None
-        else load_learner_model(path, card, project and project.expanduser(), allow_models)
-    )
+    if card is None:
+        local_model = load_onnx_model(path)
+    else:
+        project_folder = project.expanduser() if project is not None else None
+        local_model = load_learner_model(path, card, project_folder, allow_models)
     source_info = {"result": str(path), "file": " ".join(files)}
-    predictions = predict_with_stdin(
-        files,
-        lambda file_args: source_info | served_answers(local_model, file_args, "", 0.0, parse_table_format(format)),
-    )
-    predictions["notes"][:0] = local_model.notes
-    return {key: value for key, value in predictions.items() if key not in ("model", "version", "nodes", "id")}
+
+    def predict_files(file_args: Sequence[str]) -> dict[str, Any]:
+        answers = served_answers(local_model, file_args, id="", deadline_s=0.0, format=parse_table_format(format))
+        return source_info | answers
+
+    predictions = predict_with_stdin(files, predict_files)
+    predictions["notes"][:0] = local_model.notes  # these come first
+    serving_only_keys = ("model", "version", "nodes", "id")
+    return {key: value for key, value in predictions.items() if key not in serving_only_keys}

@@ -72,7 +72,8 @@ def pull(
     from foglearn import registry
     from foglearn.result import check_folder
 
-    check_folder(out := out.expanduser())
+    out = out.expanduser()
+    check_folder(out)
     with session.client() as client:
         version, paths = registry.pull(client, model, out, onnx, precision, blocks, node)
         if project:
@@ -150,11 +151,12 @@ def push(
         _parse_key_values("--image", image), _parse_key_values("--sound", sound), _parse_classes(classes)
     )
     declaration.check_file(file)
-    if (trained_on or scale or model) and (module or file.suffix != ".safetensors"):
+    has_v1_options = bool(trained_on or scale or model)
+    if has_v1_options and (module or file.suffix != ".safetensors"):
         raise ConfigError(
             "--trained-on, --scale and --model describe a .safetensors file of format version 1; leave them out"
         )
-    if weights and (module or trained_on or scale or model):
+    if weights and (module or has_v1_options):
         raise ConfigError("--weights takes the file as it is; leave out --module, --trained-on, --scale and --model")
     if module:
         _push_module(session, file, registry.model_name(file, name), factory, key, unsigned)
@@ -164,13 +166,13 @@ def push(
             "code is pushed as `fogctl model push --module FILE.py --factory NAME`; "
             "other files take no --factory, --key or --unsigned"
         )
-    if weights or (not (trained_on or scale or model) and registry.is_plain_weights(file)):
+    if weights or (not has_v1_options and registry.is_plain_weights(file)):
         _push_weights(session, file, registry.model_name(file, name))
         return
-    source = registry.model_source(
-        file, parse_v1_options(trained_on, scale, model) if file.suffix == ".safetensors" else None, session.out.note
-    )
-    name, source = registry.model_name(file, name), declaration.apply_to(file, source)
+    v1_metadata = parse_v1_options(trained_on, scale, model) if file.suffix == ".safetensors" else None
+    source = registry.model_source(file, v1_metadata, session.out.note)
+    name = registry.model_name(file, name)
+    source = declaration.apply_to(file, source)  # records --image, --sound and --classes in the ONNX metadata
     with session.client() as client:
         reply = registry.push_model(
             client, name, source, lambda: session.out.note(f"the coordinator is checking {file.name}")
@@ -184,7 +186,7 @@ def _parse_key_values(option: str, settings: list[str] | None) -> dict[str, Any]
     """Parse a repeated KEY=VALUE option. Lists need no brackets, which a shell might expand as a pattern."""
     if not settings:
         return None
-    keys = {}
+    values = {}
     for setting in settings:
         key, _, value = setting.partition("=")
         if "=" in value:
@@ -194,8 +196,10 @@ def _parse_key_values(option: str, settings: list[str] | None) -> dict[str, Any]
                 f"{option}: expected KEY=VALUE, got {printable(setting, 60)!r}; "
                 "`fogctl docs photos-and-sound` lists the keys"
             )
-        keys[key] = parse_assignment(f"{key}=[{value.strip('[]()')}]" if "," in value else setting, option)[1]
-    return keys
+        assignment = f"{key}=[{value.strip('[]()')}]" if "," in value else setting
+        _, parsed_value = parse_assignment(assignment, option)
+        values[key] = parsed_value
+    return values
 
 
 def _parse_classes(text: str) -> list[str] | dict[str, list[str]] | None:
@@ -203,7 +207,11 @@ def _parse_classes(text: str) -> list[str] | dict[str, list[str]] | None:
     if not text:
         return None
     has_output_name = "=" in text.partition(",")[0]
-    output, _, class_list = text.partition("=") if has_output_name else ("", "", text)
+    if has_output_name:
+        output, _, class_list = text.partition("=")
+    else:
+        output = ""
+        class_list = text
     names = [name.strip() for name in class_list.split(",")]
     return {output: names} if output else names
 
@@ -237,8 +245,8 @@ def _push_module(session: Session, file: Path, name: str, factory: str, key: Pat
         reply = push_module(client, module, source)
     lines = [
         (
-            f"{file.name} is {reply.model}{' already' if reply.repeated else ''}; use it in a job with `model: "
-            f"{{module: {reply.model}}}`"
+            f"{file.name} is {reply.model}{' already' if reply.repeated else ''}; "
+            f"use it in a job with `model: {{module: {reply.model}}}`"
         ),
         f"it runs on the nodes that list this under policy.modules.{'digests' if unsigned else 'keys'}:",
         module.key or module.file.digest,
@@ -289,9 +297,8 @@ def tag_(
     with session.client() as client:
         reply = set_tag(client, model, tag, remove)
     tags = f"is tagged {', '.join(reply.tags)}" if reply.tags else "has no tag"
-    session.out.result(
-        reply, [f"{reply.model} {tags}" + (f"; {tag} was on {reply.moved_from}" if reply.moved_from else "")]
-    )
+    moved_remark = f"; {tag} was on {reply.moved_from}" if reply.moved_from else ""
+    session.out.result(reply, [f"{reply.model} {tags}{moved_remark}"])
 
 
 @command(app, "rm")

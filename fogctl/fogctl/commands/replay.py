@@ -42,6 +42,7 @@ def replay(
         raise ConfigError("the agents need torch to act: pip install 'foglearn[torch]'")
     from fogctl.marl_replay import replay_episodes
 
-    session.out.result(
-        *replay_episodes(result.expanduser(), range(seed, seed + episodes), out and out.expanduser(), allow_model or ())
-    )
+    seeds = range(seed, seed + episodes)
+    animation_file = out.expanduser() if out is not None else None
+    data, lines = replay_episodes(result.expanduser(), seeds, animation_file, allow_model or ())
+    session.out.result(data, lines)

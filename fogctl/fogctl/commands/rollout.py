@@ -151,14 +151,13 @@ def rollout(
         "load_timeout_s": load_timeout,
         "breaking": breaking or None,
     }
-    policy = _with_gate(
-        gate,
-        _without_none(options),
-        _without_none({"min_labels": min_labels, "significance": _parse_percent("--significance", significance)}),
-    )
-    config.convert(policy, RolloutPolicy)
-    name, has_version, _ = model.partition(":")
-    if (action_count := bool(has_version) + promote + abort + rollback) > 1:
+    label_options = {"min_labels": min_labels, "significance": _parse_percent("--significance", significance)}
+    policy = _with_gate(gate, _without_none(options), _without_none(label_options))
+    config.convert(policy, RolloutPolicy)  # only to validate it
+    name, separator, _ = model.partition(":")
+    has_version = bool(separator)
+    action_count = [has_version, promote, abort, rollback].count(True)
+    if action_count > 1:
         raise ConfigError(
             f"give only one of {name or 'NAME'}:N, --promote, --abort and --rollback; "
             "the last three take the name without a version"
@@ -171,11 +170,19 @@ def rollout(
             if (serving := brief_status(client, status.job).serving) is not None:
                 ensure_export(client, model, cast(Precision, serving.precision), session.out.note, at_most)
             status = client.ask(StartRollout(status.job, model, policy))
-        elif action_count:
-            status = client.ask(ControlRollout(status.job, "promote" if promote else "abort" if abort else "rollback"))
-        if wait or (wait is None and (action_count or at_most is not None)):
+        elif promote:
+            status = client.ask(ControlRollout(status.job, "promote"))
+        elif abort:
+            status = client.ask(ControlRollout(status.job, "abort"))
+        elif rollback:
+            status = client.ask(ControlRollout(status.job, "rollback"))
+        if wait is None:
+            wait = action_count > 0 or at_most is not None
+        if wait:
             status = _follow_rollout(client, status, session.out, at_most)
-            if status.phase == "rolled_back" and (status.not_rolled_back or not (abort or rollback)):
+            # A rollback is a failure if nobody asked for it, or if some nodes could not go back.
+            asked_to_roll_back = abort or rollback
+            if status.phase == "rolled_back" and (status.not_rolled_back or not asked_to_roll_back):
                 raise JobFailed(_status_with_advice(status))
     session.out.result(status, _rollout_status_lines(status))
 
@@ -188,14 +195,18 @@ def _with_gate(gate: str, policy: dict[str, Any], label_options: dict[str, Any])
     """Return the rollout policy for the chosen gate. Raises ConfigError for an option that the gate does not use."""
     if gate not in ("agreement", "labels"):
         raise ConfigError(f"--gate: expected agreement or labels, got {gate!r}")
-    if inapplicable_keys := sorted(
-        label_options if gate == "agreement" else policy.keys() - {"canary", "load_timeout_s"}
-    ):
+    if gate == "agreement":
+        inapplicable_keys = sorted(label_options)
+    else:
+        inapplicable_keys = sorted(policy.keys() - {"canary", "load_timeout_s"})
+    if inapplicable_keys:
         raise ConfigError(
             f"--{inapplicable_keys[0].replace('_', '-')} does not go with --gate {gate}; "
             "leave it out, or choose the other gate"
         )
-    return policy if gate == "agreement" else {"canary": 1.0, **policy, "labels": {**label_options, "promote": "auto"}}
+    if gate == "agreement":
+        return policy
+    return {"canary": 1.0, **policy, "labels": {**label_options, "promote": "auto"}}
 
 
 def _parse_percent(option: str, text: str | None) -> float | None:
@@ -219,10 +230,13 @@ def _follow_rollout(
     Raises TimedOut after `timeout_s` or, if that is None, as soon as the rollout stalls on something that may never
     happen. Raises JobFailed if another rollout has replaced it.
     """
-    initial_status, last_printed = status, None
+    initial_status = status
+    last_printed = None
     try:
         while status.phase not in (None, *ENDED_ROLLOUT_PHASES):
-            if status.stalled if timeout_s is None else status.now - initial_status.now >= timeout_s:
+            waited_s = status.now - initial_status.now
+            should_give_up = status.stalled if timeout_s is None else waited_s >= timeout_s
+            if should_give_up:
                 raise TimedOut(_status_with_advice(status))
             if (
                 last_printed is None
@@ -254,11 +268,11 @@ def _rollout_status_lines(status: RolloutStatus) -> list[str]:
     lines = [status.line]
     if rows := [(gate.gate, gate.measured, gate.needed, "yes" if gate.passed else "no") for gate in status.gates]:
         lines += format_table(("gate", "measured", "needed", "passed"), rows, indent="  ")
-    lines += [
-        f"{status.model}:{version} answers on {count} node{'s' * (count != 1)}"
-        for version, count in status.answering.items()
-    ]
-    lagging_nodes = sorted(status.behind.items(), key=lambda entry: not entry[1])
+    for version, count in status.answering.items():
+        noun = "node" if count == 1 else "nodes"
+        lines.append(f"{status.model}:{version} answers on {count} {noun}")
+    # `behind` maps each node that has not switched to the reason, if it has one. Those with a reason come first.
+    lagging_nodes = sorted(status.behind.items(), key=lambda node_and_reason: not node_and_reason[1])
     lines += [f"{node} {reason or 'has yet to catch up'}" for node, reason in lagging_nodes[:MAX_LAGGING_NODES_SHOWN]]
     if len(lagging_nodes) > MAX_LAGGING_NODES_SHOWN:
         lines.append(f"{len(lagging_nodes) - MAX_LAGGING_NODES_SHOWN} more nodes are behind")

@@ -93,4 +93,5 @@ def serve(
     method_keys: dict[str, Any] = {"cut": cut, "activations": activations, "exits": exits, "exit_loss": exit_loss}
     spec = serving_spec(model, on or (), precision, name, sets or (), via=via or (), objective=objective, **method_keys)
     with session.client() as client:
-        show_serving_progress(session, client, start_serving(client, spec, session.out.note, at_most).job, at_most)
+        reply = start_serving(client, spec, session.out.note, at_most)
+        show_serving_progress(session, client, reply.job, at_most)

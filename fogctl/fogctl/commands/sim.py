@@ -56,6 +56,7 @@ class LinkLevel(StrEnum):
 
 
 DEFAULT_LINKS: Final = "wifi"
+MAX_TREE_CHANGES_SHOWN: Final = 5
 
 
 class SimResult(Struct, frozen=True):
@@ -199,7 +200,7 @@ def sim(
         tuple(allow_model or ()),
         local,
     )
-    worlds: list[Simulation] = []
+    simulations: list[Simulation] = []
     with (
         interrupt_on_signals(),
         ProgressView() as view,
@@ -207,33 +208,22 @@ def sim(
     ):
         show_progress = partial(view.show, spec["name"])
         with breakpoints_allowed(view.paused):
-            results = (
-                [
-                    _simulate(
-                        setting,
-                        show_progress,
-                        trace_file,
-                        out,
-                        worlds.append,
-                        lambda text: write_note(f"warning: {text}"),
-                    )
-                ]
-                if seeds == 1
-                else _simulate_seeds(setting, tuple(session.methods()), seeds, parallel, show_progress)
-            )
+            if seeds == 1:
+                results = [_simulate(setting, show_progress, trace_file, out, simulations.append, _print_warning)]
+            else:
+                results = _simulate_seeds(setting, tuple(session.methods()), seeds, parallel, show_progress)
     heading = "in one process, without links:" if local else f"simulated, with links {links} at level {level}:"
     if ui:
-        _serve_web_page(session, worlds[0], results[0].data, [heading, *results[0].lines])
+        _serve_web_page(session, simulations[0], results[0].data, [heading, *results[0].lines])
     elif seeds == 1:
         session.out.result(results[0].data, [heading, *results[0].lines])
     else:
         table = format_table(
             list(results[0].cells), [list(result.cells.values()) for result in results], optional_columns=("event log",)
         )
-        for warning in WarningDeduplicator().new_in_lines(
-            dict.fromkeys(text for result in results for text in result.data.get("warnings", ()))
-        ):
-            write_note(f"warning: {warning}")
+        all_warnings = dict.fromkeys(text for result in results for text in result.data.get("warnings", ()))
+        for warning in WarningDeduplicator().new_in_lines(all_warnings):
+            _print_warning(warning)
         problems = [
             f"problem with seed {seed + k}: {text}"
             for k, result in enumerate(results)
@@ -242,15 +232,19 @@ def sim(
         session.out.result({"runs": [result.data for result in results]}, [heading, *table, *problems])
 
 
-def _serve_web_page(session: Session, world: Simulation, data: dict[str, Any], lines: list[str]) -> None:
+def _print_warning(text: str) -> None:
+    write_note(f"warning: {text}")
+
+
+def _serve_web_page(session: Session, simulation: Simulation, data: dict[str, Any], lines: list[str]) -> None:
     from fog_sim.coordinator import USER
     from fogctl.web.gateway import SimulatedGateway
     from fogctl.web.operations import About
 
-    server_info = About(world.fleet, USER, simulated=True)
+    server_info = About(simulation.fleet, USER, simulated=True)
     with (
         interrupt_on_signals(),
-        start_web_server(session, SimulatedGateway(world), server_info) as server,
+        start_web_server(session, SimulatedGateway(simulation), server_info) as server,
         contextlib.suppress(KeyboardInterrupt),
     ):
         session.out.result(
@@ -274,13 +268,11 @@ def _simulate_seeds(
         runner.on_progress = lambda progress: show_progress(
             progress.fraction, f"{progress.finished} of {progress.total} runs"
         )
-        return runner.results(
-            "",
-            [
-                (f"seed {seed_setting.seed}", partial(_simulate_one_seed, seed_setting, methods))
-                for seed_setting in settings
-            ],
-        )
+        labelled_runs = [
+            (f"seed {seed_setting.seed}", partial(_simulate_one_seed, seed_setting, methods))
+            for seed_setting in settings
+        ]
+        return runner.results("", labelled_runs)
 
 
 def _simulate_one_seed(setting: Any, methods: tuple[str, ...]) -> SimResult:
@@ -301,7 +293,7 @@ def _simulate(
     show_progress: Callable[..., None],
     trace: TextIO | None = None,
     out: Path | None = None,
-    on_finished: Callable[[Simulation], None] = lambda world: None,
+    on_finished: Callable[[Simulation], None] = lambda simulation: None,
     warn: Callable[[str], None] = lambda text: None,
 ) -> SimResult:
     """Simulate the job once, and write its result to `out` if that is given.
@@ -315,60 +307,64 @@ def _simulate(
     from foglearn.result import write_result
     from foglearn.simulation import run_simulation, simulated_results
 
-    new_warnings = WarningDeduplicator()
+    deduplicator = WarningDeduplicator()
 
-    def on_progress(world: Simulation, closed_rounds: int, rounds: int, ended: bool = False) -> None:
-        if (
-            (core := world.coordinator.core) is not None
-            and (entry := core.job_table.get(setting.spec["name"]))
-            and entry.job.started_at is not None
-        ):
-            for warning in new_warnings.new_in_lines(warning_lines(entry.job)):
+    def on_progress(simulation: Simulation, closed_rounds: int, rounds: int, ended: bool = False) -> None:
+        core = simulation.coordinator.core  # the coordinator's state, or None before it has booted
+        entry = core.job_table.get(setting.spec["name"]) if core is not None else None
+        if entry and entry.job.started_at is not None:
+            for warning in deduplicator.new_in_lines(warning_lines(entry.job)):
                 warn(warning)
-        simulated = () if setting.local else (f"{format_duration(world.kernel.now)} simulated",)
-        show_progress(
-            1.0 if ended else min(closed_rounds / max(1, rounds), 0.999),
-            f"round {closed_rounds} of {rounds}",
-            *simulated,
-        )
+        texts = [f"round {closed_rounds} of {rounds}"]
+        if not setting.local:
+            texts.append(f"{format_duration(simulation.kernel.now)} simulated")
+        fraction_done = 1.0 if ended else min(closed_rounds / max(1, rounds), 0.999)
+        show_progress(fraction_done, *texts)
 
-    world, status, real_s = run_simulation(setting, on_progress, trace, lambda: show_progress(0.0, "the nodes start"))
-    on_progress(world, status.round, status.rounds, ended=True)
-    on_finished(world)
-    result = (_local_result if setting.local else _simulated_result)(setting, world, status, real_s)
+    simulation, status, real_s = run_simulation(
+        setting, on_progress, trace, lambda: show_progress(0.0, "the nodes start")
+    )
+    on_progress(simulation, status.round, status.rounds, ended=True)
+    on_finished(simulation)
+    summarise = _local_result if setting.local else _simulated_result
+    result = summarise(setting, simulation, status, real_s)
     if status.problems:
         result.data["problems"] = list(status.problems)
         result.lines.extend(f"problem: {problem}" for problem in status.problems)
     if status.warnings:
         result.data["warnings"] = list(status.warnings)
-    result.lines.extend(_tree_lines(world, status.job))
+    result.lines.extend(_tree_lines(simulation, status.job))
     if status.contributions:
         result.data.setdefault("contributions", reply_to_json(status.contributions))
         result.lines.extend(["", *contribution_lines(status.contributions)])
     if out is not None:
         # The keys are "" for the last round, "best", and the number of each round whose model was kept.
-        replies, read_file = simulated_results(world, status.job)
+        replies, read_file = simulated_results(simulation, status.job)
         result.data["result"] = write_result(replies[""], read_file, out.expanduser())
         result.lines.extend(result_file_lines(result.data["result"]))
         for key in filter(str.isdecimal, replies):
             best_remark = " (the best round)" if "best" in replies and replies["best"].round == int(key) else ""
-            result.lines.append(f"{write_result(replies[key], read_file, out.expanduser())['weights']}{best_remark}")
+            written = write_result(replies[key], read_file, out.expanduser())
+            result.lines.append(f"{written['weights']}{best_remark}")
     return result
 
 
-def _tree_lines(world: Simulation, job: str) -> list[str]:
+def _tree_lines(simulation: Simulation, job: str) -> list[str]:
     """Describe the last few changes to an automatically chosen aggregation tree, and its final shape."""
     from fog_coordinator.jobs.tree_changes import NEW_TREE
     from fog_coordinator.placement.auto_tree import explain_tree
 
-    assert world.coordinator.core is not None
-    entry = world.coordinator.core.job_table[job]
+    assert simulation.coordinator.core is not None
+    entry = simulation.coordinator.core.job_table[job]
     changes = [line.text for line in entry.log.lines if line.text.startswith(NEW_TREE)]
-    lines = [*changes[-5:], *explain_tree(entry.job, entry.file, world.coordinator.core.node_table)]
+    lines = [
+        *changes[-MAX_TREE_CHANGES_SHOWN:],
+        *explain_tree(entry.job, entry.file, simulation.coordinator.core.node_table),
+    ]
     return ["", *lines] if lines else []
 
 
-def _local_result(setting: SimSetting, world: Simulation, status: JobStatus, real_s: float) -> SimResult:
+def _local_result(setting: SimSetting, simulation: Simulation, status: JobStatus, real_s: float) -> SimResult:
     """Summarise a run with --local, which has metrics but no costs. `real_s` is the real time that it took."""
     from fogctl.show.classes import class_metric_lines
     from fogctl.show.heat_map import heat_map_lines
@@ -378,37 +374,39 @@ def _local_result(setting: SimSetting, world: Simulation, status: JobStatus, rea
     data: dict[str, Any] = {"job": status.job, **{name: status.metrics.get(name) for name in reported_metrics}}
     data |= {
         "rounds": status.round,
-        "nodes": len(world.nodes) - 1,
+        "nodes": len(simulation.nodes) - 1,  # without the cloud node
         "local": True,
         "real_s": round(real_s, 3),
         "job_seed": setting.spec["seed"],
     }
-    data["history"] = [{"round": entry.round, **entry.numbers} for entry in status.history]
-    data |= {"class_metrics": reply_to_json(status.class_metrics)} if status.class_metrics else {}
+    data["history"] = [{"round": entry.round, **entry.numbers} for entry in status.history]  # `numbers` are metrics
+    if status.class_metrics:
+        data["class_metrics"] = reply_to_json(status.class_metrics)
     rows = [
         *model_quality_rows(status, details=False),
         ("rounds", f"{status.round} of {status.rounds}"),
         ("real time", format_duration(real_s)),
     ]
     lines = [*align_columns(rows), *heat_map_lines(status.pairs), *class_metric_lines(status.class_metrics)]
-    return SimResult(data, lines, {"job seed": str(setting.spec["seed"]), **_learning_cells(status)})
+    return SimResult(data, lines, {"job seed": str(setting.spec["seed"]), **_metric_cells(status)})
 
 
-def _learning_cells(status: JobStatus) -> dict[str, str]:
+def _metric_cells(status: JobStatus) -> dict[str, str]:
     cells = {metric_label(metric): format_metric(status.metrics, metric) for metric in status.headline}
-    return cells | (
-        {"worst node": format_metric_value(status.by_node.worst, status.headline[0].unit)} if status.by_node else {}
-    )
+    if status.by_node:
+        cells["worst node"] = format_metric_value(status.by_node.worst, status.headline[0].unit)
+    return cells
 
 
-def _simulated_result(setting: SimSetting, world: Simulation, status: JobStatus, real_s: float) -> SimResult:
+def _simulated_result(setting: SimSetting, simulation: Simulation, status: JobStatus, real_s: float) -> SimResult:
     """Summarise a run with modelled links. `real_s` is the real time that it took."""
     from fogctl.show.watch import summary_lines
 
-    events, digest = world.kernel.events, world.digest.hexdigest()
-    data = summary_json(status, "simulated", len(world.nodes) - 1)
+    events = simulation.kernel.events
+    digest = simulation.digest.hexdigest()  # a hash of the event log, which is equal for identical runs
+    data = summary_json(status, "simulated", len(simulation.nodes) - 1)
     data |= {
-        "broker_bytes": world.broker.bytes,
+        "broker_bytes": simulation.broker.bytes,
         "simulated": True,
         "events": events,
         "real_s": round(real_s, 3),
@@ -416,24 +414,24 @@ def _simulated_result(setting: SimSetting, world: Simulation, status: JobStatus,
     }
     data |= {"links": setting.links, "level": setting.level, "seed": setting.seed, "job_seed": setting.spec["seed"]}
     summary_table = summary_lines(replace(status, version=""))  # a simulation leaves no version in a registry
-    radio = world.radio_report(status.job)  # None unless a base station is simulated
+    radio = simulation.radio_report(status.job)  # None unless a base station is simulated
     if radio is not None:
         data["radio"] = radio_json(radio)
         summary_table += radio_lines(radio)
-    if (mobility := world.broker.mobility) is not None:  # the nodes move, and their direct links come and go
+    if (mobility := simulation.broker.mobility) is not None:  # the nodes move, and their direct links come and go
         data["detour_bytes"] = mobility.detour_bytes
         summary_table.append(
             f"{format_bytes(mobility.detour_bytes)} went over the uplinks between nodes out of each other's range"
         )
     lines = [
         *summary_table,
-        *broker_traffic_lines(world.broker.bytes),
+        *broker_traffic_lines(simulation.broker.bytes),
         f"{events} events in {real_s:.1f} s of real time; event log {digest}",
     ]
     cells = {
         "seed": str(setting.seed),
         "job seed": str(setting.spec["seed"]),
-        **_learning_cells(status),
+        **_metric_cells(status),
         "time": format_duration(status.wall_s),
         "bytes": format_bytes(status.bytes.total),
         **({} if radio is None else radio_cells(radio)),

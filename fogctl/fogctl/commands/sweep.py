@@ -120,26 +120,33 @@ def _results_table(runs: list[SweepRun], seeds: int) -> list[str]:
     of these decides which combination is named as the best.
     """
     metrics = list({metric.name: metric for run in runs for metric in run.headline}.values())
-    rows, scores = [], {}
+    rows = []
+    scores = {}  # by combination; higher is better
     for start in range(0, len(runs), seeds):
+        first_run = runs[start]
         finished = [run for run in runs[start : start + seeds] if not run.error]
-        row = {key: _format_value(value) for key, value in runs[start].values.items()} | {
-            "runs": f"{len(finished)} of {seeds}"
-        }
+        row = {key: _format_value(value) for key, value in first_run.values.items()}
+        row["runs"] = f"{len(finished)} of {seeds}"
         for metric in metrics:
-            if values := [run.metrics[metric.name] for run in finished if metric.name in run.metrics]:
-                row[metric_label(metric)] = " ± ".join(
-                    format_metric_value(statistic, metric.unit)
-                    for statistic in [fmean(values), *([stdev(values)] if values[1:] else [])]
-                )
-                if metric is metrics[0] and len(values) == seeds:
-                    scores[_combination_text(runs[start])] = fmean(values) * (1 if metric.better == "more" else -1)
+            values = [run.metrics[metric.name] for run in finished if metric.name in run.metrics]
+            if not values:
+                continue
+            mean = fmean(values)
+            cell = format_metric_value(mean, metric.unit)
+            if len(values) > 1:
+                cell += f" ± {format_metric_value(stdev(values), metric.unit)}"
+            row[metric_label(metric)] = cell
+            if metric is metrics[0] and len(values) == seeds:
+                scores[_combination_text(first_run)] = mean if metric.better == "more" else -mean
         if finished and finished[0].wall_s is not None:
             row |= {
                 "time": format_duration(fmean(run.wall_s or 0 for run in finished)),
                 "bytes": format_bytes(fmean(run.sent_bytes or 0 for run in finished)),
             }
-        rows.append(row | ({"first job": runs[start].job} if runs[start].job else {}))
+        if first_run.job:
+            row["first job"] = first_run.job
+        rows.append(row)
+    # The fullest row decides the order of the columns.
     columns = list(dict.fromkeys(name for row in sorted(rows, key=len, reverse=True) for name in row))
     lines = format_table(columns, [[row.get(name, "-") for name in columns] for row in rows])
     if len(scores) > 1:

@@ -90,18 +90,21 @@ def top(
 def _refresh_until_interrupted(client: Client, reply: FleetOverview, interval: float) -> None:
     from rich.live import Live
 
-    snapshot, stale_reason = snapshot_with_rates(reply, None), None
+    snapshot = snapshot_with_rates(reply, None)
+    stale_reason = None
     try:
         with Live(render(snapshot, stale_reason), screen=True, auto_refresh=False) as live:
             while True:
                 live.update(render(snapshot, stale_reason), refresh=True)
                 _pump_for(client, interval)
                 try:
-                    new_reply, stale_reason = client.ask(ReadTop()), None
+                    new_reply = client.ask(ReadTop())
                 except Unreachable as error:  # the coordinator may restart: the last values stay on the screen
                     stale_reason = f"{error}; trying again"
                     continue
-                snapshot, reply = snapshot_with_rates(new_reply, reply), new_reply
+                stale_reason = None
+                snapshot = snapshot_with_rates(new_reply, reply)
+                reply = new_reply
     except KeyboardInterrupt:
         return
 
@@ -159,17 +162,20 @@ def sparkline(values: Sequence[float | None], width: int = SPARKLINE_WIDTH) -> s
     known_values = [value for value in recent_values if value is not None]
     if not known_values:
         return ""
-    low, span = min(known_values), max(known_values) - min(known_values)
-    bars = "".join(
-        "·"
-        if value is None
-        else SPARKLINE_BARS[
-            round((value - low) / span * (len(SPARKLINE_BARS) - 1)) if span else len(SPARKLINE_BARS) // 2
-        ]
-        for value in recent_values
-    )
-    digits = next((digits for digits in range(3, 7) if f"{low:.{digits}g}" != f"{max(known_values):.{digits}g}"), 3)
-    line = f"{bars} {low:.{digits}g}..{max(known_values):.{digits}g}"
+    low, high = min(known_values), max(known_values)
+    span = high - low
+
+    def bar(value: float | None) -> str:
+        if value is None:
+            return "·"
+        if not span:
+            return SPARKLINE_BARS[len(SPARKLINE_BARS) // 2]
+        return SPARKLINE_BARS[round((value - low) / span * (len(SPARKLINE_BARS) - 1))]
+
+    bars = "".join(bar(value) for value in recent_values)
+    # Use the fewest digits that tell the two ends of the range apart.
+    digits = next((digits for digits in range(3, 7) if f"{low:.{digits}g}" != f"{high:.{digits}g}"), 3)
+    line = f"{bars} {low:.{digits}g}..{high:.{digits}g}"
     return line if len(line) <= MIN_PROSE_WIDTH else sparkline(values, width - 1)  # the table might cut off the range
 
 
@@ -178,7 +184,8 @@ def _format_rate(value: float | None) -> str:
 
 
 def header_lines(snapshot: FleetSnapshot) -> list[str]:
-    nodes, jobs = snapshot.body.nodes, snapshot.body.jobs
+    nodes = snapshot.body.nodes
+    jobs = snapshot.body.jobs
     watts = [node.power_watts for node in nodes if node.power_watts is not None]
     running = sum(job.state == RUNNING for job in jobs)
     parts = [
@@ -214,25 +221,27 @@ def node_row(node: OverviewNode) -> tuple[str, ...]:
 
 
 def job_row(job: OverviewJob, rates: ByteRates) -> tuple[str, ...]:
-    metric = job.headline[0] if job.headline else None
+    metric = job.headline[0] if job.headline else None  # `headline` lists the job's primary metrics
     values = job.recent.get(metric.name, ()) if metric is not None else ()
     latest_metrics = {name: value for name, recent in job.recent.items() for value in recent if value is not None}
     known_rates = [rate for rate in rates.values() if rate is not None]
     most_used_budget = max(job.budgets, key=lambda budget: budget.ratio or 0.0, default=None)
     energy = job.energy_j
+    result_cell = "-"
+    if metric is not None and metric.name in latest_metrics:
+        result_cell = f"{metric_label(metric)} {format_metric(latest_metrics, metric)}"
+    budget_cell = "-"
+    if most_used_budget is not None and most_used_budget.ratio is not None:
+        budget_cell = f"{most_used_budget.ratio:.0%} of {most_used_budget.budget}"
     return (
         job.job,
         job.state.replace("_", " "),
         rounds_text(job),
-        "-"
-        if metric is None or metric.name not in latest_metrics
-        else f"{metric_label(metric)} {format_metric(latest_metrics, metric)}",
+        result_cell,
         sparkline(values),
         _format_rate(sum(known_rates) if known_rates else None),
         "-" if energy.value is None else f"{joules_text(energy.value)} {energy.source}",
-        "-"
-        if most_used_budget is None or most_used_budget.ratio is None
-        else f"{most_used_budget.ratio:.0%} of {most_used_budget.budget}",
+        budget_cell,
     )
 
 
@@ -272,16 +281,11 @@ def _styled_lines(snapshot: FleetSnapshot, stale_reason: str | None = None) -> I
     if stale_reason:
         yield stale_reason, "red"
     if reply.nodes:
-        yield from _style_rows_by_state(
-            format_table(NODE_COLUMNS, [node_row(node) for node in reply.nodes], NODE_OPTIONAL_COLUMNS), reply.nodes
-        )
+        node_rows = [node_row(node) for node in reply.nodes]
+        yield from _style_rows_by_state(format_table(NODE_COLUMNS, node_rows, NODE_OPTIONAL_COLUMNS), reply.nodes)
     if reply.jobs:
-        yield from _style_rows_by_state(
-            format_table(
-                JOB_COLUMNS, [job_row(job, snapshot.of_job[job.job]) for job in reply.jobs], JOB_OPTIONAL_COLUMNS
-            ),
-            reply.jobs,
-        )
+        job_rows = [job_row(job, snapshot.of_job[job.job]) for job in reply.jobs]
+        yield from _style_rows_by_state(format_table(JOB_COLUMNS, job_rows, JOB_OPTIONAL_COLUMNS), reply.jobs)
     if reply.jobs_hidden:
         yield f"and {reply.jobs_hidden} more jobs", "dim"
     if notes := [f"{job.job}: {text}" for job in reply.jobs if (text := job_note(job))]:
@@ -289,7 +293,9 @@ def _styled_lines(snapshot: FleetSnapshot, stale_reason: str | None = None) -> I
     for job in reply.jobs:
         if job.serving is not None and job.serving.nodes:
             header, *rows = server_lines(job.serving)
-            yield from (("", ""), (header, "dim"), *((row, "") for row in rows))
+            yield "", ""
+            yield header, "dim"
+            yield from ((row, "") for row in rows)
 
 
 def _style_rows_by_state(
@@ -301,4 +307,5 @@ def _style_rows_by_state(
         "dim" if isinstance(item, OverviewNode) and (item.stopped or item.revoked) else STATE_STYLES.get(item.state, "")
         for item in items
     )
+    # The table starts with its header, and may end with a note on the columns that had no room.
     yield from zip(table, ("dim", *styles, "dim"), strict=False)

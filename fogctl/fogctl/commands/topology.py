@@ -35,18 +35,14 @@ def topology(
     reply = session.ask(_tree_request(job))
     title = f"job {reply.job}" if reply.job else "fleet"
     if out is not None:
-        out.write_text(
-            (draw.render_svg if out.suffix == ".svg" else draw.render_dot)(reply.nodes, title), encoding="utf-8"
-        )
+        render = draw.render_svg if out.suffix == ".svg" else draw.render_dot
+        out.write_text(render(reply.nodes, title), encoding="utf-8")
         session.out.result(
             {**reply_to_json(reply), "file": str(out)}, [f"{title}: {len(reply.nodes)} entries drawn in {out}"]
         )
     else:
-        session.out.result(
-            reply,
-            [*draw.render_text(reply.nodes), *reply.explanation]
-            or ["no node matches; `fogctl node list` shows all nodes"],
-        )
+        lines = [*draw.render_text(reply.nodes), *reply.explanation]
+        session.out.result(reply, lines or ["no node matches; `fogctl node list` shows all nodes"])
 
 
 def _tree_request(job: str | None) -> ReadTree:

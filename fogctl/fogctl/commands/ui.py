@@ -58,13 +58,13 @@ def ui(
     from fogctl.web.operations import About
     from fogctl.web.server import ListenOptions
 
-    listen_options, settings = ListenOptions(host, port, token_file, tls_cert, tls_key), session.settings()
+    listen_options = ListenOptions(host, port, token_file, tls_cert, tls_key)
+    settings = session.settings()
     session.allow_methods()
     with interrupt_on_signals(), contextlib.closing(ClientPool(session.client)) as pool:
         role = pool.ask(Ping()).role
-        with start_web_server(
-            session, pool, About(settings.fleet, settings.user, write), listen_options, not no_browser
-        ) as server:
+        server_info = About(settings.fleet, settings.user, write)
+        with start_web_server(session, pool, server_info, listen_options, open_browser=not no_browser) as server:
             mode = f"with the role {role or 'that it has'}" if write else "read-only (--write allows changes)"
             lines = [f"fleet {settings.fleet} as {settings.user}, {mode}; Ctrl-C ends the server", server.link]
             with contextlib.suppress(KeyboardInterrupt):
@@ -98,7 +98,6 @@ def start_web_server(
     ) as server:
         has_desktop = sys.platform == "darwin" or os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY")
         if open_browser and has_desktop and sys.stdout.isatty() and not session.out.json:
-            threading.Thread(
-                target=webbrowser.open, args=(server.link,), daemon=True
-            ).start()  # some browsers return only when they are closed
+            # This needs a thread, because with some browsers `open` returns only when they are closed.
+            threading.Thread(target=webbrowser.open, args=(server.link,), daemon=True).start()
         yield server
