@@ -48,9 +48,8 @@ def open_error_details(keys: IdentityKeys, node: str, job: JobIdentity, envelope
         WireError: `node` did not seal the details for this job, or a short text has no reference.
     """
     try:
-        details: ErrorDetails = msgspec.msgpack.decode(
-            open_envelope(keys, envelope, _purpose(job), (node, "node")), type=ErrorDetails
-        )
+        plaintext = open_envelope(keys, envelope, _purpose(job), sender=(node, "node"))
+        details: ErrorDetails = msgspec.msgpack.decode(plaintext, type=ErrorDetails)
     except (msgspec.MsgspecError, UnicodeError):
         raise WireError("the details of its errors cannot be read") from None
     if not all(REFERENCE_PATTERN.search(text) for text in details):
@@ -60,4 +59,5 @@ def open_error_details(keys: IdentityKeys, node: str, job: JobIdentity, envelope
 
 def _purpose(job: JobIdentity) -> tuple[str, ...]:
     """Return the context to which an envelope is bound, so that it cannot be replayed for another use or job."""
-    return "error details", job[0], repr(float(job[1]))
+    job_id, submitted_at = job
+    return "error details", job_id, repr(float(submitted_at))

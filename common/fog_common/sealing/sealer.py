@@ -73,7 +73,8 @@ def user_key(primitives: Primitives, key: FrameKey, user: str) -> FrameKey:
 
 def view_from_header(payload: Buffer) -> int:
     """Return the view in the header of a sealed frame, without authenticating it."""
-    return int(HEADER.unpack_from(payload)[5])
+    *_, view, _counter = HEADER.unpack_from(payload)
+    return int(view)
 
 
 class Sealer:
@@ -85,7 +86,10 @@ class Sealer:
         `name` is the node's name, or `USER~SESSION` for a session of an ingress user, which uses that user's key.
         `kind` is the last level of the endpoint's inbox topic.
         """
-        self._primitives, self._name, self._inbox_kind, self._incarnation = primitives, name, kind, incarnation
+        self._primitives = primitives
+        self._name = name
+        self._inbox_kind = kind
+        self._incarnation = incarnation
         self._user, _, session = name.partition(SESSION_SEPARATOR)
         self._has_job_key = not session
         self._sending_key: tuple[FrameKey, int] | None = None
@@ -94,7 +98,8 @@ class Sealer:
         """For each key id, the key and the time until which frames sealed with it are accepted."""
         self._subkeys: dict[tuple[object, ...], Cipher] = {}
         self._counter = count()
-        self._salt, self._sealed_bytes = b"", 0
+        self._salt = b""
+        self._sealed_bytes = 0
         self.renew_salt()
 
     def set_key(self, key: FrameKey, cipher: CipherName, old_key_valid_until: float = -math.inf) -> None:
@@ -117,7 +122,8 @@ class Sealer:
         return self._sending_key is not None
 
     def renew_salt(self) -> None:
-        self._salt, self._sealed_bytes = self._primitives.random_bytes(SALT_BYTES), 0
+        self._salt = self._primitives.random_bytes(SALT_BYTES)
+        self._sealed_bytes = 0
 
     def seal(self, topic: str, frame: Buffer, view: int) -> bytearray:
         """Return the sealed payload to publish on `topic`. A key must have been set."""
@@ -128,21 +134,18 @@ class Sealer:
         key, cipher_index = self._sending_key
         topic_suffix, target, kind = _split_topic(topic)
         counter = next(self._counter)
-        cache_key = (
-            key.key_id,
-            cipher_index,
-            target if self._has_job_key and kind != self._inbox_kind else "",
-            self._name,
-            self._incarnation,
-            self._salt,
-        )
-        subkey = self._subkeys.get(cache_key) or self._cache_subkey(cache_key, self._derive_subkey(key, *cache_key[1:]))
+        # A frame from a node to another kind of inbox goes to a session, which can open it only with its user's key.
+        ingress_user = target if self._has_job_key and kind != self._inbox_kind else ""
+        cache_key = (key.key_id, cipher_index, ingress_user, self._name, self._incarnation, self._salt)
+        subkey = self._subkeys.get(cache_key)
+        if not subkey:
+            subkey = self._derive_subkey(key, cipher_index, ingress_user, self._name, self._incarnation, self._salt)
+            self._cache_subkey(cache_key, subkey)
         header = HEADER.pack(MAGIC, cipher_index, key.key_id, self._salt, self._incarnation, view, counter)
         payload = bytearray(len(frame) + SEAL_OVERHEAD_BYTES)
         payload[: HEADER.size] = header
-        subkey.seal_into(
-            counter.to_bytes(NONCE_BYTES), frame, header + topic_suffix, memoryview(payload)[HEADER.size :]
-        )
+        associated_data = header + topic_suffix
+        subkey.seal_into(counter.to_bytes(NONCE_BYTES), frame, associated_data, memoryview(payload)[HEADER.size :])
         return payload
 
     def open(self, now: float, route: Route, payload: Buffer) -> bytes:
@@ -166,22 +169,14 @@ class Sealer:
         if now > valid_until:
             raise WireError("the frame is sealed with a key that was replaced", OLD_KEY)
         sender, _, session = route.sender.partition(SESSION_SEPARATOR)
-        cache_key = (
-            key_id,
-            cipher_index,
-            sender if self._has_job_key and session else "",
-            route.sender,
-            incarnation,
-            salt,
-        )
-        cached_subkey, payload_view = self._subkeys.get(cache_key), memoryview(payload)
-        subkey = cached_subkey or self._derive_subkey(key, *cache_key[1:])
+        ingress_user = sender if self._has_job_key and session else ""
+        cache_key = (key_id, cipher_index, ingress_user, route.sender, incarnation, salt)
+        cached_subkey = self._subkeys.get(cache_key)
+        payload_memory = memoryview(payload)
+        subkey = cached_subkey or self._derive_subkey(key, cipher_index, ingress_user, route.sender, incarnation, salt)
         topic_suffix = f"{route.plane}/{route.scope}/{route.target}/{sender}/{route.kind}".encode()
-        frame = subkey.open(
-            counter.to_bytes(NONCE_BYTES),
-            payload_view[HEADER.size :],
-            bytes(payload_view[: HEADER.size]) + topic_suffix,
-        )
+        associated_data = bytes(payload_memory[: HEADER.size]) + topic_suffix
+        frame = subkey.open(counter.to_bytes(NONCE_BYTES), payload_memory[HEADER.size :], associated_data)
         if cached_subkey is None:  # cached only once verified, so that forged headers evict no subkey
             self._cache_subkey(cache_key, subkey)
         return frame
@@ -197,15 +192,15 @@ class Sealer:
         info = b"foglearn frames: " + struct.pack("<BQ", cipher_index, incarnation) + salt + sender.encode()
         return self._primitives.cipher(_CIPHERS[cipher_index], self._primitives.derive_key(secret, info))
 
-    def _cache_subkey(self, cache_key: tuple[object, ...], subkey: Cipher) -> Cipher:
+    def _cache_subkey(self, cache_key: tuple[object, ...], subkey: Cipher) -> None:
         if len(self._subkeys) >= MAX_CACHED_SUBKEYS:
             del self._subkeys[next(iter(self._subkeys))]
         self._subkeys[cache_key] = subkey
-        return subkey
 
 
 @lru_cache(maxsize=MAX_CACHED_SUBKEYS)
 def _split_topic(topic: str) -> tuple[bytes, str, str]:
     """Return the topic's levels after the fleet, and among them its target and its kind."""
-    segments = topic.split("/")[3:]
-    return "/".join(segments).encode(), segments[2], segments[4]
+    levels = topic.split("/")[3:]
+    target, kind = levels[2], levels[4]
+    return "/".join(levels).encode(), target, kind

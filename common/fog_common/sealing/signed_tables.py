@@ -70,9 +70,8 @@ def check_grant(keys: IdentityKeys, digest: bytes, table: DesiredJob, grant: Key
     signer = keys.verify_certificate(grant.certificate)
     if signer.kind != "coordinator":
         raise WireError(f"it is signed by the {signer.kind} {signer.name}, not by the coordinator", "wrong_signature")
-    if not keys.is_valid_signature(
-        grant_bytes_to_sign(digest, table, keys.local_holder.name, grant), grant.signature, signer
-    ):
+    signed_bytes = grant_bytes_to_sign(digest, table, keys.local_holder.name, grant)
+    if not keys.is_valid_signature(signed_bytes, grant.signature, signer):
         raise WireError("it was altered on its way, or the coordinator is newer than this agent", "wrong_signature")
 
 
@@ -113,7 +112,9 @@ def _canonical_form(value: Any) -> Any:
         return [_canonical_form(item) for item in value]
     if isinstance(value, dict):
         return {key: _canonical_form(item) for key, item in value.items()}
-    return int(value) if isinstance(value, float) and value.is_integer() and abs(value) < 1 << 63 else value
+    if isinstance(value, float) and value.is_integer() and abs(value) < 1 << 63:
+        return int(value)
+    return value
 
 
 @cache

@@ -43,7 +43,8 @@ def with_vocabulary(schema: _Schema, words: Vocabulary | None) -> _Schema:
     """Return the schema with these words in its columns, or without any words if `words` is None."""
     if schema.columns is UNSET:
         return schema
-    columns_with_words = zip(schema.columns, words or ((),) * len(schema.columns), strict=True)
+    no_words: Vocabulary = ((),) * len(schema.columns)
+    columns_with_words = zip(schema.columns, words or no_words, strict=True)
     return replace(
         schema,
         columns=tuple(replace(column, words=column_words) for column, column_words in columns_with_words),
@@ -67,9 +68,10 @@ def vocabulary_limit_error(words: Vocabulary) -> str | None:
 def check_vocabulary(schema: ExampleSummary | Inputs, words: Vocabulary) -> None:
     """Raise WireError unless words from another node fit these columns and are within the limits."""
     kinds = [column.kind for column in schema.columns or ()]
-    if len(words) != len(kinds) or any(
-        column_words and kind != "word" for kind, column_words in zip(kinds, words, strict=True)
-    ):
+    fits_columns = len(words) == len(kinds) and all(
+        kind == "word" or not column_words for kind, column_words in zip(kinds, words, strict=True)
+    )
+    if not fits_columns:
         raise WireError("its words are not those of its columns")
     if any(len(set(column_words)) < len(column_words) or "" in column_words for column_words in words):
         raise WireError("one of its words is empty or repeated")
@@ -127,15 +129,15 @@ def open_input_vocabulary(primitives: Primitives, key: bytes, inputs: Inputs) ->
         return inputs
     if len(key) != KEY_BYTES or len(inputs.vocabulary) < NONCE_BYTES + TAG_BYTES:
         raise WireError("its vocabulary cannot be opened", "wrong_seal")
-    plaintext = primitives.cipher(_CIPHER, key).open(
-        inputs.vocabulary[:NONCE_BYTES], inputs.vocabulary[NONCE_BYTES:], b""
-    )
+    nonce, ciphertext = inputs.vocabulary[:NONCE_BYTES], inputs.vocabulary[NONCE_BYTES:]
+    plaintext = primitives.cipher(_CIPHER, key).open(nonce, ciphertext, b"")
     return with_vocabulary(inputs, _decode_vocabulary(inputs, plaintext))
 
 
 def _purpose(job: JobIdentity) -> tuple[str, ...]:
     """Return the context to which a key or an envelope is bound, so that it is useless for anything else."""
-    return "vocabulary", job[0], repr(float(job[1]))
+    job_id, submitted_at = job
+    return "vocabulary", job_id, repr(float(submitted_at))
 
 
 def _decode_vocabulary(schema: ExampleSummary | Inputs, content: bytes) -> Vocabulary:

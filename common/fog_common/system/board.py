@@ -33,11 +33,10 @@ def unused_gpu_warning(cuda_build: bool, root: Path = Path("/")) -> str | None:
     """
     if not (is_jetson(root) or has_nvidia_driver(root)):
         return None
-    reason = (
-        "torch cannot open it; run `fog-agent install` again, and check that the driver fits this torch"
-        if cuda_build
-        else "its torch is built without CUDA; install one that is built with it"
-    )
+    if cuda_build:
+        reason = "torch cannot open it; run `fog-agent install` again, and check that the driver fits this torch"
+    else:
+        reason = "its torch is built without CUDA; install one that is built with it"
     return (
         "nodes.device is auto and this job computes on the CPU: "
         f"this node has an NVIDIA GPU, but {reason} (see `fogctl docs boards`)"

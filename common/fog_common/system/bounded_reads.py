@@ -40,7 +40,9 @@ def read_at_most(path: Path, limit_bytes: int) -> bytearray:
         if (size := os.fstat(file.fileno()).st_size) > limit_bytes:
             raise _too_large_error(f"{size} B", limit_bytes)
         content = bytearray(size)
-        del content[file.readinto(content) :]
+        read_bytes = file.readinto(content)
+        del content[read_bytes:]
+        # A pipe or a growing file has more than its size says. One byte beyond the limit shows that it is too large.
         while chunk := file.read(min(CHUNK_BYTES, limit_bytes + 1 - len(content))):
             content += chunk
     if len(content) > limit_bytes:
@@ -59,7 +61,7 @@ def read_text(path: Path, limit_bytes: int) -> str:
 
 
 def _too_large_error(size: str, limit_bytes: int) -> OSError:
-    shift, unit = next(
-        each for each in ((30, "GiB"), (20, "MiB"), (10, "KiB"), (0, "B")) if limit_bytes % (1 << each[0]) == 0
-    )
+    """Build the error, with the limit in the largest unit that divides it."""
+    units = ((30, "GiB"), (20, "MiB"), (10, "KiB"), (0, "B"))
+    shift, unit = next((shift, unit) for shift, unit in units if limit_bytes % (1 << shift) == 0)
     return OSError(errno.EFBIG, f"it has {size}, and the limit is {limit_bytes >> shift} {unit}")

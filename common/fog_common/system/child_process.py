@@ -40,6 +40,7 @@ def resident_bytes(pid: int) -> int:
     """Return the resident memory of a process, or 0 if it is gone or this system has no /proc."""
     try:
         with open(f"/proc/{pid}/statm") as file:
-            return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+            resident_pages = int(file.read().split()[1])
+            return resident_pages * os.sysconf("SC_PAGE_SIZE")
     except (OSError, IndexError, ValueError):
         return 0

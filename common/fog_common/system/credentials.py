@@ -36,9 +36,9 @@ def write_text_atomically(path: Path, text: str, secret: bool) -> None:
     """Write a file atomically and durably, or raise OSError. With `secret`, only its owner may read it."""
     temp_path = path.with_name(path.name + ".new")
     temp_path.unlink(missing_ok=True)
-    with os.fdopen(
-        os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if secret else 0o644), "w", encoding="utf-8"
-    ) as file:
+    mode = 0o600 if secret else 0o644
+    fd = os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+    with os.fdopen(fd, "w", encoding="utf-8") as file:
         file.write(text)
         file.flush()
         os.fsync(file.fileno())

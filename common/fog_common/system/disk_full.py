@@ -24,7 +24,7 @@ def is_full(folder: Path) -> bool:
             continue
         except OSError:
             break
-        return (disk.f_blocks > 0 and disk.f_bavail * disk.f_frsize < FULL_THRESHOLD_BYTES) or (
-            disk.f_files > 0 and disk.f_favail == 0
-        )
+        out_of_space = disk.f_blocks > 0 and disk.f_bavail * disk.f_frsize < FULL_THRESHOLD_BYTES
+        out_of_inodes = disk.f_files > 0 and disk.f_favail == 0
+        return out_of_space or out_of_inodes
     return False

@@ -32,7 +32,9 @@ class _Call(Generic[Value]):
     """One call in its own thread. It is `abandoned` once it is reported as stuck and its result is no longer wanted."""
 
     def __init__(self, name: str, function: Callable[[], Value | None]) -> None:
-        self.started_at, self.duration_s, self.abandoned = time.monotonic(), 0.0, False
+        self.started_at = time.monotonic()
+        self.duration_s = 0.0
+        self.abandoned = False
         self.done = threading.Event()
         self.result: CallResult[Value] = CallResult()
         # A thread pool would not do, because the interpreter waits for a pool's threads when it exits.
@@ -46,11 +48,8 @@ class _Call(Generic[Value]):
         try:
             self.result = CallResult(function())
         except Exception as error:
-            self.result = CallResult(
-                failure=printable(
-                    str(error) if isinstance(error, FogError) else f"{type(error).__name__}: {error}", 200
-                )
-            )
+            reason = str(error) if isinstance(error, FogError) else f"{type(error).__name__}: {error}"
+            self.result = CallResult(failure=printable(reason, 200))
         self.duration_s = time.monotonic() - self.started_at
         self.done.set()
 
@@ -71,19 +70,18 @@ class GuardedCaller(Generic[Value]):
                 previous call took longer than this.
             keep_late_result: Whether to still deliver the result of a call that was already reported as stuck.
         """
-        self._name, self._wait_s, self._keep_late_result, self._last_call_was_slow = (
-            name,
-            wait_s,
-            keep_late_result,
-            False,
-        )
+        self._name = name
+        self._wait_s = wait_s
+        self._keep_late_result = keep_late_result
+        self._last_call_was_slow = False
         self._call: _Call[Value] | None = None
 
     def start(self, function: Callable[[], Value | None]) -> bool:
         """Start a call. Return False if the previous one is still running, or its result has not been taken."""
-        if (call := self._call) is None or (call.abandoned and call.done.is_set()):
+        previous = self._call
+        if previous is None or (previous.abandoned and previous.done.is_set()):
             self._call = _Call(self._name, function)
-        return self._call is not call
+        return self._call is not previous
 
     def take_result(self) -> CallResult[Value] | None:
         """Return the result of the current call once, or None if there is none yet.
@@ -92,13 +90,17 @@ class GuardedCaller(Generic[Value]):
         """
         if (call := self._call) is None:
             return None
-        if not call.abandoned and call.done.wait(
-            0.0 if self._last_call_was_slow else max(0.0, call.started_at + self._wait_s - time.monotonic())
-        ):
-            self._call, self._last_call_was_slow = None, call.duration_s > self._wait_s
+        if not call.abandoned and call.done.wait(self._remaining_wait_s(call)):
+            self._call = None
+            self._last_call_was_slow = call.duration_s > self._wait_s
             return call.result
         self._last_call_was_slow = True
         if not call.abandoned and time.monotonic() - call.started_at < STUCK_TIMEOUT_S:
             return None
         call.abandoned = not self._keep_late_result
         return CallResult(failure=f"no answer within {STUCK_TIMEOUT_S:g} s")
+
+    def _remaining_wait_s(self, call: _Call[Value]) -> float:
+        if self._last_call_was_slow:
+            return 0.0
+        return max(0.0, call.started_at + self._wait_s - time.monotonic())

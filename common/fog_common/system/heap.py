@@ -53,15 +53,16 @@ def allocate_recycled(size_bytes: int) -> memoryview:
     The most recently freed buffer is kept as a spare, and reused if it has about the right size. That saves the kernel
     from zeroing new pages.
     """
-    memory, slack = memoryview(b""), size_bytes // 16
+    memory = memoryview(b"")
+    slack = size_bytes // 16
     with suppress(IndexError):
         memory = _spare_buffer.pop()
     if not size_bytes <= len(memory) <= size_bytes + 2 * slack:
         memory = allocate(size_bytes + slack)
     # Every view of the result keeps this ctypes array alive. Once the last view is gone, `memory` becomes the spare.
-    lease = (ctypes.c_char * size_bytes).from_buffer(memory)
-    finalize(lease, _spare_buffer.append, memory)
-    return memoryview(lease).cast("B")
+    array = (ctypes.c_char * size_bytes).from_buffer(memory)
+    finalize(array, _spare_buffer.append, memory)
+    return memoryview(array).cast("B")
 
 
 def release_spare_buffer() -> None:

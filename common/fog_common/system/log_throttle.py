@@ -20,4 +20,5 @@ class LogThrottle:
         if len(self._counts) >= MAX_KEYS and key not in self._counts:
             self._counts.clear()
         count = self._counts[key] = self._counts.get(key, 0) + 1
-        return count, count & (count - 1) == 0
+        is_power_of_two = count & (count - 1) == 0
+        return count, is_power_of_two

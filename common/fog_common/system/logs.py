@@ -59,9 +59,8 @@ class SafeLineFormatter(logging.Formatter):
         innermost = error.__traceback__
         while innermost is not None and innermost.tb_next is not None:
             innermost = innermost.tb_next
-        count, show_traceback = self._traceback_throttle.add(
-            record.pathname, innermost.tb_lineno if innermost is not None else record.lineno, type(error).__name__
-        )
+        line_number = innermost.tb_lineno if innermost is not None else record.lineno
+        count, show_traceback = self._traceback_throttle.add(record.pathname, line_number, type(error).__name__)
         lines = "".join(traceback.format_exception(error)).splitlines()
         if not show_traceback:
             return f"{text}: {printable(lines[-1], 300)} (for the {count}th time)"
@@ -86,9 +85,10 @@ def is_systemd_journal(stream: TextIO) -> bool:
 
 def with_timestamp(line: str) -> str:
     """Prefix the line with the current time, unless it already has a timestamp."""
-    return (
-        line if _TIMESTAMP_PREFIX.match(line) else f"{logging.Formatter().formatTime(logging.makeLogRecord({}))} {line}"
-    )
+    if _TIMESTAMP_PREFIX.match(line):
+        return line
+    timestamp = logging.Formatter().formatTime(logging.makeLogRecord({}))
+    return f"{timestamp} {line}"
 
 
 def without_timestamp(line: str) -> str:
@@ -103,12 +103,11 @@ def last_lines(path: Path, max_lines: int) -> str:
     """
     try:
         with open(path, "rb") as file:
-            file.seek(max(0, file.seek(0, os.SEEK_END) - TAIL_BYTES))
-            lines = [
-                text
-                for line in file.read().decode(errors="replace").split("\n")
-                if (text := without_timestamp(line.strip()))
-            ]
+            size_bytes = file.seek(0, os.SEEK_END)
+            file.seek(max(0, size_bytes - TAIL_BYTES))
+            tail = file.read().decode(errors="replace")
     except OSError:
         return ""
+    stripped_lines = (without_timestamp(line.strip()) for line in tail.split("\n"))
+    lines = [line for line in stripped_lines if line]
     return " | ".join(printable(line, 300) for line in lines[-max_lines:])

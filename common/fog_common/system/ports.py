@@ -23,10 +23,11 @@ def free_port() -> int:
     try:
         first_ephemeral_port = int(EPHEMERAL_RANGE_FILE.read_text().split()[0])
     except (OSError, ValueError, IndexError):
-        first_ephemeral_port = 32_768
-    for _ in range(MAX_ATTEMPTS if first_ephemeral_port > MIN_PORT else 0):
-        port = random.randrange(MIN_PORT, first_ephemeral_port)
-        with contextlib.suppress(OSError), socket.create_server((HOST, port)):
-            return port
+        first_ephemeral_port = 32_768  # Linux's default
+    if first_ephemeral_port > MIN_PORT:
+        for _ in range(MAX_ATTEMPTS):
+            port = random.randrange(MIN_PORT, first_ephemeral_port)
+            with contextlib.suppress(OSError), socket.create_server((HOST, port)):
+                return port
     with socket.create_server((HOST, 0)) as probe:
         return int(probe.getsockname()[1])

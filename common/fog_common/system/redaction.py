@@ -16,11 +16,8 @@ def redact_url_secrets(text: str, url: str) -> str:
     """
     raw_secrets = {url[start:end] for start, end in secret_spans(url)}
     decoded_secrets = {decode(secret) for secret in raw_secrets for decode in (unquote, unquote_plus)}
-    full_forms = (
-        raw_secrets
-        | decoded_secrets
-        | {encode(secret, safe="") for secret in decoded_secrets for encode in (quote, quote_plus)}
-    )
+    encoded_secrets = {encode(secret, safe="") for secret in decoded_secrets for encode in (quote, quote_plus)}
+    full_forms = raw_secrets | decoded_secrets | encoded_secrets
     fragments = {
         fragment for secret in raw_secrets | decoded_secrets for fragment in re.split(r"[@:/?#&;=\[\]\s]", secret)
     }
@@ -30,4 +27,7 @@ def redact_url_secrets(text: str, url: str) -> str:
         for form in sorted(full_forms | fragments, key=len)
         if form
     ]
-    return re.sub("|".join(reversed(patterns)), REDACTED, text, flags=re.IGNORECASE) if patterns else text
+    if not patterns:
+        return text
+    longest_first = "|".join(reversed(patterns))
+    return re.sub(longest_first, REDACTED, text, flags=re.IGNORECASE)

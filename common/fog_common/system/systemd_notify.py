@@ -14,7 +14,7 @@ def notify(*states: str) -> bool:
     address = os.environ.get("NOTIFY_SOCKET", "")
     if not address:
         return False
-    if address.startswith("@"):
+    if address.startswith("@"):  # an abstract socket
         address = "\0" + address[1:]
     try:
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sock:
@@ -26,8 +26,11 @@ def notify(*states: str) -> bool:
 
 def watchdog_interval_s() -> float | None:
     """Return the seconds between WATCHDOG=1 messages, a third of systemd's limit, or None without a watchdog."""
-    limit_us, pid = os.environ.get("WATCHDOG_USEC", ""), os.environ.get("WATCHDOG_PID", "")
-    if not limit_us.isdigit() or int(limit_us) == 0 or (pid and pid != str(os.getpid())):
+    limit_us = os.environ.get("WATCHDOG_USEC", "")
+    pid = os.environ.get("WATCHDOG_PID", "")
+    if not limit_us.isdigit() or int(limit_us) == 0:
+        return None
+    if pid and pid != str(os.getpid()):  # the watchdog is meant for another process
         return None
     return int(limit_us) / 3e6
 

@@ -47,21 +47,26 @@ class SystemdUnit:
     def plan_drop_in(self, name: str, lines: Iterable[str]) -> dict[Path, str]:
         """Plan a drop-in with these lines. The plan is empty if there are none."""
         text = "".join(f"{line}\n" for line in lines)
-        return {UNIT_DIR / f"{self.file_name}.d/{name}.conf": f"{GENERATED_HEADER}[Service]\n{text}"} if text else {}
+        if not text:
+            return {}
+        return {UNIT_DIR / f"{self.file_name}.d/{name}.conf": f"{GENERATED_HEADER}[Service]\n{text}"}
 
     def plan_unit_file(self, prefix: Path) -> dict[Path, str]:
         """Plan the unit file for the program in this Python environment.
 
         The plan is empty if a system package has installed the same unit. Raise ConfigError if systemd is too old.
         """
-        if prefix == Path("/") and (version := _systemd_version()) is not None and version < MIN_SYSTEMD_VERSION:
+        version = _systemd_version() if prefix == Path("/") else None
+        if version is not None and version < MIN_SYSTEMD_VERSION:
             raise ConfigError(
                 f"this machine has systemd {version}, "
                 f"and {self.file_name} needs {MIN_SYSTEMD_VERSION} or newer to receive its configuration; "
                 "upgrade the system, or start the program your own way (see `fogctl docs install`)"
             )
-        text, default = unit_templates()[self.file_name], f"/opt/foglearn/bin/{self.name}"
-        text = text.replace(default, str(self._program_path())) if default in text else text
+        text = unit_templates()[self.file_name]
+        default_program = f"/opt/foglearn/bin/{self.name}"
+        if default_program in text:
+            text = text.replace(default_program, str(self._program_path()))
         matches_package = (
             read_if_present(prefix / PACKAGED_UNIT_DIR / self.file_name) == text
             and not (prefix / UNIT_DIR / self.file_name).exists()
@@ -76,18 +81,19 @@ class SystemdUnit:
         Raises:
             ConfigError: The service could not read one of the files, or one would replace a file of another service.
         """
-        config, text = CONFIG_DIR / f"{self.name.removeprefix('fog-')}.yaml", _read_text(config_path)
+        installed_config = CONFIG_DIR / f"{self.name.removeprefix('fog-')}.yaml"
+        config_text = _read_text(config_path)
         names = referenced_files(config_path, keys)
         files = {CONFIG_DIR / name: _read_text(config_path.parent / name) for name in names}
         for path, content in files.items():
-            if read_if_present(prefix / path) not in {None, content} and (
-                other_service := self._other_service_using(path, prefix)
-            ):
+            if read_if_present(prefix / path) in {None, content}:
+                continue
+            if other_service := self._other_service_using(path, prefix):
                 raise ConfigError(f"{config_path}: {other_service} has another /{path}; rename {path.name} here")
         credentials_drop_in = self.plan_drop_in(
             "credentials", (f"LoadCredential={name}:/{CONFIG_DIR / name}" for name in names)
         )
-        return {**self.plan_unit_file(prefix), **files, **credentials_drop_in, config: text}
+        return {**self.plan_unit_file(prefix), **files, **credentials_drop_in, installed_config: config_text}
 
     def write(self, files: Mapping[Path, str], prefix: Path) -> list[str]:
         """Write a plan, delete the drop-ins of earlier plans, and return a line of output for each file.
@@ -96,12 +102,11 @@ class SystemdUnit:
         """
         lines = []
         for path, content in files.items():
-            if (
-                path.parent == UNIT_DIR / f"{self.file_name}.d"
-                and (existing := read_if_present(prefix / path))
-                and not existing.startswith(GENERATED_HEADER)
-            ):
-                _write_if_changed(backup_path := prefix / f"{path}.old", existing, secret=True)
+            is_drop_in = path.parent == UNIT_DIR / f"{self.file_name}.d"
+            existing = read_if_present(prefix / path) if is_drop_in else None
+            if existing and not existing.startswith(GENERATED_HEADER):  # the user has written this drop-in
+                backup_path = prefix / f"{path}.old"
+                _write_if_changed(backup_path, existing, secret=True)
                 lines.append(
                     f"kept the earlier {path.name} as {backup_path}, which has no effect; "
                     f"add your own settings with `systemctl edit {self.name}`"
@@ -167,17 +172,21 @@ def referenced_files(config_path: Path, keys: Iterable[str]) -> list[str]:
         ConfigError: A file is not beside the configuration. The exception is a certificate at an absolute path that
             services can see.
     """
-    document, names = yaml.safe_load(_read_text(config_path)) or {}, set()
+    document = yaml.safe_load(_read_text(config_path)) or {}
+    names = set()
     for key in keys:
         section, _, leaf_key = key.rpartition(".")
-        name = ((document.get(section) or {}) if section else document).get(leaf_key) or ""
+        settings = (document.get(section) or {}) if section else document
+        name = settings.get(leaf_key) or ""
         if Path(name).name == name:
             names.add(name)
-        elif not (
+            continue
+        is_visible_certificate = (
             key.endswith(CERTIFICATE_KEY_SUFFIXES)
             and Path(name).is_absolute()
             and not is_hidden_from_services(Path(name))
-        ):
+        )
+        if not is_visible_certificate:
             raise ConfigError(
                 f"{config_path}: {key}: for a service put the file beside this one and write the bare name; "
                 f"it is copied to /{CONFIG_DIR}"
@@ -237,7 +246,8 @@ def _systemd_version() -> int | None:
         output = subprocess.run(["systemctl", "--version"], check=False, capture_output=True, text=True).stdout
     except OSError:
         return None
-    return int(match[1]) if (match := re.match(r"systemd (\d+)", output)) else None
+    match = re.match(r"systemd (\d+)", output)
+    return int(match[1]) if match else None
 
 
 def _systemctl(*arguments: str) -> None:

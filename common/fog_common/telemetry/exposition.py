@@ -16,10 +16,10 @@ from itertools import chain
 from math import isfinite
 from typing import Final
 
-import prometheus_client.samples as written
 from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4, generate_latest
 from prometheus_client.metrics_core import Metric as Family
 from prometheus_client.registry import Collector
+from prometheus_client.samples import Sample as PrometheusSample
 
 from fog_common.telemetry.metrics import METRICS, Metric, Sample, Samples, series_names, series_specs
 from fog_common.wire.text import printable
@@ -43,7 +43,8 @@ class CachedExposition:
     """
 
     def __init__(self, collect_samples: Callable[[], Samples], clock: Callable[[], float] = time.monotonic) -> None:
-        self._collect_samples, self._clock = collect_samples, clock
+        self._collect_samples = collect_samples
+        self._clock = clock
         self._lock = threading.Lock()
         self._text = b""
         self._expires_at: float | None = None
@@ -79,28 +80,29 @@ class SampleCollector(Collector):
     """
 
     def __init__(self, metric: Metric, samples: Mapping[str, Sequence[Sample]]) -> None:
-        self._metric, self._samples = metric, samples
+        self._metric = metric
+        self._samples = samples
 
     def collect(self) -> Iterator[Family]:
         metric = self._metric
-        family = Family(
-            metric.name.removesuffix("_total") if metric.kind == "counter" else metric.name, metric.help, metric.kind
-        )
+        family_name = metric.name.removesuffix("_total") if metric.kind == "counter" else metric.name
+        family = Family(family_name, metric.help, metric.kind)
         for name, labels in series_specs(metric):
             family.samples.extend(_prometheus_samples(name, labels, self._samples.get(name, ())))
         if family.samples:
             yield family
 
 
-def _prometheus_samples(name: str, labels: tuple[str, ...], series: Sequence[Sample]) -> Iterator[written.Sample]:
-    label_count, seen_labels = len(labels), set[tuple[str, ...]]()
+def _prometheus_samples(name: str, labels: tuple[str, ...], series: Sequence[Sample]) -> Iterator[PrometheusSample]:
+    label_count = len(labels)
+    seen_labels: set[tuple[str, ...]] = set()
     for values, value in series:
         if len(values) != label_count:
             raise ValueError(f"{name} has labels {labels}, got {values}")
         label_values = tuple(map(printable, values))
         if label_values not in seen_labels:  # labels that are equal after escaping would invalidate the page
             seen_labels.add(label_values)
-            yield written.Sample(name, dict(zip(labels, label_values, strict=True)), value)
+            yield PrometheusSample(name, dict(zip(labels, label_values, strict=True)), value)
 
 
 def _render_many_series(metric: Metric, series: Sequence[Sample]) -> bytes:
@@ -111,19 +113,14 @@ def _render_many_series(metric: Metric, series: Sequence[Sample]) -> bytes:
     value_by_labels = dict(series)
     if len(value_by_labels) <= FAST_PATH_THRESHOLD or set(map(len, value_by_labels)) != {len(metric.labels)}:
         return b""
-    if not (
-        all(map(isfinite, value_by_labels.values()))
-        and _SAFE_LABEL_PATTERN.fullmatch("".join(chain.from_iterable(value_by_labels)))
-    ):
+    if not all(map(isfinite, value_by_labels.values())):
+        return b""
+    if not _SAFE_LABEL_PATTERN.fullmatch("".join(chain.from_iterable(value_by_labels))):
         return b""
     placeholders = tuple(f"<{index}>" for index in range(len(metric.labels)))
-    *header_lines, line = (
-        generate_latest(SampleCollector(metric, {metric.name: [(placeholders, 0.0)]}))
-        .decode()
-        .splitlines(keepends=True)
-    )
+    template = generate_latest(SampleCollector(metric, {metric.name: [(placeholders, 0.0)]})).decode()
+    *header_lines, line = template.splitlines(keepends=True)
     # Turn the line `name{label="<0>"} 0.0` into the format string `name{{label="{0}"}}`.
     pattern = line.rpartition(" ")[0].replace("{", "{{").replace("}", "}}").replace("<", "{").replace(">", "}")
-    return "".join(
-        [*header_lines, *(f"{pattern.format(*values)} {float(value)!r}\n" for values, value in value_by_labels.items())]
-    ).encode()
+    sample_lines = (f"{pattern.format(*labels)} {float(value)!r}\n" for labels, value in value_by_labels.items())
+    return "".join([*header_lines, *sample_lines]).encode()

@@ -44,10 +44,10 @@ class PageServer:
             protocol_version = "HTTP/1.1"
 
             def do_GET(self) -> None:
-                self._respond(True)
+                self._respond(include_body=True)
 
             def do_HEAD(self) -> None:
-                self._respond(False)
+                self._respond(include_body=False)
 
             def _respond(self, include_body: bool) -> None:
                 render_page = pages.get(self.path.split("?", 1)[0])

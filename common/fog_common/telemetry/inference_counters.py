@@ -77,9 +77,10 @@ def count_request(counters: dict[str, float], reason: str | None = None) -> None
 
 def observe_latency(counters: dict[str, float], stage: RequestStage, seconds: float) -> None:
     """Count the time of one request in a stage."""
-    name, total = BUCKET_COUNTERS[stage][bucket_index(REQUEST_BUCKET_BOUNDS, seconds)], SECONDS_COUNTERS[stage]
-    counters[name] = counters.get(name, 0.0) + 1.0
-    counters[total] = counters.get(total, 0.0) + max(0.0, seconds)
+    bucket_counter = BUCKET_COUNTERS[stage][bucket_index(REQUEST_BUCKET_BOUNDS, seconds)]
+    seconds_counter = SECONDS_COUNTERS[stage]
+    counters[bucket_counter] = counters.get(bucket_counter, 0.0) + 1.0
+    counters[seconds_counter] = counters.get(seconds_counter, 0.0) + max(0.0, seconds)
 
 
 def add_request_samples(

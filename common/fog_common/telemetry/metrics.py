@@ -631,7 +631,8 @@ def add_histogram(
     `counts` holds the observations in each bucket. It is not cumulative, and has one more entry than `bounds`. `total`
     is the sum of all observed values.
     """
-    cumulative_count, buckets = 0.0, samples.setdefault(f"{name}_bucket", [])
+    cumulative_count = 0.0
+    buckets = samples.setdefault(f"{name}_bucket", [])
     for bound, count in zip((*bounds, math.inf), counts, strict=True):
         cumulative_count += count
         buckets.append(((*labels, "+Inf" if bound == math.inf else f"{bound:g}"), cumulative_count))

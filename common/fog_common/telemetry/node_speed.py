@@ -36,16 +36,17 @@ class NodeSpeed(Struct, frozen=True):
     """The fixed seconds to write a checkpoint durably."""
 
     def gauges(self) -> dict[str, float]:
-        return {gauge: value for name, gauge in SPEED_GAUGES.items() if (value := getattr(self, name)) is not None}
+        values = {gauge: getattr(self, name) for name, gauge in SPEED_GAUGES.items()}
+        return {gauge: value for gauge, value in values.items() if value is not None}
 
     def with_cpu_share(self, share: float) -> NodeSpeed:
         """Return the speed of this node if its ops get only this share of a core."""
         return NodeSpeed(
-            self.flops and self.flops * share,
-            self.op_s and self.op_s / share,
-            self.forward_flops and self.forward_flops * share,
-            self.message_s,
-            self.save_s,
+            flops=self.flops * share if self.flops else self.flops,
+            op_s=self.op_s / share if self.op_s else self.op_s,
+            forward_flops=self.forward_flops * share if self.forward_flops else self.forward_flops,
+            message_s=self.message_s,
+            save_s=self.save_s,
         )
 
 

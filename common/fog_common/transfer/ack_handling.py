@@ -30,14 +30,16 @@ def apply_ack(outbox: Outbox, now: float, connection: PeerConnection, ack: Ack) 
     masks = _received_masks(connection, ack)
     is_newest_ack = ack.number > connection.last_ack
     if is_newest_ack:
-        connection.last_ack, connection.granted_window = ack.number, max(1, ack.granted_window)
+        connection.last_ack = ack.number
+        connection.granted_window = max(1, ack.granted_window)
         connection.peer_info.down_bytes_per_s = ack.down_bytes_per_s
     connection.probing = False
     outbox.ready_connections[connection.peer] = connection
-    echoed = is_newest_ack and ack.last_probe == connection.last_probe > 0
+    answers_latest_probe = is_newest_ack and connection.last_probe > 0 and ack.last_probe == connection.last_probe
     # Every frame before the probe that the Ack answers has arrived or is lost. Later frames may still be in flight,
     # so it means nothing if the peer does not know them.
-    acked_serial = probed_serial = connection.probe_serials.get(ack.last_probe, 0) if is_newest_ack else 0
+    probed_serial = connection.probe_serials.get(ack.last_probe, 0) if is_newest_ack else 0
+    acked_serial = probed_serial
     unknown_blobs: set[int] = set()
     for flow, blob_state, mask in masks:
         if blob_state.status == frames.UNKNOWN:
@@ -46,7 +48,7 @@ def apply_ack(outbox: Outbox, now: float, connection: PeerConnection, ack: Ack) 
         if blob_state.status == frames.FROM_OTHER_SENDER:  # another node is delivering it, so keep holding back
             flow.defer_again(now)
         answered = is_newest_ack and flow.ask_first and _answers_offer(ack, flow)
-        probe_position = connection.probe_positions.get(blob_state.number, 0) if echoed else 0
+        probe_position = connection.probe_positions.get(blob_state.number, 0) if answers_latest_probe else 0
         newest_serial = _apply_blob_state(now, connection, flow, mask, is_newest_ack, answered, probe_position)
         # If the blob reached the peer by another path, our chunks and all frames before them may still be in flight.
         if blob_state.status != frames.DONE or blob_state.contiguous_chunks:
@@ -113,8 +115,9 @@ def _received_masks(connection: PeerConnection, ack: Ack) -> list[tuple[BlobFlow
                     f"{connection.to.node} has chunks behind the {flow.blob.chunk_count} of blob "
                     f"{flow.blob.digest[:12]}"
                 )
-            # A TRUNCATED bitmap did not fit into the Ack in full, so what was acknowledged earlier still counts.
-            masks.append((flow, state, mask | flow.received_mask if state.status == frames.TRUNCATED else mask))
+            if state.status == frames.TRUNCATED:  # the bitmap did not fit in full, so earlier reports still count
+                mask |= flow.received_mask
+            masks.append((flow, state, mask))
     return masks
 
 
@@ -133,13 +136,15 @@ def _apply_blob_state(
     broadcast to many peers (`broadcast_pass`), `probe_position` is the first chunk that had not been sent at the time
     of the latest probe. It is 0 if the Ack does not answer that probe.
     """
-    if mask & ~flow.received_mask or answered:
+    newly_received = mask & ~flow.received_mask
+    if newly_received or answered:
         flow.last_progress_at = now
     newest_serial = flow.record_received(mask, is_newest_ack)
     if flow.done:
         connection.peer_info.remember_blob(flow.blob.digest)
     elif answered and now >= flow.deferred_until:
-        flow.ask_first, flow.deferred_until = False, 0.0
+        flow.ask_first = False
+        flow.deferred_until = 0.0
         connection.peer_info.known_blobs.pop(flow.blob.digest, None)
         if flow.broadcast_pass is not None:
             flow.schedule_resend(flow.blob.full_mask & ~mask)
@@ -178,12 +183,14 @@ def _apply_message_state(
             connection.unanswered_offers.pop(message.id, None)
             connection.pending_offers.pop(message.id, None)
             if message.refused_view != state.view:
-                message.refused_view, message.probe_at = state.view, math.inf
+                message.refused_view = state.view
+                message.probe_at = math.inf
                 outbox.outputs.append(MessageRefused(message.key, connection.to.node, state.reason))
         case frames.KNOWN:  # the offer has arrived, but the message is not accepted yet
             connection.unanswered_offers.pop(message.id, None)
             if not message.offer_received:
-                message.offer_received, message.backoff_s = True, 0.0
+                message.offer_received = True
+                message.backoff_s = 0.0
                 probe_at = max([now + outbox.limits.stall_s, *(flow.deferred_until for flow in message.flows)])
                 outbox.set_deadline(connection, message, probe_at)
         case frames.BUSY:  # the peer has no capacity for it now

@@ -54,7 +54,10 @@ class BlobAssembly:
     )
 
     def __init__(self, part: ManifestEntry, now: float, credit_bytes: int = 0) -> None:
-        """`credit_bytes`, the size of the sender's previous blob, lets the buffer be allocated earlier."""
+        """Start on the blob that `part`, an entry of an offer's manifest, describes.
+
+        `credit_bytes`, the size of the sender's previous blob, lets the buffer be allocated earlier.
+        """
         self.credit_bytes = credit_bytes
         self.digest = part.digest
         self.size = part.size
@@ -96,8 +99,10 @@ class BlobAssembly:
         """
         self.number = part.number
         if part.chunk_bytes != self.chunk_bytes:
-            self.chunk_bytes, self.chunk_count = part.chunk_bytes, part.chunk_count
-            self.contiguous_chunks, self.out_of_order = self.filled_bytes // part.chunk_bytes, {}
+            self.chunk_bytes = part.chunk_bytes
+            self.chunk_count = part.chunk_count
+            self.contiguous_chunks = self.filled_bytes // part.chunk_bytes
+            self.out_of_order = {}
             self.highest_index = self.contiguous_chunks - 1
 
     def chunk_length(self, index: int) -> int:
@@ -114,15 +119,15 @@ class BlobAssembly:
 
         The caller must not change `content` afterwards. Raises WireError if there is no memory for the blob.
         """
-        gap = index > self.highest_index + 1
+        reveals_gap = index > self.highest_index + 1
         self.highest_index = max(self.highest_index, index)
         if index != self.contiguous_chunks:
             self.out_of_order[index] = content
-            return gap
+            return reveals_gap
         self._append(content[self.filled_bytes - index * self.chunk_bytes :])
-        while (later := self.out_of_order.pop(self.contiguous_chunks, None)) is not None:
-            self._append(later)
-        return gap
+        while (next_chunk := self.out_of_order.pop(self.contiguous_chunks, None)) is not None:
+            self._append(next_chunk)
+        return reveals_gap
 
     def _append(self, content: memoryview) -> None:
         end = self.filled_bytes + len(content)
@@ -142,7 +147,8 @@ class BlobAssembly:
                 self.unbuffered_chunks = []
         except MemoryError:
             raise WireError(f"no memory for a blob of {self.size} B", "no_memory") from None
-        self.contiguous_chunks, self.filled_bytes = self.contiguous_chunks + 1, end
+        self.contiguous_chunks += 1
+        self.filled_bytes = end
         if self.hash is not None:
             self.hash.update(content)
 
@@ -187,12 +193,14 @@ class StreamedBlobAssembly(BlobAssembly):
         return super().add(index, content)
 
     def _append(self, content: memoryview) -> None:
+        # Empty content stands for a chunk that `add` has already written to the sink.
         size_bytes = len(content) or self.chunk_length(self.contiguous_chunks)
         if content:
             self._sink.write(self.filled_bytes, content)
         if self.hash is not None:
             self.hash.update(content or self._sink.read(self.filled_bytes, size_bytes))
-        self.contiguous_chunks, self.filled_bytes = self.contiguous_chunks + 1, self.filled_bytes + size_bytes
+        self.contiguous_chunks += 1
+        self.filled_bytes += size_bytes
 
     def content(self) -> memoryview:
         return self._sink.content()

@@ -57,11 +57,14 @@ class QuorumPacer:
         """Whether a quorum of the peers is fewer than `window` frames behind. It is False if no peer counts."""
         if self.is_blocked(window):
             return False
-        self._counted, self._caught_up, self._window = set(), set(), window
+        self._counted = set()
+        self._caught_up = set()
+        self._window = window
         self._update_peers(peers, lag)
         if not self._counted or self.is_blocked(window):
             return False
-        self._counted, self._caught_up = set(), set()
+        self._counted = set()
+        self._caught_up = set()
         return True
 
     def recheck(self, peers: Iterable[str], lag: LagFunction) -> None:
@@ -93,7 +96,8 @@ class BroadcastPass:
     __slots__ = ("_pacer", "blob", "broadcast", "flows", "next_index", "repair_queue")
 
     def __init__(self, broadcast: OutgoingBroadcast, blob: OutgoingBlob) -> None:
-        self.broadcast, self.blob = broadcast, blob
+        self.broadcast = broadcast
+        self.blob = blob
         self.flows: dict[str, BlobFlow] = {}
         self.next_index = 0
         self.repair_queue: deque[int] = deque()
@@ -114,12 +118,14 @@ class BroadcastPass:
         if self.flows.pop(flow.connection.peer, None) is not None:
             self.recheck((flow.connection.peer,))
             flow.broadcast_pass = None
-            lost, flow.lost_mask = flow.lost_mask, 0
+            lost_mask = flow.lost_mask
+            flow.lost_mask = 0
             if not self.all_sent:
                 flow.next_index = self.next_index
-                for index in set_bits(((1 << self.next_index) - 1) & ~(flow.received_mask | lost)):
+                sent_mask = (1 << self.next_index) - 1
+                for index in set_bits(sent_mask & ~(flow.received_mask | lost_mask)):
                     flow.record_sent(index)
-            flow.schedule_resend(lost)
+            flow.schedule_resend(lost_mask)
             flow.connection.schedule(flow)
 
     def on_loss(self) -> None:
@@ -131,7 +137,8 @@ class BroadcastPass:
         A chunk that the peer lacks is lost if its index is below `lost_below`, or below that of a received chunk.
         """
         lost_below = max(lost_below, flow.received_mask.bit_length() - 1)
-        flow.lost_mask |= ((1 << max(0, min(lost_below, self.next_index))) - 1) & ~flow.received_mask
+        overdue_count = max(0, min(lost_below, self.next_index))
+        flow.lost_mask |= ((1 << overdue_count) - 1) & ~flow.received_mask
 
     def next_chunk(self, window: int) -> int | None:
         """Return the index of the chunk to broadcast now, or None if none may be sent."""
@@ -161,7 +168,7 @@ class BroadcastPass:
             return None
         if not self.all_sent:
             frames_behind = self.next_index - (flow.received_mask | flow.lost_mask).bit_count()
-        elif self.repair_queue and not flow.received_mask >> self.repair_queue[0] & 1:
+        elif self.repair_queue and not (flow.received_mask >> self.repair_queue[0]) & 1:
             frames_behind = flow.connection.in_flight
         else:
             return None
@@ -173,7 +180,7 @@ class BroadcastPass:
     def _next_repair_chunk(self, window: int) -> int | None:
         while self.repair_queue and not self._pacer.is_blocked(window):
             index = self.repair_queue[0]
-            lacking_flows = [flow for flow in self.flows.values() if not flow.received_mask >> index & 1]
+            lacking_flows = [flow for flow in self.flows.values() if not (flow.received_mask >> index) & 1]
             if lacking_flows and not self._pacer.allows(self.flows, self._lag, window):
                 return None
             self.repair_queue.popleft()
@@ -189,18 +196,19 @@ class BroadcastPass:
 
         A chunk that at least `threshold` peers lack is broadcast again. The others are sent by unicast.
         """
-        misses: dict[int, int] = {}
+        lacking_peers_by_index: dict[int, int] = {}
         for flow in self.flows.values():
             for index in set_bits(flow.lost_mask):
-                misses[index] = misses.get(index, 0) + 1
+                lacking_peers_by_index[index] = lacking_peers_by_index.get(index, 0) + 1
         rebroadcast_mask = 0
-        for index, count in sorted(misses.items()):
+        for index, count in sorted(lacking_peers_by_index.items()):
             if count >= threshold:
                 rebroadcast_mask |= 1 << index
                 if index not in self.repair_queue:
                     self.repair_queue.append(index)
         for flow in self.flows.values():
-            unicast_mask, flow.lost_mask = flow.lost_mask & ~rebroadcast_mask, 0
+            unicast_mask = flow.lost_mask & ~rebroadcast_mask
+            flow.lost_mask = 0
             for index in set_bits(unicast_mask):
                 flow.resend_queue[index] = None
             if unicast_mask:
@@ -248,7 +256,11 @@ class OutgoingBroadcast:
         `member_count` is the initial size of the group. A repeated broadcast also reaches members that have left.
         """
         self.initial_member_count = member_count
-        self.id, self.stream, self.topic, self.blobs, self.use = id_, stream, topic, blobs, use
+        self.id = id_
+        self.stream = stream
+        self.topic = topic
+        self.blobs = blobs
+        self.use = use
         self.members: dict[str, OutgoingMessage] = {}
         self.peers_missing_offer: dict[str, None] = {}
         """The peers that need the message's offer again."""
@@ -281,10 +293,13 @@ class OutgoingBroadcast:
         """Whether the offer may be sent, which needs a quorum with fewer than `window` unanswered offers each."""
         if self._pacer.allows(self.members, self._lag, window):
             return True
-        all_silent = not self._pacer.is_blocked(window)  # if no member answers, all of them count
-        return all_silent and QuorumPacer().allows(
-            self.members, lambda peer: len(self.members[peer].connection.unanswered_offers), window
-        )
+        if self._pacer.is_blocked(window):
+            return False
+        # Every member is silent, so none has counted towards the quorum. In that case all of them count.
+        return QuorumPacer().allows(self.members, self._unanswered_offer_count, window)
+
+    def _unanswered_offer_count(self, peer: str) -> int:
+        return len(self.members[peer].connection.unanswered_offers)
 
     def recheck(self, peers: Collection[str]) -> None:
         """Examine these peers again, because the state of their connections has changed."""
@@ -294,7 +309,9 @@ class OutgoingBroadcast:
 
     def _lag(self, peer: str) -> int | None:
         message = self.members.get(peer)
-        return None if message is None or message.connection.probing else len(message.connection.unanswered_offers)
+        if message is None or message.connection.probing:
+            return None
+        return len(message.connection.unanswered_offers)
 
     def leave(self, peer: str) -> None:
         self.members.pop(peer, None)
@@ -305,7 +322,8 @@ class OutgoingBroadcast:
 
     def plan_repairs(self) -> int:
         """Choose between broadcast and unicast for each lost frame, and return how many are broadcast again."""
-        self.has_losses, self.repair_at = False, None
+        self.has_losses = False
+        self.repair_at = None
         rebroadcast_count = 0
         if len(self.peers_missing_offer) >= self.rebroadcast_threshold:
             self.offer_due = True

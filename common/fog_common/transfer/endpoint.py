@@ -90,12 +90,16 @@ class UnopenedFrames:
         return [frame for node in self._waiting for frame in self._waiting.take(node)]
 
     def record_failure(self, now: float, node: str, reason: str) -> None:
-        since, last, _ = self._failing.pop(node, (now, now, ""))
-        self._failing[node] = (since if now <= last + FORGET_FAILURES_AFTER_S else now, now, reason)
+        first_at, last_at, _ = self._failing.pop(node, (now, now, ""))
+        if now > last_at + FORGET_FAILURES_AFTER_S:
+            first_at = now
+        self._failing[node] = (first_at, now, reason)
         if len(self._failing) > MAX_FAILING_NODES:
             # Unless the oldest entry has expired, drop the newest, so that the others last long enough to be reported.
             oldest = next(iter(self._failing))
-            del self._failing[oldest if now > self._failing[oldest][1] + FORGET_FAILURES_AFTER_S else node]
+            _, oldest_last_at, _ = self._failing[oldest]
+            oldest_has_expired = now > oldest_last_at + FORGET_FAILURES_AFTER_S
+            del self._failing[oldest if oldest_has_expired else node]
 
     def record_success(self, node: str) -> None:
         self._failing.pop(node, None)
@@ -104,8 +108,8 @@ class UnopenedFrames:
         """Return a sentence for the user about each node whose frames keep failing."""
         persistent = {
             node: reason
-            for node, (since, last, reason) in self._failing.items()
-            if since + REPORT_FAILURES_AFTER_S <= last and now <= last + FORGET_FAILURES_AFTER_S
+            for node, (first_at, last_at, reason) in self._failing.items()
+            if first_at + REPORT_FAILURES_AFTER_S <= last_at and now <= last_at + FORGET_FAILURES_AFTER_S
         }
         return {
             node: f"cannot open the frames of {node}: {UNSEAL_FAILURE_TEXTS[persistent[node]]}"
@@ -193,7 +197,9 @@ class Endpoint:
             limits = replace(limits, seal_bytes=SEAL_OVERHEAD_BYTES).for_max_payload(limits.chunk_bytes)
         self._sealer = sealer
         self._unopened = UnopenedFrames()
-        self.me, self.fleet, self.job = me, fleet, job
+        self.me = me
+        self.fleet = fleet
+        self.job = job
         self.address_of = address_of
         self.purpose_of: Callable[[str, Offer], BlobPurpose] = _always_store
         """Given the sending node and its offer, says what the large blobs are for, so that `space` can place them."""
@@ -374,7 +380,8 @@ class Endpoint:
         This probes the receivers of outstanding messages, and notifies the nodes that have sent something here.
         `senders` names further hosts to notify, whose very first message may have been lost.
         """
-        self._now, self._online = now, True
+        self._now = now
+        self._online = True
         if self._sealer is not None:
             self._sealer.renew_salt()
         self._sender.connected(now)
@@ -382,7 +389,8 @@ class Endpoint:
 
     def disconnected(self, now: float) -> None:
         """Stop publishing frames until `connected` is called."""
-        self._now, self._online = now, False
+        self._now = now
+        self._online = False
         self._sender.disconnected()
 
     def on_frame(self, now: float, route: topics.Route, payload: frames.Payload) -> str | None:
@@ -422,7 +430,8 @@ class Endpoint:
 
         If `ack_at_once` is False, the Ack may wait for half a window of frames, or for a twentieth of `stall_s`.
         """
-        self._receiver.accept(message, None if ack_at_once else self._now + self.limits.stall_s / 20)
+        ack_deadline = None if ack_at_once else self._now + self.limits.stall_s / 20
+        self._receiver.accept(message, ack_deadline)
         if self.link_is_slow:
             # Remember that the sender has these blobs, so that it is asked before one of them is sent back to it. On a
             # slow link, that round trip costs less than the blob.
@@ -484,9 +493,8 @@ class Endpoint:
         if self._sealer is not None:
             for index, output in enumerate(outputs):
                 if isinstance(output, PublishFrame):
-                    outputs[index] = replace(
-                        output, payload=self._sealer.seal(output.topic, output.payload, self._sender.outbox.view)
-                    )
+                    sealed_payload = self._sealer.seal(output.topic, output.payload, self._sender.outbox.view)
+                    outputs[index] = replace(output, payload=sealed_payload)
         return outputs
 
     # -- internals -------------------------------------------------------------------------
@@ -542,20 +550,20 @@ class Endpoint:
             else:
                 self._buffer_unknown_sender(route, payload, None)
             return
-        message = frames.decode(
-            payload, self.limits.max_body_bytes + self.limits.inline_bytes + OFFER_OVERHEAD_BYTES, self.limits.sealed
-        )
-        if isinstance(message, Ack):
-            self._sender.on_ack(now, node, message)
+        max_frame_bytes = self.limits.max_body_bytes + self.limits.inline_bytes + OFFER_OVERHEAD_BYTES
+        frame = frames.decode(payload, max_frame_bytes, self.limits.sealed)
+        if isinstance(frame, Ack):
+            self._sender.on_ack(now, node, frame)
         elif not self._receiver.is_known_sender(node):
-            self._buffer_unknown_sender(route, payload, message.view)
+            self._buffer_unknown_sender(route, payload, frame.view)
         else:
-            self._sender.record_incarnation(node, message.incarnation)
-            if isinstance(message, Offer):
-                self._receiver.on_offer(now, route, message)
+            self._sender.record_incarnation(node, frame.incarnation)
+            if isinstance(frame, Offer):
+                self._receiver.on_offer(now, route, frame)
             else:
-                self._receiver.on_probe(route, message)
+                self._receiver.on_probe(route, frame)
 
+    # The receiver calls these two, so that the host can still replace `address_of` and `purpose_of` later.
     def _address(self, node: str) -> Address | None:
         return self.address_of(node)
 
@@ -565,11 +573,9 @@ class Endpoint:
     def _buffer_unknown_sender(self, route: topics.Route, payload: frames.Payload, view: int | None) -> None:
         """Keep a frame whose sender may be in a newer job table, or raise WireError. `view` is None for a chunk."""
         newer_table_may_come = view is None or view > self._sender.outbox.view
-        kept = newer_table_may_come and self._unknown_senders.keep(
-            route, payload, view, self.limits.unknown_sender_bytes
-        )
-        if not kept:
-            raise WireError(f"{route.sender} may send nothing here", "stranger")
+        if newer_table_may_come and self._unknown_senders.keep(route, payload, view, self.limits.unknown_sender_bytes):
+            return
+        raise WireError(f"{route.sender} may send nothing here", "stranger")
 
     def _route_to(self, to: Address) -> tuple[str, str]:
         """Return the topic for an address, and the *plane* under which the traffic is counted.
@@ -577,10 +583,10 @@ class Endpoint:
         The plane is "d2d" (device to device) within a site, and otherwise "up" or "down" in the order of the nodes'
         tiers (thing, edge, fog, cloud). Raises WireError if the address makes no valid topic.
         """
+        # A client's session is named USER~SESSION, and its topic has only the user.
+        receiver, _, _ = to.node.partition(topics.SESSION_SEPARATOR)
         try:
-            topic = topics.inbox(
-                self.fleet, to.site, to.node.partition(topics.SESSION_SEPARATOR)[0], self.me.node, self.me.site, to.kind
-            )
+            topic = topics.inbox(self.fleet, to.site, receiver, self.me.node, self.me.site, to.kind)
         except ValueError as error:
             raise WireError(f"cannot be reached: {error}") from None
         if topics.parse(topic).plane == "d2d":
@@ -589,9 +595,9 @@ class Endpoint:
 
     def _reject(self, node: str, reason: str) -> None:
         self.rejected[reason] = self.rejected.get(reason, 0) + 1
-        if reason not in BENIGN_DROP_REASONS and (
-            node in self.rejected_by_node or len(self.rejected_by_node) < MAX_COUNTED_NODES
-        ):
+        if reason in BENIGN_DROP_REASONS:
+            return
+        if node in self.rejected_by_node or len(self.rejected_by_node) < MAX_COUNTED_NODES:
             self.rejected_by_node[node] = self.rejected_by_node.get(node, 0) + 1
 
 

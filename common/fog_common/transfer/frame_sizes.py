@@ -40,14 +40,17 @@ class LinkRates(Struct, frozen=True):
     @classmethod
     def of(cls, up: float | None, down: float | None, rtt_s: float | None, cap: float | None = None) -> LinkRates:
         """Build the rates from measurements, which are None if not yet taken. `cap` limits both directions."""
-        guess = ASSUMED_WAN_BYTES_PER_S if rtt_s is not None and rtt_s >= WAN_RTT_S else 0
-        rates = (slower_rate(int(up or guess), int(cap or 0)), slower_rate(int(down or 0), int(cap or 0)))
-        return cls(*(rate if rate < FAST_BYTES_PER_S else 0 for rate in rates))
+        assumed_up = ASSUMED_WAN_BYTES_PER_S if rtt_s is not None and rtt_s >= WAN_RTT_S else 0
+        up_rate = slower_rate(int(up or assumed_up), int(cap or 0))
+        down_rate = slower_rate(int(down or 0), int(cap or 0))
+        return cls(up_rate if up_rate < FAST_BYTES_PER_S else 0, down_rate if down_rate < FAST_BYTES_PER_S else 0)
 
 
 def slower_rate(first: int, second: int) -> int:
     """Return the lower of two rates, where 0 counts as the fastest."""
-    return min(first, second) if first and second else first or second
+    if first and second:
+        return min(first, second)
+    return first or second
 
 
 def frame_bytes(bytes_per_s: int, max_bytes: int, blob_bytes: int = 0) -> int:
@@ -55,7 +58,8 @@ def frame_bytes(bytes_per_s: int, max_bytes: int, blob_bytes: int = 0) -> int:
     if not bytes_per_s:
         return max_bytes
     fitting_bytes = max(MIN_FRAME_BYTES, int(bytes_per_s * MAX_FRAME_S), 2 * blob_bytes // MAX_FITTED_CHUNKS)
-    return min(max_bytes, 1 << (fitting_bytes.bit_length() - 1))
+    power_of_two_below = 1 << (fitting_bytes.bit_length() - 1)
+    return min(max_bytes, power_of_two_below)
 
 
 def window_frames(bytes_per_s: int, size_bytes: int, max_frames: int) -> int:

@@ -74,7 +74,7 @@ class ManifestEntry(Struct, frozen=True, array_like=True):
 
     @property
     def chunk_count(self) -> int:
-        return -(-self.size // self.chunk_bytes)
+        return -(-self.size // self.chunk_bytes)  # rounded up
 
 
 class Offer(Struct, frozen=True, array_like=True, tag="offer"):
@@ -237,9 +237,8 @@ def encode(message: FrameMessage, sealed: bool = False) -> bytearray:
     if isinstance(message, Ack) and not (message.down_bytes_per_s or message.reconnected):
         fields = ("ack", *msgspec.structs.astuple(message)[:-2])  # leave out the two link fields, which are unset
     _encoder.encode_into(fields, frame, len(_EMPTY_HEADER))
-    _MESSAGE_HEADER.pack_into(
-        frame, 0, MESSAGE_MAGIC, VERSION, 0, 0 if sealed else crc32(memoryview(frame)[_MESSAGE_HEADER.size :])
-    )
+    crc = 0 if sealed else crc32(memoryview(frame)[_MESSAGE_HEADER.size :])
+    _MESSAGE_HEADER.pack_into(frame, 0, MESSAGE_MAGIC, VERSION, 0, crc)
     return frame
 
 
@@ -289,7 +288,10 @@ def check_blob_name(name: str, sender: str) -> None:
 
     With any other name, the sender could pass its bytes off as those of another node.
     """
-    if not is_hash(name) and name[1:].rsplit("-", 2)[0] != sender:
+    if is_hash(name):
+        return
+    named_sender = name[1:].rsplit("-", 2)[0]
+    if named_sender != sender:
         raise WireError(f"{sender} may not name a blob {name!r}", "foreign_name")
 
 
@@ -377,8 +379,10 @@ def decode_chunk(payload: Payload) -> Chunk:
 
 def chunk_content(payload: Payload, sealed: bool = False) -> memoryview:
     """Return the content of a chunk frame. Raises WireError if the CRC does not match."""
-    view = memoryview(payload)
-    content = view[CHUNK_HEADER_BYTES:]
-    if not sealed and crc32(view[:_CRC_OFFSET], crc32(content)) != _CRC.unpack_from(payload, _CRC_OFFSET)[0]:
-        raise WireError("chunk does not match its crc", "wrong_crc")
+    frame = memoryview(payload)
+    content = frame[CHUNK_HEADER_BYTES:]
+    if not sealed:
+        (stated_crc,) = _CRC.unpack_from(payload, _CRC_OFFSET)
+        if crc32(frame[:_CRC_OFFSET], crc32(content)) != stated_crc:
+            raise WireError("chunk does not match its crc", "wrong_crc")
     return content

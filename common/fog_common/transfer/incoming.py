@@ -59,14 +59,14 @@ def message_from_offer(route: Route, address: Address, offer: Offer) -> Received
     content = MessageContent(
         offer.sender, offer.to, offer.body, tuple(BlobMeta(entry.digest, entry.size) for entry in entries)
     )
-    id_ = (address.kind, offer.stream, offer.seq)
+    message_id = (address.kind, offer.stream, offer.seq)
     return ReceivedMessage(
         content,
         offer.view,
         offer.incarnation,
         offer.root_safe_label,
         route.sender,
-        id_,
+        message_id,
         offer.rollbacks,
         offer.view_lag,
     )
@@ -95,7 +95,8 @@ class PendingMessage:
 
     def update(self, message: ReceivedMessage, offer: Offer, now: float) -> None:
         """Adopt the header and the manifest of the message's latest offer."""
-        self.message, self.last_active_at = message, now
+        self.message = message
+        self.last_active_at = now
         self.chunked_digests = [entry.digest for entry in offer.manifest if entry.number]
         self.overflow_digest = offer.manifest[-1].digest if offer.has_overflow else ""
         """The name of the extra blob that holds what did not fit into the offer, or an empty string."""
@@ -193,7 +194,10 @@ class IncomingPeer:
     ) -> None:
         """`topic` is where the peer's Acks are published, and `plane` is the direction under which they are counted."""
         self._blob_index = blob_index
-        self.address, self.incarnation, self.topic, self.plane = address, incarnation, topic, plane
+        self.address = address
+        self.incarnation = incarnation
+        self.topic = topic
+        self.plane = plane
         self.credit_bytes = 0
         """The size of the last complete blob. The next blob may allocate this much memory in advance."""
         self.streams: dict[str, StreamState] = {}
@@ -218,7 +222,7 @@ class IncomingPeer:
         self.received_bytes = 0
         """The bytes of all chunks received, not counting duplicates."""
         self.last_probe = 0
-        self.last_grants = (1 << 16, 1 << 16)
+        self.last_grants = (1 << 16, 1 << 16)  # no limit before the first Ack
         """The windows (limits on unacknowledged frames) granted in the last two Acks. The sender may use either."""
         self.window = 2
         """The window that the sender is using, going by its last frame."""
@@ -228,27 +232,28 @@ class IncomingPeer:
 
         `is_new` means that the message is not pending yet.
         """
-        entries = [entry for entry in offer.manifest if entry.number and entry.digest not in self.by_digest]
-        size = sum(entry.size for entry in entries) + (len(offer.body) + sum(map(len, offer.inline)) if is_new else 0)
+        new_blobs = [entry for entry in offer.manifest if entry.number and entry.digest not in self.by_digest]
+        added_bytes = sum(entry.size for entry in new_blobs)
+        if is_new:
+            added_bytes += len(offer.body) + sum(map(len, offer.inline))
         remembered = undecided = held_bytes = 0
         for stream_state in self.streams.values():
             remembered += len(stream_state)
             if stream_state.pending or stream_state.parked:
                 undecided += len(stream_state.pending) + len(stream_state.parked)
-                held_bytes += sum(stream_state.parked.values()) + sum(
-                    pending.held_bytes for pending in stream_state.pending.values()
-                )
+                held_bytes += sum(stream_state.parked.values())
+                held_bytes += sum(pending.held_bytes for pending in stream_state.pending.values())
         for assembly in self.assemblies.values():
             held_bytes += assembly.size
         if is_new and remembered >= MAX_REMEMBERED_MESSAGES:  # checked first, since a refusal takes an entry too
             return "full"
-        if size > limit_bytes:
+        if added_bytes > limit_bytes:
             return "too_large"
-        if entries and len(self.assemblies) + len(entries) > MAX_ASSEMBLIES:
+        if new_blobs and len(self.assemblies) + len(new_blobs) > MAX_ASSEMBLIES:
             return "full"
         if is_new and undecided >= MAX_PENDING_MESSAGES:
             return "full"
-        return "full" if size and held_bytes + size > limit_bytes else None
+        return "full" if added_bytes and held_bytes + added_bytes > limit_bytes else None
 
     def count_frame(self) -> None:
         """Count a received frame. An Ack becomes due every half window."""
@@ -333,9 +338,8 @@ class IncomingPeer:
             if seq in stream_state.accepted:
                 return MessageState(stream, seq, DONE)
             if seq in stream_state.refused:
-                return MessageState(
-                    stream, seq, REFUSED, stream_state.refused[seq].view, stream_state.refused[seq].reason
-                )
+                refusal = stream_state.refused[seq]
+                return MessageState(stream, seq, REFUSED, refusal.view, refusal.reason)
             if seq in stream_state.parked or seq in stream_state.pending:
                 return MessageState(stream, seq, KNOWN)
         if (stream, seq) in self.busy_messages:
@@ -348,8 +352,8 @@ class IncomingPeer:
         """Return the state of a blob, with a bitmap of at most `max_bitmap_bytes`."""
         assembly = self.assemblies.get(number)
         if assembly is not None:
-            bitmap, is_complete = encode_bitmap(assembly.contiguous_chunks, assembly.out_of_order, max_bitmap_bytes)
-            return BlobState(number, KNOWN if is_complete else TRUNCATED, assembly.contiguous_chunks, bitmap)
+            bitmap, bitmap_fits = encode_bitmap(assembly.contiguous_chunks, assembly.out_of_order, max_bitmap_bytes)
+            return BlobState(number, KNOWN if bitmap_fits else TRUNCATED, assembly.contiguous_chunks, bitmap)
         if number in self.finished_blobs:
             return BlobState(number, DONE, self.finished_blobs[number])
         return BlobState(number, UNKNOWN)
@@ -362,7 +366,7 @@ class IncomingPeer:
         bytes_before = assembly.other_sender_bytes
         senders = self._blob_index.by_digest.get(assembly.digest, ())
         assembly.other_sender_bytes = max(
-            [bytes_before, *(source.by_digest[assembly.digest].received_bytes for source in senders)]
+            [bytes_before, *(sender.by_digest[assembly.digest].received_bytes for sender in senders)]
         )
         return assembly.other_sender_bytes > bytes_before
 
@@ -375,7 +379,8 @@ class IncomingPeer:
         chunk. `max_bitmap_bytes` is the size of the largest bitmap that fits into a frame.
         """
         messages = tuple(self.message_state(*message_id) for message_id in self.changed_messages)
-        blobs, free_bytes = [], MAX_BITMAP_BYTES
+        blobs = []
+        free_bytes = MAX_BITMAP_BYTES
         for number in {**self.changed_blobs, **dict.fromkeys(self.assemblies)}:
             if link_is_slow and self._other_sender_progressed(number):
                 blobs.append(BlobState(number, FROM_OTHER_SENDER))
@@ -386,5 +391,6 @@ class IncomingPeer:
         self.changed_blobs.clear()
         self.busy_messages.clear()
         self.lost_messages.clear()
-        self.frames_since_ack, self.ack_due = 0, False
+        self.frames_since_ack = 0
+        self.ack_due = False
         return messages, tuple(blobs)

@@ -94,8 +94,8 @@ class TransferLimits(Struct, frozen=True, kw_only=True):
 
     def for_max_payload(self, payload_bytes: int) -> TransferLimits:
         """Return these limits fitted to a broker whose largest payload is `payload_bytes`, where 0 means no limit."""
-        chunk = max(MIN_CHUNK_BYTES, (payload_bytes or TransferLimits().chunk_bytes) - self.seal_bytes)
-        return replace(self, chunk_bytes=chunk, inline_bytes=min(TransferLimits().inline_bytes, chunk // 2))
+        chunk_bytes = max(MIN_CHUNK_BYTES, (payload_bytes or TransferLimits().chunk_bytes) - self.seal_bytes)
+        return replace(self, chunk_bytes=chunk_bytes, inline_bytes=min(TransferLimits().inline_bytes, chunk_bytes // 2))
 
 
 class BlobMeta(Struct, frozen=True, array_like=True):

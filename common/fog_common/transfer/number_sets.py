@@ -12,9 +12,9 @@ from collections.abc import Collection, Iterator
 def set_bits(mask: int) -> Iterator[int]:
     """Yield the positions of the set bits in ascending order."""
     while mask:
-        low = mask & -mask
-        yield low.bit_length() - 1
-        mask ^= low
+        lowest_bit = mask & -mask
+        yield lowest_bit.bit_length() - 1
+        mask ^= lowest_bit
 
 
 def encode_bitmap(first: int, indexes: Collection[int], max_bytes: int) -> tuple[bytes, bool]:

@@ -104,11 +104,13 @@ class Outbox:
     def connection_to(self, to: Address) -> PeerConnection:
         connection = self.connections.get(to.node)
         if connection is None or connection.to != to:
-            old = connection
+            existing = connection
             connection = PeerConnection(to, *self._route_to(to), self.stream(to.node), self.peer_info(to.node))
-            if old is not None:  # the peer moved to another site: the next frames go there
-                old.to, old.topic, old.plane = connection.to, connection.topic, connection.plane
-                return old
+            if existing is not None:  # the peer moved to another site: the next frames go there
+                existing.to = connection.to
+                existing.topic = connection.topic
+                existing.plane = connection.plane
+                return existing
             self.connections[to.node] = connection
         return connection
 
@@ -136,12 +138,12 @@ class Outbox:
         if len(content.blobs) > frames.MAX_BLOBS:
             raise TooLarge(len(content.blobs), frames.MAX_BLOBS, "number of blobs of a message", unit="")
         contents: dict[str, memoryview] = {}
-        limit = min(
+        max_blob_bytes = min(
             self.limits.max_blob_bytes, frames.MAX_CHUNKS * (self.limits.chunk_bytes - frames.CHUNK_HEADER_BYTES)
         )
         for meta in content.blobs:
-            if meta.size > limit:
-                raise TooLarge(meta.size, limit, "blob")
+            if meta.size > max_blob_bytes:
+                raise TooLarge(meta.size, max_blob_bytes, "blob")
             existing = self.blobs.get(meta.digest)
             blob_content = existing.content if existing is not None else self._blob_table.get(meta.digest)
             if blob_content is None or len(blob_content) != meta.size:
@@ -150,11 +152,12 @@ class Outbox:
                 )
             contents[meta.digest] = blob_content
         overflow_digests = self._overflow_digests(content)
-        if (size := sum(len(contents[digest]) for digest in overflow_digests or ())) > limit:
-            raise TooLarge(size, limit, f"sum of the {len(overflow_digests or ())} smallest blobs")
+        overflow_bytes = sum(len(contents[digest]) for digest in overflow_digests or ())
+        if overflow_bytes > max_blob_bytes:
+            raise TooLarge(overflow_bytes, max_blob_bytes, f"sum of the {len(overflow_digests or ())} smallest blobs")
         blobs = [
-            self._acquire_blob(digest, view)
-            for digest, view in contents.items()
+            self._acquire_blob(digest, blob_bytes)
+            for digest, blob_bytes in contents.items()
             if overflow_digests is None or digest not in overflow_digests
         ]
         if overflow_digests is not None:
@@ -165,9 +168,9 @@ class Outbox:
         blob = self.blobs.get(digest)
         if blob is None:
             chunk_bytes = frame_bytes(self.up_bytes_per_s, self.limits.chunk_bytes, content.nbytes)
-            blob = OutgoingBlob(
-                digest, content.cast("B") if content.format != "B" else content, self._next_blob_number(), chunk_bytes
-            )
+            if content.format != "B":
+                content = content.cast("B")
+            blob = OutgoingBlob(digest, content, self._next_blob_number(), chunk_bytes)
             self.blobs[digest] = blob
         blob.ref_count += 1
         return blob
@@ -191,14 +194,14 @@ class Outbox:
 
         `down_bytes_per_s` is the receiver's downlink rate.
         """
-        total = sum(blob.size for blob in blobs)
+        blob_bytes = sum(blob.size for blob in blobs)
         free_bytes = (
             self.limits.chunk_bytes - OFFER_HEADER_BYTES - len(content.body) - MANIFEST_ENTRY_BYTES * len(blobs)
         )
         return (
             not has_overflow
-            and total <= frame_bytes(slower_rate(self.up_bytes_per_s, down_bytes_per_s), self.limits.inline_bytes)
-            and total <= free_bytes
+            and blob_bytes <= frame_bytes(slower_rate(self.up_bytes_per_s, down_bytes_per_s), self.limits.inline_bytes)
+            and blob_bytes <= free_bytes
         )
 
     def add(self, message: OutgoingMessage) -> None:
@@ -214,7 +217,8 @@ class Outbox:
 
     def forget(self, message: OutgoingMessage, delivered: bool = False) -> None:
         """Remove a message that is finished or obsolete. `delivered` means that the peer has its blobs."""
-        connection, message_id = message.connection, message.id
+        connection = message.connection
+        message_id = message.id
         connection.messages.pop(message_id, None)
         connection.pending_offers.pop(message_id, None)
         connection.unanswered_offers.pop(message_id, None)
@@ -240,7 +244,8 @@ class Outbox:
                 return
             self.broadcasts.pop(broadcast.id, None)
             self.ready_broadcasts.pop(broadcast.id, None)
-        message.stream.open_seqs.pop(message_id[1], None)
+        _, seq = message_id
+        message.stream.open_seqs.pop(seq, None)
         self.release(message.blobs)
 
     # -- retransmission --------------------------------------------------------------------
@@ -249,7 +254,9 @@ class Outbox:
         """Schedule a message's offer again. For a broadcast, repair planning chooses between unicast and broadcast."""
         connection = message.connection
         connection.unanswered_offers.pop(message.id, None)
-        message.offer_received, message.refused_view, message.probe_at = False, None, math.inf
+        message.offer_received = False
+        message.refused_view = None
+        message.probe_at = math.inf
         self.count("repeated_letters")  # "letter" is an older word for a message
         if message.broadcast is not None:
             if not message.broadcast.offer_due:
@@ -276,10 +283,13 @@ class Outbox:
             flow.restart(ask_first=False)
         connection.peer_info.known_blobs.clear()
         connection.unanswered_offers.clear()
-        connection.granted_window, connection.last_ack, connection.probing = 1 << 16, 0, False
+        connection.granted_window = 1 << 16  # no limit until the peer grants a window
+        connection.last_ack = 0
+        connection.probing = False
         for message in connection.messages.values():
             if message.refused_view is None and (message.broadcast is None or not message.broadcast.offer_due):
-                message.offer_received, message.probe_at = False, math.inf
+                message.offer_received = False
+                message.probe_at = math.inf
                 connection.pending_offers[message.id] = message
         self.ready_connections[connection.peer] = connection
 
@@ -332,9 +342,9 @@ class Outbox:
     def fit_inline(self, message: OutgoingMessage) -> None:
         """Send a message's inline blobs in chunks instead, if the link is too slow for so large an offer."""
         down_bytes_per_s = message.connection.peer_info.down_bytes_per_s
-        slow = self.up_bytes_per_s or down_bytes_per_s
+        link_is_slow = self.up_bytes_per_s or down_bytes_per_s
         if (
-            slow
+            link_is_slow
             and message.inline
             and not self.fits_inline(message.content, message.blobs, message.has_overflow, down_bytes_per_s)
         ):
@@ -383,12 +393,11 @@ class Outbox:
 
         The chunks that are in flight arrive before the new offers.
         """
-        flows = [
-            (flow, flow.done)
-            for connection in self.connections.values()
-            if (flow := connection.flows.get(blob.digest)) is not None
-        ]
-        for flow, _ in flows:
+        flows_and_done = []
+        for connection in self.connections.values():
+            if (flow := connection.flows.get(blob.digest)) is not None:
+                flows_and_done.append((flow, flow.done))
+        for flow, _ in flows_and_done:
             if flow.broadcast_pass is not None:
                 flow.broadcast_pass.leave(flow)
             del flow.connection.flows_by_number[blob.number]
@@ -398,7 +407,7 @@ class Outbox:
             ]
         old_chunk_bytes = blob.chunk_bytes
         blob.set_chunking(self._next_blob_number(), chunk_bytes)
-        for flow, was_done in flows:
+        for flow, was_done in flows_and_done:
             flow.connection.flows_by_number[blob.number] = flow
             flow.rechunk(old_chunk_bytes, was_done)
             for message in flow.connection.messages.values():
@@ -411,16 +420,17 @@ class Outbox:
         A message that has not been offered yet, or that waits for a newer view, will get the new manifest anyway.
         """
         if message.probe_at < math.inf and message.refused_view is None:
-            message.offer_received, message.probe_at = False, math.inf
+            message.offer_received = False
+            message.probe_at = math.inf
             message.connection.unanswered_offers.pop(message.id, None)
             message.connection.pending_offers[message.id] = message
         self.ready_connections[message.connection.peer] = message.connection
 
     def set_limits(self, limits: TransferLimits) -> None:
         """Apply new limits. If the frame size has shrunk, all blobs are rechunked and get new numbers."""
-        smaller = limits.chunk_bytes < self.limits.chunk_bytes
+        frames_shrink = limits.chunk_bytes < self.limits.chunk_bytes
         self.limits = limits
-        if not smaller:
+        if not frames_shrink:
             return
         for broadcast in self.broadcasts.values():
             for broadcast_pass in broadcast.passes:
@@ -452,6 +462,7 @@ class Outbox:
         has_overflow = group[0].has_overflow
         new_overflow: tuple[OutgoingBlob, ...] = ()
         overflow_digests = self._overflow_digests(content)
+        # A new overflow is needed if the message had none, or if more of its blobs must move into it.
         if overflow_digests is not None and (
             not has_overflow or any(blob.digest in overflow_digests for blob in old_blobs)
         ):
@@ -464,9 +475,11 @@ class Outbox:
             has_overflow = True
         inline = group[0].inline and self.fits_inline(content, blobs, has_overflow)
         for message in group:
-            needing_flows = blobs if message.inline and not inline else new_overflow
-            message.blobs, message.has_overflow, message.inline = blobs, has_overflow, inline
-            for blob in needing_flows:
+            blobs_needing_flows = blobs if message.inline and not inline else new_overflow
+            message.blobs = blobs
+            message.has_overflow = has_overflow
+            message.inline = inline
+            for blob in blobs_needing_flows:
                 self._attach_flow(message, blob)
             for flow in [flow for flow in message.flows if flow.blob not in blobs]:
                 message.flows.remove(flow)
@@ -488,10 +501,12 @@ class Outbox:
         """
         sizes = {meta.digest: meta.size for meta in content.blobs}
         free_bytes = self.limits.chunk_bytes - OFFER_HEADER_BYTES
-        entries = min(frames.MAX_MANIFEST_ENTRIES, max(MIN_MANIFEST_ENTRIES, free_bytes // MANIFEST_ENTRY_BYTES))
-        if len(sizes) <= entries and len(content.body) + MANIFEST_ENTRY_BYTES * len(sizes) <= free_bytes:
+        max_entries = min(frames.MAX_MANIFEST_ENTRIES, max(MIN_MANIFEST_ENTRIES, free_bytes // MANIFEST_ENTRY_BYTES))
+        if len(sizes) <= max_entries and len(content.body) + MANIFEST_ENTRY_BYTES * len(sizes) <= free_bytes:
             return None
-        return set(sorted(sizes, key=sizes.__getitem__)[: max(0, len(sizes) + 1 - entries)])
+        excess_count = max(0, len(sizes) + 1 - max_entries)  # the overflow takes a manifest entry itself
+        smallest_first = sorted(sizes, key=sizes.__getitem__)
+        return set(smallest_first[:excess_count])
 
     def _build_overflow(
         self, content: MessageContent, overflow_digests: set[str], contents: dict[str, memoryview]
@@ -508,6 +523,7 @@ class Outbox:
     def _attach_flow(self, message: OutgoingMessage, blob: OutgoingBlob) -> None:
         if blob.size:
             flow = message.connection.flow_for(blob)
-            flow.use = flow.use if flow.ref_count else message.content.use
+            if not flow.ref_count:
+                flow.use = message.content.use  # the category under which its bytes are counted
             flow.ref_count += 1
             message.flows.append(flow)

@@ -109,9 +109,10 @@ class OutgoingBlob:
         """Cut the blob into chunks whose frames take at most `chunk_bytes`. A new size needs a new `number`."""
         self.number = number
         self.chunk_bytes = chunk_bytes - CHUNK_HEADER_BYTES
-        self.chunk_count = -(-self.size // self.chunk_bytes)
+        self.chunk_count = -(-self.size // self.chunk_bytes)  # rounded up
         self.full_mask = (1 << self.chunk_count) - 1
-        self._cached_key, self._cached_frame = (-1, 0), b""
+        self._cached_key = (-1, 0)
+        self._cached_frame = b""
         self._crcs: dict[int, int] = {}
 
     def manifest_entry(self) -> ManifestEntry:
@@ -130,7 +131,8 @@ class OutgoingBlob:
             crc = self._crcs.get(index)
             if crc is None and not limits.sealed:  # a sealed (encrypted) frame needs no CRC
                 crc = self._crcs[index] = crc32(content)
-            self._cached_key, self._cached_frame = (index, window), encode_chunk(header, content, crc)
+            self._cached_frame = encode_chunk(header, content, crc)
+            self._cached_key = (index, window)
             record_bytes_read(len(content))
         return self._cached_frame
 
@@ -194,7 +196,9 @@ class BlobFlow:
     )
 
     def __init__(self, connection: PeerConnection, blob: OutgoingBlob) -> None:
-        self.connection, self.blob, self.ref_count = connection, blob, 0
+        self.connection = connection
+        self.blob = blob
+        self.ref_count = 0
         self.use: ByteUse = "payload"
         """The traffic category of the first message that needed this flow."""
         self.outstanding: dict[int, int] = {}
@@ -213,8 +217,10 @@ class BlobFlow:
 
     def defer(self, now: float, defer_s: float) -> None:
         """Hold the chunks back for `defer_s` seconds, so that another node can deliver the blob."""
-        self.deferred_until, self.ask_first = now + defer_s, True
-        self._defer_s, self._max_deferred_until = defer_s, now + MAX_DEFERRALS * defer_s
+        self.deferred_until = now + defer_s
+        self.ask_first = True
+        self._defer_s = defer_s
+        self._max_deferred_until = now + MAX_DEFERRALS * defer_s
 
     def defer_again(self, now: float) -> None:
         """Restart the deferral, because the other node is making progress or the peer was away.
@@ -276,13 +282,13 @@ class BlobFlow:
         while self.resend_queue:
             index = next(iter(self.resend_queue))
             del self.resend_queue[index]
-            if not self.received_mask >> index & 1:
+            if not (self.received_mask >> index) & 1:
                 self.connection.resent_chunks += 1
                 return index
         while self.next_index < self.blob.chunk_count:
             index = self.next_index
             self.next_index += 1
-            if not self.received_mask >> index & 1:
+            if not (self.received_mask >> index) & 1:
                 return index
         return None
 
@@ -299,7 +305,8 @@ class BlobFlow:
         """
         if not is_newest_ack:
             mask |= self.received_mask
-        newly_received, forgotten = mask & ~self.received_mask, self.received_mask & ~mask
+        newly_received = mask & ~self.received_mask
+        forgotten = self.received_mask & ~mask
         self.received_mask = mask
         newest_serial = 0
         for index in set_bits(newly_received):
@@ -325,16 +332,16 @@ class BlobFlow:
 
     def resend_lost(self, acked_serial: int) -> None:
         """Schedule the unacknowledged chunks up to `acked_serial` again, because they are lost."""
-        lost = 0
+        lost_mask = 0
         for index, serial in self.outstanding.items():
             if serial > acked_serial:
                 break
-            lost |= 1 << index
-        for index in set_bits(lost):
+            lost_mask |= 1 << index
+        for index in set_bits(lost_mask):
             del self.outstanding[index]
-        self.connection.chunks_in_flight -= lost.bit_count()
-        if lost:
-            self.schedule_resend(lost)
+        self.connection.chunks_in_flight -= lost_mask.bit_count()
+        if lost_mask:
+            self.schedule_resend(lost_mask)
 
 
 class OutgoingMessage:
@@ -436,7 +443,11 @@ class PeerConnection:
 
     def __init__(self, to: Address, topic: str, plane: str, stream: Stream, peer_info: PeerInfo) -> None:
         """`topic` is where frames for the peer are published, and `plane` is the direction under which they count."""
-        self.to, self.topic, self.plane, self.stream, self.peer_info = to, topic, plane, stream, peer_info
+        self.to = to
+        self.topic = topic
+        self.plane = plane
+        self.stream = stream
+        self.peer_info = peer_info
         self.peer = to.node
         self.incarnation: int | None = None
         self.messages: dict[MessageId, OutgoingMessage] = {}
@@ -449,7 +460,7 @@ class PeerConnection:
         self.ready_flows: list[BlobFlow] = []
         self.chunks_in_flight = 0
         self.serial = 0
-        self.granted_window = 1 << 16
+        self.granted_window = 1 << 16  # no limit until the peer grants a window
         self.last_probe = self.last_ack = 0
         self.probe_serials: dict[int, int] = {}
         """For each recent probe, the serial of the last frame before it.
@@ -476,14 +487,15 @@ class PeerConnection:
         bytes_per_s = slower_rate(up_bytes_per_s, self.peer_info.down_bytes_per_s)
         if not bytes_per_s:
             return max_frames
-        largest = max(
+        largest_chunk_bytes = max(
             (min(flow.blob.chunk_bytes, flow.blob.size) for flow in self.flows.values() if not flow.done), default=1
         )
-        return window_frames(bytes_per_s, largest, max_frames)
+        return window_frames(bytes_per_s, largest_chunk_bytes, max_frames)
 
     def begin_probe(self) -> None:
         """Give the next probe its number, and remember which frames were sent before it."""
-        self.last_probe = self.stream.last_probe = self.stream.last_probe + 1
+        self.stream.last_probe += 1
+        self.last_probe = self.stream.last_probe
         self.probing = True
         self.probe_serials[self.last_probe] = self.serial
         self.probe_serials.pop(self.last_probe - MAX_OPEN_PROBES, None)
@@ -532,7 +544,8 @@ class PeerConnection:
             if message.probe_at <= now:
                 last_progress_at = max((flow.last_progress_at for flow in message.flows), default=-math.inf)
                 if last_progress_at + stall_s > now:
-                    message.probe_at, message.backoff_s = last_progress_at + stall_s, stall_s
+                    message.probe_at = last_progress_at + stall_s
+                    message.backoff_s = stall_s
                 else:
                     message.backoff_s = min(stall_max_s, max(stall_s, 2 * message.backoff_s))
                     # Without jitter, every probe could fall into an outage of a link that flaps periodically.

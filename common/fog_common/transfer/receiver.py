@@ -93,7 +93,8 @@ class AckScheduler:
             for source in self._delayed.values():
                 source.ack_due = True
                 self.mark_changed(source)
-            self._delayed, self.delayed_until = {}, math.inf
+            self._delayed = {}
+            self.delayed_until = math.inf
 
     @property
     def due(self) -> bool:
@@ -111,8 +112,12 @@ class AckScheduler:
         for source in due:
             self._delayed.pop(source.address.node, None)
             inbox_share = limits.inbox_messages // max(1, sender_count)
-            source.last_grants = (source.last_grants[1], max(2, min(limits.window_chunks, inbox_share)))
-            messages, blobs = source.take_ack_states(limits.chunk_bytes // 4, self.down_bytes_per_s > 0)
+            _, previous_grant = source.last_grants
+            new_grant = max(2, min(limits.window_chunks, inbox_share))
+            source.last_grants = (previous_grant, new_grant)
+            messages, blobs = source.take_ack_states(
+                max_bitmap_bytes=limits.chunk_bytes // 4, link_is_slow=self.down_bytes_per_s > 0
+            )
             acks += self._encode_acks(source, messages, blobs, limits, more=False)
             source.reconnected = False
         if not self._delayed:
@@ -127,26 +132,33 @@ class AckScheduler:
         limits: TransferLimits,
         more: bool,
     ) -> Iterator[PublishFrame]:
-        """Yield an Ack, splitting it into several if it would exceed `chunk_bytes` or MAX_STATES."""
+        """Yield an Ack, splitting it into several if it would exceed `chunk_bytes` or MAX_STATES.
+
+        `more` says that the report continues in a further Ack.
+        """
         self._last_ack_number += 1
-        link = (self.down_bytes_per_s, source.reconnected and not more)
+        _, granted_window = source.last_grants
         ack = Ack(
-            self._incarnation,
-            source.incarnation,
-            self._last_ack_number,
-            source.last_probe,
-            source.last_grants[1],
-            messages,
-            blobs,
-            more,
-            *link,
+            incarnation=self._incarnation,
+            sender_incarnation=source.incarnation,
+            number=self._last_ack_number,
+            last_probe=source.last_probe,
+            granted_window=granted_window,
+            messages=messages,
+            blobs=blobs,
+            more=more,
+            down_bytes_per_s=self.down_bytes_per_s,
+            reconnected=source.reconnected and not more,
         )
         frame = frames.encode(ack, limits.sealed)
         count = len(messages) + len(blobs)
         if count > 1 and (len(frame) > limits.chunk_bytes or count > MAX_STATES):
-            half = 0 if messages and blobs else count // 2
-            yield from self._encode_acks(source, messages[:half], blobs[: half or len(blobs)], limits, True)
-            yield from self._encode_acks(source, messages[half:], blobs[half or len(blobs) :], limits, more)
+            if messages and blobs:  # the blobs go into the first Ack, and the messages into the second
+                message_split, blob_split = 0, len(blobs)
+            else:
+                message_split = blob_split = count // 2
+            yield from self._encode_acks(source, messages[:message_split], blobs[:blob_split], limits, more=True)
+            yield from self._encode_acks(source, messages[message_split:], blobs[blob_split:], limits, more)
         else:
             yield PublishFrame(source.topic, frame, source.plane)
 
@@ -205,9 +217,15 @@ class Receiver:
             space: Storage for large blobs, or None to keep them on the heap.
             purpose_of: Given a sender and its offer, says what the blobs are for, so that `space` can place them.
         """
-        self._incarnation, self._blobs, self.limits, self._counters = incarnation, blobs, limits, counters
-        self._reject, self._route_to, self._address_of = reject, route_to, address_of
-        self._space, self._purpose_of = space, purpose_of
+        self._incarnation = incarnation
+        self._blobs = blobs
+        self.limits = limits
+        self._counters = counters
+        self._reject = reject
+        self._route_to = route_to
+        self._address_of = address_of
+        self._space = space
+        self._purpose_of = purpose_of
         self._sources: dict[str, IncomingPeer] = {}
         self.acks = AckScheduler(incarnation)
         self._blob_index = IncomingBlobIndex()
@@ -235,7 +253,8 @@ class Receiver:
                 source.drop_pending_messages()
                 continue
             if address != source.address:
-                source.address, (source.topic, source.plane) = address, self._route_to(address)
+                source.topic, source.plane = self._route_to(address)
+                source.address = address
             if source.lost_messages:
                 self.ack_now(node)
         self._limit_resumable_blobs()
@@ -287,7 +306,8 @@ class Receiver:
         source = self._get_or_add_source(route.sender, offer.incarnation)
         source.window = max(2, offer.window)
         source.count_frame()
-        message_id, seq = (offer.stream, offer.seq), offer.seq
+        seq = offer.seq
+        message_id = (offer.stream, seq)
         stream_state = source.streams.get(offer.stream)
         if stream_state is None:
             if len(source.streams) >= MAX_STREAMS:
@@ -323,7 +343,7 @@ class Receiver:
             for digest in [digest for digest in pending.missing_digests if digest not in offered_digests]:
                 source.release_blob(message_id, digest)
                 del pending.missing_digests[digest]
-        if (reason := self._refusal_reason(source, offer, pending is None)) is not None:
+        if (reason := self._refusal_reason(source, offer, is_new=pending is None)) is not None:
             self._reject(route.sender, reason)
             source.ack_due = True
             if reason == "full":
@@ -365,9 +385,10 @@ class Receiver:
         header = frames.decode_chunk(payload)
         source = self._sources.get(route.sender)
         if source is None or source.incarnation != header.incarnation:
-            dead = source is not None and header.incarnation < source.incarnation
+            is_outdated = source is not None and header.incarnation < source.incarnation
             raise WireError(
-                f"chunk of blob {header.number} that was not offered", "dead_incarnation" if dead else "unknown_blob"
+                f"chunk of blob {header.number} that was not offered",
+                "dead_incarnation" if is_outdated else "unknown_blob",
             )
         source.window = max(2, window_frames(self.acks.down_bytes_per_s, len(payload), header.window))
         assembly = source.assemblies.get(header.number)
@@ -421,7 +442,8 @@ class Receiver:
         """Accept a parked message. If `deadline` is given, the Ack may wait until then."""
         if (parked := self._find_parked(message)) is not None:
             source, stream_state = parked
-            stream_state.accepted.add(message.id[2])
+            _, _, seq = message.id
+            stream_state.accepted.add(seq)
             self._ack_decision(source, stream_state, message)
             if deadline is not None:
                 self.acks.delay(source, deadline)
@@ -447,12 +469,16 @@ class Receiver:
         source = self._sources.get(message.node)
         if source is None or source.incarnation != message.incarnation:
             return None
-        stream_state = source.streams.get(message.id[1])
-        return (source, stream_state) if stream_state is not None and message.id[2] in stream_state.parked else None
+        _, stream, seq = message.id
+        stream_state = source.streams.get(stream)
+        if stream_state is None or seq not in stream_state.parked:
+            return None
+        return source, stream_state
 
     def _ack_decision(self, source: IncomingPeer, stream_state: StreamState, message: ReceivedMessage) -> None:
-        del stream_state.parked[message.id[2]], stream_state.parked_blobs[message.id[2]]
-        source.changed_messages[message.id[1], message.id[2]] = None
+        _, stream, seq = message.id
+        del stream_state.parked[seq], stream_state.parked_blobs[seq]
+        source.changed_messages[stream, seq] = None
         source.ack_due = True
         self.acks.mark_changed(source)
 
@@ -462,7 +488,9 @@ class Receiver:
         """Send an Ack to every peer that is due one."""
         while self._reconnect_notices:
             topic, plane = self._route_to(self._reconnect_notices.pop())
-            notice = Ack(self._incarnation, 0, 0, 0, 0, reconnected=True)
+            notice = Ack(
+                self._incarnation, sender_incarnation=0, number=0, last_probe=0, granted_window=0, reconnected=True
+            )
             self.outputs.append(PublishFrame(topic, frames.encode(notice, self.limits.sealed), plane))
         if self.acks.changed_peers:
             self.outputs += self.acks.take(self.limits, len(self._blob_index.sources))
@@ -549,34 +577,38 @@ class Receiver:
 
         Large blobs that will be stored on disk do not count against `peer_bytes`, because the disk limits them.
         """
-        if self._space is None or not (large := [entry for entry in offer.manifest if is_large(entry.size)]):
+        large_blobs = [] if self._space is None else [entry for entry in offer.manifest if is_large(entry.size)]
+        if self._space is None or not large_blobs:
             return source.refusal_reason(offer, is_new, self.limits.peer_bytes)
         purpose = self._purpose_of(source.address.node, offer)
         stored_bytes = 0
         if purpose == "store":
-            stored_bytes = sum(entry.size for entry in large if not entry.digest.startswith(OVERFLOW_PREFIX))
+            stored_bytes = sum(entry.size for entry in large_blobs if not entry.digest.startswith(OVERFLOW_PREFIX))
         if reason := source.refusal_reason(offer, is_new, self.limits.peer_bytes + stored_bytes):
             return reason
-        size = sum(
+        needed_bytes = sum(
             entry.size
-            for entry in large
+            for entry in large_blobs
             if not any(entry.digest in store for store in (source.by_digest, source.resumable_blobs, self._blobs))
         )
-        if not size or self._space.has_capacity(size, purpose):
+        if not needed_bytes or self._space.has_capacity(needed_bytes, purpose):
             return None
         # The interrupted transfers of absent peers must not take the space that an active peer needs.
-        freed = [other.resumable_blobs.clear() for other in self._sources.values() if other is not source]
-        if not any(entry.digest in source.resumable_blobs for entry in large):
-            freed.append(source.resumable_blobs.clear())
-        return None if any(freed) and self._space.has_capacity(size, purpose) else "full"
+        freed_any = False
+        for other in self._sources.values():
+            if other is not source:
+                freed_any |= other.resumable_blobs.clear()
+        if not any(entry.digest in source.resumable_blobs for entry in large_blobs):
+            freed_any |= source.resumable_blobs.clear()
+        return None if freed_any and self._space.has_capacity(needed_bytes, purpose) else "full"
 
     def _new_assembly(self, now: float, source: IncomingPeer, offer: Offer, entry: ManifestEntry) -> BlobAssembly:
+        # The size of the sender's previous blob lets one new blob allocate its buffer early.
         credit_bytes, source.credit_bytes = source.credit_bytes, 0
         if self._space is None or not is_large(entry.size):
             return BlobAssembly(entry, now, credit_bytes)
-        return StreamedBlobAssembly(
-            entry, now, partial(self._space.open, entry.size, self._purpose_of(source.address.node, offer))
-        )
+        open_sink = partial(self._space.open, entry.size, self._purpose_of(source.address.node, offer))
+        return StreamedBlobAssembly(entry, now, open_sink)
 
     def _expect_blob(
         self, now: float, source: IncomingPeer, offer: Offer, pending: PendingMessage, entry: ManifestEntry
@@ -593,16 +625,17 @@ class Receiver:
             return
         assembly = source.by_digest.get(entry.digest)
         if assembly is None or not assembly.matches(entry):
-            started = assembly or (resumable if isinstance(resumable, BlobAssembly) else None)
+            partial_blob = assembly or (resumable if isinstance(resumable, BlobAssembly) else None)
             if assembly is not None:
                 source.remove_assembly(assembly)
-            if started is not None and started.size == entry.size:
-                assembly = started
+            if partial_blob is not None and partial_blob.size == entry.size:
+                assembly = partial_blob
                 assembly.rechunk(entry)
                 source.ack_due = True
             else:
                 assembly = self._new_assembly(now, source, offer, entry)
-                assembly.waiting_messages.update(started.waiting_messages if started is not None else {})
+                if partial_blob is not None:
+                    assembly.waiting_messages.update(partial_blob.waiting_messages)
             source.add_assembly(assembly)
         assembly.waiting_messages[offer.stream, offer.seq] = None
         pending.missing_digests[entry.digest] = None
@@ -640,13 +673,13 @@ class Receiver:
     def _complete_assembly(self, source: IncomingPeer, assembly: BlobAssembly, content: memoryview) -> None:
         source.remove_assembly(assembly)
         source.mark_blob_done(assembly.number, assembly.chunk_count if assembly.complete else 0)
-        size = assembly.size
+        uncharged_bytes = assembly.size
         for stream, seq in assembly.waiting_messages:
             stream_state = source.streams[stream]
             pending = stream_state.pending.get(seq)
             if pending is not None:
-                pending.held_bytes += size
-                size = 0  # only the first message is charged for the bytes
+                pending.held_bytes += uncharged_bytes
+                uncharged_bytes = 0  # only the first message is charged for the bytes
                 pending.received_blobs[assembly.digest] = content
                 pending.missing_digests.pop(assembly.digest, None)
                 if not pending.missing_digests:
@@ -687,5 +720,6 @@ class Receiver:
             stored = self._blobs.get(meta.digest)
             if stored is None or len(stored) != meta.size:  # the sender gave two different blobs the same name
                 return self._refuse_invalid(source, message, "wrong_size")
-        stream_state.parked[seq], stream_state.parked_blobs[seq] = pending.held_bytes, pending.chunked_blobs()
+        stream_state.parked[seq] = pending.held_bytes
+        stream_state.parked_blobs[seq] = pending.chunked_blobs()
         self.outputs.append(MessageArrived(message))

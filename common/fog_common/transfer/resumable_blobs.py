@@ -63,7 +63,9 @@ class ResumableBlobs:
         self._received_bytes += size_bytes
         if self._entries and self._received_bytes > self._next_eviction_bytes:
             self._entries = {
-                digest: entry for digest, entry in self._entries.items() if entry[1] >= self._received_bytes
+                digest: (blob, evict_at)
+                for digest, (blob, evict_at) in self._entries.items()
+                if evict_at >= self._received_bytes
             }
             self._next_eviction_bytes = min((evict_at for _, evict_at in self._entries.values()), default=0)
 

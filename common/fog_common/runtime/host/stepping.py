@@ -68,7 +68,8 @@ class MachineStepper:
         At the end of some jobs, the root (the task that leads the job) gathers each node's personalised model. The root
         then has a `collector`, and each task that holds such a model answers through a `model_provider`.
         """
-        host_state, policy = self._host_state, self._host_state.program.collection_policy
+        host_state = self._host_state
+        policy = self._host_state.program.collection_policy
         try:
             if task.collector is not None:
                 commands: list[Command] | None = task.collector.step(event, task.job_now(now))
@@ -87,7 +88,8 @@ class MachineStepper:
         return commands is not None
 
     def _undo_step(self, now: float, task: RunningTask, event: Event, error: Exception) -> None:
-        host_state, reason = self._host_state, _format_error(error)
+        host_state = self._host_state
+        reason = _format_error(error)
         self._log_error(task, event, error)
         try:
             task.machine = task.replay_log.rebuild_machine()
@@ -101,10 +103,9 @@ class MachineStepper:
             case RequestReceived(request_id):
                 self._barrier.perform(now, task, [Respond(request_id, None)])
             case OpCompleted(tag):
+                failure = OpFailed(tag, f"its result cannot be used: {reason}")
                 # `epoch` tells this instance of the task from a later one. It is not a training epoch.
-                host_state.queue.appendleft(
-                    (task.peer.task, task.epoch, OpFailed(tag, f"its result cannot be used: {reason}"))
-                )
+                host_state.queue.appendleft((task.peer.task, task.epoch, failure))
             case _:
                 self.fail(now, task, reason)
 

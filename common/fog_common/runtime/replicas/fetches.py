@@ -37,7 +37,8 @@ class CheckpointFetcher:
         """
         if (peer.task, peer.since) in self._done:
             return ""
-        table_source, pending = table.checkpoint_source(peer.task), self._pending.get(peer.task)
+        table_source = table.checkpoint_source(peer.task)
+        pending = self._pending.get(peer.task)
         is_asking_holder = (
             pending is not None
             and pending.table_source == table_source
@@ -50,25 +51,28 @@ class CheckpointFetcher:
 
         The host repeats this with every new table, because the transport layer may have dropped the earlier request.
         """
-        previous, table_source = self._pending.get(task), table.checkpoint_source(task)
+        previous = self._pending.get(task)
+        table_source = table.checkpoint_source(task)
         if previous is not None and previous.key is not None:
             self._outbox.cancel(previous.key)
         tried_views: dict[str, int] = {}
         timed_out_nodes: tuple[str, ...] = ()
         if previous is not None and previous.table_source == table_source:
-            tried_views, timed_out_nodes = previous.tried_views, previous.timed_out_nodes
+            tried_views = previous.tried_views
+            timed_out_nodes = previous.timed_out_nodes
         address = table.address_of(source)
         key = self._outbox.send_to_host(now, address, Fetch(task, after)) if address is not None else None
-        others = tuple(node for node in timed_out_nodes if node != source)
-        self._pending[task] = _PendingFetch(
-            table_source, source, key, {source: table.view_of(source), **tried_views}, others
-        )
+        other_timed_out = tuple(node for node in timed_out_nodes if node != source)
+        tried_views = {source: table.view_of(source), **tried_views}
+        self._pending[task] = _PendingFetch(table_source, source, key, tried_views, other_timed_out)
         self.timeouts.start(now, task, source)
 
     def is_answer(self, message: ReceivedMessage, task: str) -> bool:
         """Whether the message answers the task's open fetch. Its view may be older than the newest table."""
         pending = self._pending.get(task)
-        return pending is not None and message.view >= pending.tried_views.get(message.node, message.view + 1)
+        if pending is None or message.node not in pending.tried_views:
+            return False
+        return message.view >= pending.tried_views[message.node]
 
     def awaits_node(self, node: str) -> bool:
         """Whether any open fetch has asked that node."""
@@ -86,8 +90,10 @@ class CheckpointFetcher:
         pending = self._pending.get(task)
         if pending is None:
             return True
-        others = tuple(other for other in pending.timed_out_nodes if other != node)
-        self._pending[task] = structs.replace(pending, timed_out_nodes=(*others, node) if timed_out else others)
+        other_timed_out = tuple(other for other in pending.timed_out_nodes if other != node)
+        self._pending[task] = structs.replace(
+            pending, timed_out_nodes=(*other_timed_out, node) if timed_out else other_timed_out
+        )
         if pending.source == node:
             self.timeouts.end(task)
         return pending.source == node

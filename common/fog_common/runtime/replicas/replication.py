@@ -89,7 +89,9 @@ class Replication:
             self.timeouts.end(record.task)
             return False
         self._waiting[record.task] = record
-        return self._send(now, table, record.task) and replica_holder not in self.refusing_holders(record.task)
+        if not self._send(now, table, record.task):
+            return False
+        return replica_holder not in self.refusing_holders(record.task)
 
     def on_acked(self, key: MessageKey, node: str) -> tuple[str, int] | None:
         """Handle an acknowledgement. Return (task, label) if the message was a replica, and None otherwise."""
@@ -114,7 +116,10 @@ class Replication:
     def on_delta_refused(self, key: MessageKey) -> bool:
         """Queue the full replica after the holder could not apply a delta. Return False if the message was no delta."""
         record = self._in_flight.get(key)
-        if record is None or record.replica_machine is None or self._last_confirmed.pop(record.task, None) is None:
+        if record is None or record.replica_machine is None:  # only records that have this field are sent as deltas
+            return False
+        delta_base = self._last_confirmed.pop(record.task, None)
+        if delta_base is None:
             return False
         self._waiting.setdefault(record.task, self._in_flight.pop(key))
         return True
@@ -132,7 +137,11 @@ class Replication:
 
     def send_waiting(self, now: float, table: PlacementTable) -> list[CheckpointRecord]:
         """Send the waiting replicas whose turn has come. Return the checkpoints that cannot be replicated at all."""
-        return [record for task, record in list(self._waiting.items()) if not self._send(now, table, task)]
+        unsendable = []
+        for task, record in list(self._waiting.items()):
+            if not self._send(now, table, task):
+                unsendable.append(record)
+        return unsendable
 
     def drop(self, task: str) -> None:
         """Forget a task that has left this node. Its new host fetches the newest checkpoint."""
@@ -142,7 +151,8 @@ class Replication:
 
     def _send(self, now: float, table: PlacementTable, task: str) -> bool:
         """Send the task's replica, or leave it waiting. Return False if it cannot be sent at all."""
-        record, replica_holder = self._waiting[task], table.replica_holder(task)
+        record = self._waiting[task]
+        replica_holder = table.replica_holder(task)
         if self._refusing_holders.get(task, {}).get(replica_holder) == table.view:
             del self._waiting[task]
             return False
@@ -163,9 +173,8 @@ class Replication:
             del self._waiting[task]
         record = replica_of(record)
         if self._blobs.pin(record.blobs):  # otherwise a newer checkpoint has already replaced it on the disk
-            key = self._outbox.send_to_host(
-                now, address, *build_replica_message(record, self._last_replica_at(replica_holder, task))
-            )
+            message, blobs = build_replica_message(record, self._last_replica_at(replica_holder, task))
+            key = self._outbox.send_to_host(now, address, message, blobs)
             if key is None:
                 self.timeouts.end(task)
                 return False

@@ -28,7 +28,8 @@ class ProgressTimeouts:
 
     def start(self, now: float, task: str, node: str) -> None:
         """Start waiting for the node. A running wait for it is not reset, so that other events cannot prolong it."""
-        if task not in self._waits or self._waits[task][0] != node:
+        awaited_node, _, _ = self._waits.get(task, (None, 0.0, 0))
+        if awaited_node != node:
             self._waits[task] = node, now, self._progress(task, node)
 
     def end(self, task: str) -> None:
