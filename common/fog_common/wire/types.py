@@ -29,6 +29,10 @@ stored as bitmaps.
 """
 CheckpointLabel = Annotated[int, Meta(ge=-1, le=MAX_SAFE_INTEGER)]
 """The number that identifies one of a task's checkpoints, or -1 for none."""
+OptionalSlot = Annotated[int, Meta(ge=-1, le=MAX_SAFE_INTEGER)]
+"""The number of a task's slot, or -1 if the task holds no training data."""
+AxisLength = Annotated[int, Meta(ge=-1, le=MAX_SAFE_INTEGER)]
+"""The length of one of a tensor's axes, or -1 if it varies."""
 Finite = Annotated[float, Meta(ge=-1e300, le=1e300)]
 """A float that is neither NaN nor infinite."""
 Moment = Annotated[float, Meta(ge=-1e100, le=1e100)]

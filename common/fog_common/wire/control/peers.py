@@ -12,7 +12,7 @@ from msgspec import UNSET, Struct, UnsetType
 
 from fog_common.compat.deprecation import warn
 from fog_common.wire.facts import NodeLink
-from fog_common.wire.types import CheckpointLabel, NonNegativeInt, ShortStr
+from fog_common.wire.types import NonNegativeInt, OptionalSlot, ShortStr
 
 
 class Peer(Struct, frozen=True, gc=False):
@@ -20,7 +20,7 @@ class Peer(Struct, frozen=True, gc=False):
 
     task: ShortStr
     role: ShortStr
-    slot: CheckpointLabel
+    slot: OptionalSlot
     """The number of the task's part of the training data, or -1 for a task without data."""
     node: ShortStr
     site: ShortStr

@@ -26,7 +26,7 @@ from fog_common.wire.serving.split import NodeSplit, SplitState
 from fog_common.wire.types import (
     MAX_FLEET_ITEMS,
     MAX_ITEMS,
-    CheckpointLabel,
+    AxisLength,
     Finite,
     Hash,
     Names,
@@ -89,7 +89,7 @@ class TensorSpec(Struct, frozen=True):
 
     name: ShortStr
     datatype: Datatype
-    shape: Annotated[tuple[CheckpointLabel, ...], Meta(max_length=32)]
+    shape: Annotated[tuple[AxisLength, ...], Meta(max_length=32)]
     """The shape, including the batch axis. -1 marks an axis of any length."""
 
     def concrete_shape(self, rows: int, length: int) -> list[int]:

@@ -17,7 +17,7 @@ from msgspec import UNSET, Struct, UnsetType, field
 from fog_common.runtime.machine import Peer
 from fog_common.wire.data.inputs import ClassCounts
 from fog_common.wire.facts import NodeLink
-from fog_common.wire.types import CheckpointLabel, Finite, IdOrNone, NonNegativeInt, ShortStr, Task, TaskOrNone, Text
+from fog_common.wire.types import Finite, IdOrNone, NonNegativeInt, OptionalSlot, ShortStr, Task, TaskOrNone, Text
 
 
 class AssignmentIndex:
@@ -94,7 +94,7 @@ class Assignment(Struct):
 
     task: Task
     role: ShortStr
-    slot: CheckpointLabel
+    slot: OptionalSlot
     node: IdOrNone
     site: IdOrNone
     """The node's local network."""
