@@ -1,6 +1,8 @@
 """The node owner's policy: which jobs may run here, who may receive its data, and what resources jobs may use.
 
-The agent enforces it on top of the coordinator's decisions. A *row* is one sample of a data set. An example:
+The agent enforces it on top of the coordinator's decisions. It checks each DesiredJob, in which the coordinator sends
+the job file (`spec`) and the placement, a table of the job's tasks and the nodes that run them. A *row* is one sample
+of a data set, and a *site* is a group of nodes that share a local network. An example:
 
     policy:
       operators: [ada]                       # whose jobs
@@ -78,13 +80,15 @@ class DayLimits(Struct, frozen=True, forbid_unknown_fields=True):
 
 class SecureAggregationPolicy(Struct, frozen=True, forbid_unknown_fields=True):
     max_row_share: Annotated[float, Meta(gt=0, le=1)] | None = None
-    """The largest share of a sum's rows that may come from this node, such as 0.5. A sum hardly hides an update with
-    more. The node sends no update if the share could exceed this after the drop-outs that its group allows. `null`
-    means no limit.
+    """The largest share of the training rows behind a secure sum that may come from this node, such as 0.5. A sum
+    hardly hides an update with a larger share. The node sends no update if the share could exceed this after the
+    drop-outs that its group allows. `null` means no limit.
     """
 
 
 class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The section `policy` of the agent's configuration."""
+
     operators: tuple[Id, ...] | None = None
     """The users whose jobs may run here. `null` allows all."""
     jobs: tuple[JobNamePattern, ...] | None = None
@@ -99,7 +103,8 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
     `evaluation.where: federated` under `fedavg`, `fog`, `gossip`, `fcddt`, `centralized` or `network_aware`), so the
     job's metrics come from the other nodes. `own_model` withholds the node's personalised model, which is written to
     `models` in the state folder instead. `data_stats` withholds everything that `fogctl data stats` asks for. `drift`
-    switches the measurement of drift off. `rating` also covers a served model's accuracy and the gate on labels.
+    switches the measurement of drift off. `rating` also covers a served model's accuracy, and the comparison of two
+    versions on labelled rows during a rollout.
 
     The number of samples, the class names, the training loss and the updates still leave the node, and an update can
     reveal which classes it was trained on.
@@ -121,12 +126,12 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
     """
     logs: bool | None = None
     """Whether operators may read the logs of this node's workers with `fogctl job logs --node`. A log can contain
-    values from the node's data, and travels unsealed. `null` allows it unless the node has a privacy budget or the job
-    has `privacy.dp`.
+    values from the node's data, and travels without end-to-end encryption. `null` allows it unless the node has a
+    privacy budget or the job has `privacy.dp`.
     """
     modules: ModuleTrust = ModuleTrust()
-    """The shipped code (projects and modules) that may run here. Nothing is trusted by default. Trusted code runs with
-    all the rights of the worker.
+    """The code that is shipped with jobs (project folders and model modules) and may run here. Nothing is trusted by
+    default. Trusted code runs with all the rights of the worker.
     """
     secure_aggregation: bool | SecureAggregationPolicy = False
     """If `true`, the node trains only in jobs with `privacy.secure_aggregation`. Give a section instead to also set
@@ -135,7 +140,8 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
     privacy_budgets: dict[str, PrivacyBudget] = {}  # noqa: RUF012 - msgspec copies it
     """Maps the name of a data set to the ε that all jobs together may spend of it, as in `{gait: {epsilon: 8}}`. The
     node then uses this data set only to train and evaluate with `privacy.dp` per row, reports no statistics of it, and
-    runs no Learner without `privacy.dp`. `fog-agent ledger --create` begins the ledger that a budget needs.
+    runs no Learner (a user's training code) without `privacy.dp`. A budget needs a ledger of the ε spent so far, which
+    `fog-agent ledger --create` begins.
     """
     capture: CapturePolicy = CapturePolicy()
     """The requests that this node may keep, so that they can be labelled and trained on here. Nothing is kept by
@@ -205,14 +211,17 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         spec = desired.spec
         tasks = [peer for peer in desired.placement.tasks if peer.node == node]
         privacy, data, model = (_section(spec, name) for name in ("privacy", "data", "model"))
+        # A job with `model.registry` serves or exports a stored model. A task has training data if its slot, the number
+        # of its part of the data, is not negative.
         trains = "registry" not in model and any(peer.slot >= 0 for peer in tasks)
         if self.secure_aggregation and trains and privacy.get("secure_aggregation", False) is False:
             return (
                 "this node trains only with secure aggregation; add `privacy: {secure_aggregation: "
                 f"true}}` to the job ({CONFIG_HINT})"
             )
-        if not self.privacy_budgets or desired.deployment is not None:
+        if not self.privacy_budgets or desired.deployment is not None:  # only a serving job has a deployment
             return None
+        # Each entry of a `views` section describes the features of one source, and may name its own data set.
         views = [_section(section, "views") for section in (data, _section(spec, "method"))]
         dataset_names = [
             data.get("name", "digits"),
@@ -230,7 +239,7 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         if name is None:
             return None
         evaluation, remedy = _section(spec, "evaluation"), None
-        # "rater" is the role of a task that evaluates the model.
+        # "rater" is the role of a task that evaluates the model. By default the root, which aggregates, does that.
         evaluates = any(
             peer.role == "rater" or (peer.task == desired.placement.root and evaluation.get("by", "root") == "root")
             for peer in tasks
@@ -251,8 +260,9 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
     def _chain_refusal(self, node: str, desired: DesiredJob) -> str | None:
         """Return why inference requests may not follow the chains of a split model, or None if they may.
 
-        A chain leads from the entry node, which takes a request, through the nodes that compute the model's later
-        blocks. This is a safeguard: the coordinator knows the policy, and does not choose a forbidden chain.
+        A chain leads from the entry node, which takes a request, through hops: tasks of the role "segment" that compute
+        the model's later blocks of layers. Each release (a deployed version of the model) has its own chains. This
+        check is a safeguard: the coordinator knows the policy, and does not choose a forbidden chain.
         """
         if desired.deployment is None or self.rows == RowPolicies():
             return None

@@ -1,7 +1,8 @@
 """The daemon's connection to a spawner: a process that has already imported torch, and forks workers on request.
 
-Each worker has its own connection. The daemon sends a request with two file descriptors, for the worker's socket and
-its log. The spawner replies with the pid, and later with the exit code. Closing the connection kills the worker.
+The daemon is the main process of a node's agent, and starts one worker process for each job. It opens a separate
+connection for each worker, and sends a request with two file descriptors, for the worker's socket and its log. The
+spawner replies with the pid, and later with the exit code. Closing the connection kills the worker.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""The format of the small JSON files in the agent's state folder: `{"format_version": 3, "content": …}`.
+"""Encodes and reads the small JSON files in which a node's agent keeps its state across restarts.
+
+Their format is `{"format_version": 3, "content": …}`.
 
 Files of versions 1 and 2 hold the content alone. They can be told apart because their keys are job ids or field names,
 none of which can be `format_version`.

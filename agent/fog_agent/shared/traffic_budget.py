@@ -1,4 +1,7 @@
-"""Counts the node's network traffic per day and month, against the configuration section `policy.month`."""
+"""Counts a node's network traffic per day and month, so that it stays within the allowance of a metered link.
+
+The node's owner sets the limit in the section `policy.month` of the agent's configuration.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,10 @@ from msgspec.structs import replace
 
 
 class Date(Struct, frozen=True, order=True, array_like=True):
-    """A date in the node's local time. Code without I/O may not import `datetime`, which can read the clock."""
+    """A date in the node's local time. It stands in for `datetime.date`.
+
+    This module must be deterministic, so it may not import `datetime`, which can read the clock.
+    """
 
     year: Annotated[int, Meta(ge=1, le=9999)] = 1970
     month: Annotated[int, Meta(ge=1, le=12)] = 1
@@ -20,6 +26,8 @@ class Date(Struct, frozen=True, order=True, array_like=True):
 
 
 class MonthLimits(Struct, frozen=True, forbid_unknown_fields=True):
+    """The limit on the node's traffic in one billing month."""
+
     bytes: Annotated[float, Meta(gt=0, le=1e15)] | None = None
     """The IP bytes that the agent and its workers may send and receive, both directions together. `null` means no
     limit.

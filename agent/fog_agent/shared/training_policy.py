@@ -1,4 +1,8 @@
-"""The configuration section `policy.training`, and the decision when training yields, that is, slows down or pauses."""
+"""Decides when training on a node *yields*, that is, slows down or pauses.
+
+The node's owner sets the conditions in the section `policy.training` of the agent's configuration. The decision is a
+Throttle, which tells the workers in what fraction of the time they may train, and why.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +75,11 @@ class TrainingThrottler:
         """For each job, the number of requests and their total seconds when the last mean was taken."""
 
     def on_worker_state(self, now: float, state: WorkerState) -> None:
-        """Compare a serving worker's recent mean latency with the limit."""
+        """Compare a serving worker's recent mean latency with the limit.
+
+        The worker keeps a latency histogram for each stage of a request, such as "compute". BUCKET_COUNTERS names the
+        counters of its buckets, and SECONDS_COUNTERS the counter of each stage's total time.
+        """
         if not self._policy.max_serving_ms or SECONDS_COUNTERS["compute"] not in state.counters:
             return
         request_count = sum(state.counters.get(name, 0.0) for name in BUCKET_COUNTERS["compute"])

@@ -1,8 +1,9 @@
-"""Chooses and opens the backend of a worker on a real node.
+"""Chooses and opens the backend of a worker, the process that runs one job's tasks on a real (not simulated) node.
 
-A backend runs a job's ops, which are named tensor computations such as `train`. A worker whose tasks need no torch
-starts with the plain numpy backend. If a task arrives later that its backend cannot run, the worker exits and is
-replaced by one that can.
+A backend runs the job's ops, which are named tensor computations such as `train`. The choice depends on the job file,
+on the node's configuration (WorkerSetup), and on the DesiredJob, in which the coordinator says which tasks run here. A
+worker whose tasks need no torch starts with the plain numpy backend. If a task arrives later that its backend cannot
+run, the backend calls `on_unfit`. The worker then exits, and is replaced by one that can.
 """
 
 from __future__ import annotations
@@ -42,12 +43,15 @@ log = logging.getLogger(__name__)
 
 
 def open_initial_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
-    """Open the backend for the tasks that are placed on this node now. Its preflight check has not run yet.
+    """Open the backend for the tasks that are placed on this node now.
+
+    Its preflight, the check of data, code and resources before the job starts, has not run yet.
 
     Raises:
         ConfigError: A library or a file that the backend needs is missing.
         Refused: The job ships code that this node's policy does not allow.
     """
+    # A job may ship a module with a model's code for each model group, a set of nodes that train the same architecture.
     for group, module in pinned_modules(desired.spec).items():
         if not (reason := setup.modules.refusal(module)):  # a task with this model may come later
             trust_module(module, FolderFileStore.in_state_dir(Path(setup.state_dir)).path(module.file.digest))
@@ -62,6 +66,11 @@ def open_initial_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) 
 
 
 def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
+    """Open the backend that suits the kind of job.
+
+    On a normal node `setup.backend` is "torch". Tests set it to a stand-in that only imitates the computations.
+    """
+    # A slot is one numbered part of the job's training data.
     slots = slots_of(desired, setup.node)
     files = FolderFileStore.in_state_dir(Path(setup.state_dir))
     base_weight_paths = {
@@ -76,6 +85,7 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
         options["groups"] = model_groups_on(desired.placement.tasks, setup.node)
     if is_pretrained(job.model) and setup.backend == "torch":
         options["feature_cache"] = Path(setup.state_dir) / "features.sqlite"
+    # A retraining job starts from a served model, its parent, and trains on requests that the node has captured.
     parent_weight_paths = (
         {job.retrain.model: str(files.path(job.retrain.source.digest))} if job.retrain and job.retrain.source else {}
     )
@@ -88,7 +98,7 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
                 CAPTURED_DATASET_NAME: str(training_snapshot_path(setup, job.retrain.name))
             }
         if not job.learner:
-            options["inherited"] = desired.inputs
+            options["inherited"] = desired.inputs  # the description of the parent model's inputs and outputs
     if desired.torch_free:
         # Huge pages in the heap would make unused memory resident.
         os.environ.setdefault("NUMPY_MADVISE_HUGEPAGE", "0")
@@ -100,10 +110,10 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
             providers=setup.providers,
             memory_bytes=setup.memory_bytes,
         )
-    if method_of(job).gives_exports:
+    if method_of(job).gives_exports:  # the job converts a model to ONNX
         options |= _learner_options(setup, job, desired)
         return open_backend("exports", job, *slots, **options | {"weights": options["weights"] | base_weight_paths})
-    if job.learner is not UNSET and setup.backend == "torch":
+    if job.learner is not UNSET and setup.backend == "torch":  # the job trains with a Learner, the user's own code
         roles = roles_on(desired, setup.node)
         options["on_unfit"] = _exit_as_unfit
         if not roles.isdisjoint(method_of(job).learner_roles(job)):
@@ -117,6 +127,7 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
             }
         options["weights"] |= parent_weight_paths
         options |= {"try_export": True, "memory_bytes": setup.memory_bytes}
+        # `trial` asks for a dry run, which is needed only before the job has begun and its `inputs` are known.
         return open_backend("learner", job, *slots, roles=roles, trial=desired.inputs is None, **options)
     if desired.torch_free and setup.backend == "torch" and find_spec("numpy") is not None:
         from fog_learning.training.backends.numpy import PlainBackend
@@ -154,9 +165,10 @@ def _learner_options(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> d
 
 
 def _with_strategy(backend: Backend, setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
-    """Wrap the backend so that the ops of the root task aggregate with the job's custom Strategy, if it has one.
+    """Wrap the backend so that it aggregates with the job's Strategy (the user's aggregation code), if it has one.
 
-    Only an archive that the node trusts becomes the Strategy's project folder. A path that the job names is never used.
+    The Strategy runs only on the node of the root, the task that closes each round. Only an archive that the node
+    trusts becomes the Strategy's project folder. A path that the job names is never used.
     """
     if job.strategy is UNSET or setup.backend != "torch":
         return backend
@@ -226,5 +238,6 @@ def _exit_as_unfit(reason: str) -> None:
     Failing the op instead would end the whole job. If the next worker cannot run the task either, it refuses in its
     preflight check, and the coordinator moves the task to another node.
     """
-    log.error("cannot run a task that moved here: %s", as_problem(reason).unsealed)  # the agent may report this line
+    # The agent may report this line, so it has the `unsealed` form of the reason, which quotes no data.
+    log.error("cannot run a task that moved here: %s", as_problem(reason).unsealed)
     os._exit(EXIT_NEEDS_FULL_WORKER)

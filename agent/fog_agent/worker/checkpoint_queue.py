@@ -23,7 +23,7 @@ RETRY_S: Final = 2.0
 
 
 class CheckpointQueue:
-    """The checkpoints and replicas that wait to be written, each as a Persist effect."""
+    """The checkpoints and replicas that wait to be written, each as a Persist (a request to write one)."""
 
     def __init__(self) -> None:
         self.disk_error: str | None = None
@@ -50,7 +50,7 @@ class CheckpointQueue:
             if is_needed(persist := queue.pop(0)):
                 self._writing, self._replica_goes_next = persist, False
                 return persist
-            if self._refused_was_replica:  # it may be the one that was refused
+            if self._refused_was_replica:  # the dropped one may be that replica, so its error no longer holds
                 self.disk_error = None
                 self._failing_since = None
                 self._refused_was_replica = False

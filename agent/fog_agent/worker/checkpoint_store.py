@@ -1,16 +1,18 @@
 """Stores the checkpoints of one job on this node's disk.
 
 A checkpoint consists of a small record and of blobs, the large values such as weights. A blob is named by the hash of
-its content, so checkpoints can share it. A label is the number of a checkpoint within its task.
+its content, so checkpoints can share it. Each task of the job has its own checkpoints. A checkpoint's label is
+its round or step number, or -1 for the task's initial state.
 
     {state}/jobs/{job}/blobs/{digest}
     {state}/jobs/{job}/saves/{task}/{label}.save       (the record of a local task's checkpoint)
     {state}/jobs/{job}/saves/{task}/{label}.replica    (the record of a replica from another node)
-    {state}/jobs/{job}/logs/{task}/{number}.entry      (see fog_agent.worker.task_log_folder)
+    {state}/jobs/{job}/logs/{task}/{number}.entry      (data that a task keeps outside its checkpoints)
 
 The blobs are written first and then the record, each under a temporary name that is synced and renamed
 (fog_agent.worker.durable_folder). Then both folders are synced. A partly written file is never read, because a record
-counts only under its final name, and only if all its blobs exist with the right size.
+counts only under its final name, and only if all its blobs exist with the right size. A file that is no
+longer needed may be *recycled*: it is kept as a *spare*, which a later write overwrites instead of allocating a file.
 
 File names come from other nodes, so they are built only from validated values: a blob's hash, a task id and an integer.
 """
@@ -70,8 +72,8 @@ class CheckpointInvalid(Struct, frozen=True):
 class CheckpointThread:
     """The thread that writes checkpoints to disk.
 
-    Any thread may call `put` and `close`. Each `put` leads to exactly one call of `on_end`, and no error in a
-    checkpoint ends the thread.
+    Any thread may call `put` and `close`. Each `put` of a Persist (a request to write one checkpoint) leads to exactly
+    one call of `on_end`, and no error in a checkpoint ends the thread.
     """
 
     def __init__(
@@ -155,7 +157,10 @@ class CheckpointStore:
             return None
 
     def log(self, task: str) -> LogFolder:
-        """Return a task's log, for use on the op thread. Raise WireError if the id is not a safe folder name."""
+        """Return a task's durable log, for use on the thread that runs its computations.
+
+        Raise WireError if the id is not a safe folder name.
+        """
         if not _TASK_ID.fullmatch(task):
             raise WireError(f"task {task[:100]!r} cannot name a folder")
         if task not in self._logs:
@@ -249,6 +254,7 @@ class CheckpointStore:
         record_folder.sync()
         self._verified_blobs |= record.digests()
         labels = {name: int(match[1]) for name in record_folder.names() if (match := _RECORD_NAME.fullmatch(name))}
+        # The job's root (its aggregating task) may roll all tasks back to about `root_safe_label`, so those stay too.
         kept_labels = labels_to_keep(labels.values(), record.label, record.root_safe_label)
         for name, label in labels.items():
             if name != record_name and (label not in kept_labels or label == record.label):

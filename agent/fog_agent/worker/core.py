@@ -1,14 +1,16 @@
-"""The worker's state machine, which makes all its decisions and does no I/O.
+"""The state machine of a worker, the process that runs one job on one node. It makes all decisions and does no I/O.
 
 A shell drives it and does the I/O: `threads.py` on a real node, or the simulator in virtual time. The shell calls an
-`on_…` handler, then performs the effects from `take()` in order until there are none. It also calls `on_timer` when the
-time from `next_timer()` is reached.
+`on_…` handler, then performs the effects (requests for I/O) from `take()` in order until there are none. It also calls
+`on_timer` when the time from `next_timer()` is reached.
 
-Three terms recur in this package:
+These terms recur in this package:
 
 - The *desired job* (DesiredJob) is the coordinator's description of a job, including the placement of its tasks.
   Messages for users call it the job's table.
 - The *host* (Host) is the runtime that runs the state machines of the job's tasks on this node.
+- An *op* is a named tensor computation, such as `train`. A task requests it with a Compute effect, and the job's
+  *backend* runs it.
 - An *incarnation* is a number that tells a worker process from earlier workers of the same job on this node.
 """
 
@@ -65,12 +67,13 @@ if TYPE_CHECKING:
 def standalone_desired_job(desired: DesiredJob, node: str, incarnation: int) -> DesiredJob:
     """Return the desired job under which a new worker serves until the coordinator has acknowledged it (ADR 54).
 
-    Waiting for that would take for ever if the coordinator is down. In the result, this worker runs the node's entry
-    task and no other task counts as running, because other nodes would reject this worker's messages. The candidate
-    version of a rollout is left out, since it answers no requests and may be what crashed the previous worker. When the
-    real placement arrives, the task continues without interruption.
+    Waiting for that would take for ever if the coordinator is down. In the result, this worker runs the task that takes
+    the node's requests. No other task counts as running (their incarnation is 0), because other nodes would reject this
+    worker's messages. The candidate version of a rollout (`standby`) is left out, since it answers no requests and may
+    be what crashed the previous worker. When the real placement arrives, the task continues without interruption.
 
-    Training jobs, and serving jobs in which this node is only a helper, are returned unchanged.
+    Training jobs, which have no `deployment`, are returned unchanged. So are serving jobs in which this node is only a
+    helper, which takes no requests but computes a part of the model for other nodes.
     """
     deployment = desired.deployment
     if deployment is None or deployment.is_helper:
@@ -107,8 +110,8 @@ class WorkerCore:
 
     - `starting`: The process has no job yet. A desired job leads to `preparing`, or to `refused` if it fails
       verification (see DesiredJobVerifier).
-    - `preparing`: The shell builds the backend and runs the preflight check. Success leads to `connecting`, and any
-      problem to `refused`. A desired job that arrives meanwhile replaces the earlier one.
+    - `preparing`: The shell builds the backend and runs the preflight check of data, code and resources. Success leads
+      to `connecting`, and any problem to `refused`. A desired job that arrives meanwhile replaces the earlier one.
     - `refused`: The node cannot run the job. Each new desired job leads back to `preparing`, because the node may have
       been repaired.
     - `connecting`: The host exists, and its tasks wait for the connection to the broker.
@@ -139,8 +142,8 @@ class WorkerCore:
     ) -> None:
         """Create a core in the phase `starting`.
 
-        `joules` returns the modelled energy that this process has used so far. `read_keys` is None on a node without an
-        identity.
+        `joules` returns the modelled energy that this process has used so far. `read_keys` reads the node's private
+        keys and certificate, and is None on a node that has none.
         """
         self.setup = setup
         self._verifier = DesiredJobVerifier(setup, read_keys)
@@ -149,7 +152,9 @@ class WorkerCore:
         self.host: Host | None = None
         self.desired: DesiredJob | None = None
         self.sent = dict.fromkeys(("up", "down", "d2d", "cast"), 0)
-        """The payload bytes sent, by plane: up or down the tiers, device to device within a site, or broadcast."""
+        """The payload bytes sent, by plane (traffic category): "up" towards the cloud, "down" towards the edge, "d2d"
+        (device to device) within a local network, or "cast" for a broadcast.
+        """
         self.received = dict.fromkeys(("up", "down", "d2d", "cast"), 0)
         self._is_placed = False
         """Whether the current placement assigns a task to this incarnation of the worker."""
@@ -157,6 +162,7 @@ class WorkerCore:
         """Whether any placement has done so."""
         self._prepared: PreparedJob | None = None
         self._gateway: DeviceGateway | None = None
+        """In a serving job, handles the MQTT requests of devices, which are clients that run no agent."""
         self._preflight_problems: tuple[str, ...] = ()
         self._error_filter = ErrorFilter(setup)
         self._warnings: dict[str, str | None] = {}
@@ -172,10 +178,11 @@ class WorkerCore:
         self._ops_by_name: dict[str, Op] = {}
         """The ops that the job's method declares."""
         self._has_progressed = False
-        """See WorkerState.made_progress."""
+        """Whether this worker has written a new checkpoint, or has run ops in two rounds of one task."""
         self._first_op_rounds: dict[str, int] = {}
         """For each task, the round in which its first op completed."""
         self._epsilon_spent: float | UnsetType = UNSET
+        """The differential-privacy budget that the job has spent on this node."""
         self._internal_error_count = 0
         """The number of unexpected exceptions that ended neither the job nor the process."""
         self._checkpoint_queue = CheckpointQueue()
@@ -186,7 +193,7 @@ class WorkerCore:
         self._report_is_urgent = False
         self._effects: list[Effect] = []
 
-    # -- out -------------------------------------------------------------------------------
+    # -- outputs ---------------------------------------------------------------------------
 
     def take(self) -> list[Effect]:
         """Remove and return the effects that the shell must perform now, in order."""
@@ -223,6 +230,7 @@ class WorkerCore:
 
     @property
     def _has_training_task(self) -> bool:
+        """Whether a task here holds a slot (a part of the training data), and the job uses no registered model."""
         job = self.desired
         return (
             job is not None
@@ -239,7 +247,7 @@ class WorkerCore:
         """Return the keys, randomness and limits that this node gives to the ops of a private job.
 
         `has_aes` says whether this processor has AES instructions. A sealed (end-to-end encrypted) job ignores it and
-        follows the job's cipher, which was chosen for all its nodes.
+        follows the cipher in its `grant`, the message with the job's key, which was chosen for all its nodes.
         """
         assert self.desired is not None
         job, grant = self.desired, self.desired.grant
@@ -248,7 +256,7 @@ class WorkerCore:
             f"{job.job}@{job.submitted_at:.3f}", random, self._verifier.keys, has_aes, self.setup.max_row_share
         )
 
-    # -- in: the agent ---------------------------------------------------------------------
+    # -- events from the agent -------------------------------------------------------------
 
     def on_assign(self, now: float, desired: DesiredJob) -> None:
         """Handle a new desired job from the coordinator."""
@@ -284,7 +292,7 @@ class WorkerCore:
             return self._checkpoint_queue.take_local()
         return []
 
-    # -- in: the shell ---------------------------------------------------------------------
+    # -- events from the shell -------------------------------------------------------------
 
     def on_prepared(self, now: float, prepared: PreparedJob) -> None:
         """Open the host, now that the backend is built and has passed its preflight check."""
@@ -335,7 +343,7 @@ class WorkerCore:
     ) -> None:
         """Pass the result of an op that took `seconds` to the host.
 
-        `outputs` has the op's values by name. Those that `compute.into` names are already in the host's RefStore.
+        `outputs` has the op's values by name. The host has already stored those that `compute.into` names.
         """
         self.metrics.pending_ops -= 1
         if not self._has_progressed:
@@ -396,7 +404,7 @@ class WorkerCore:
         if now >= self._next_report_at():
             self._send_report(now)
 
-    # -- in: the bus -----------------------------------------------------------------------
+    # -- events from the bus (the MQTT connection) -----------------------------------------
 
     def on_link(self, stats: LinkStats, cap_bytes_per_s: float | None = None) -> None:
         """Apply a new measurement of the link to the broker. `cap_bytes_per_s` is the bus's rate limit, if any."""
@@ -454,7 +462,7 @@ class WorkerCore:
         except Exception as error:  # no incoming frame may crash the worker
             self._record_internal_error(f"a frame of {route.sender}", error)
 
-    # -- inside ----------------------------------------------------------------------------
+    # -- internals -------------------------------------------------------------------------
 
     @property
     def _opened_host(self) -> Host:
@@ -471,8 +479,8 @@ class WorkerCore:
     def _take_warnings(self) -> None:
         """Collect the backend's new warnings for the next report.
 
-        In a private job, a warning that has no public form is withheld entirely, because even its presence may reveal
-        something about a row of data.
+        In a private job (one under differential privacy or a privacy budget), a warning that has no form without data
+        values is withheld entirely, because even its presence may reveal something about a training sample.
         """
         assert self.desired is not None
         assert self._prepared is not None
@@ -528,6 +536,7 @@ class WorkerCore:
                     self._report_is_urgent |= urgent
                 case Persist():
                     self._checkpoint_queue.add(effect)
+                # The requests of devices have negative ids.
                 case Respond() if effect.request_id < 0 and self._gateway is not None:
                     self._gateway.on_respond(effect)
                 case _:
@@ -586,13 +595,13 @@ class WorkerCore:
             job=self.setup.job,
             incarnation=self.setup.incarnation,
             phase=self.phase,
-            view=host.view if host else 0,
+            view=host.view if host else 0,  # the version number of the placement in use
             problems=self.problems,
             tasks=host.task_states(now) if host else (),
             replicas=host.replica_states() if host else (),
             sent=BytesByPlane(**self.sent),
             received=BytesByPlane(**self.received),
-            ideal_bytes=host.outbox.ideal_bytes if host else 0,
+            ideal_bytes=host.outbox.ideal_bytes if host else 0,  # tensors only, without headers and retransmissions
             usage=self._usage_counter.report(),
             counters=counters,
             gauges=gauges | (prepared.speed_gauges if prepared else {}),
@@ -604,13 +613,13 @@ class WorkerCore:
             )
             if backend and not self._is_placed
             else None,
-            blocks=backend.blocks if backend else (),
+            blocks=backend.blocks if backend else (),  # the top-level layers of a custom model
             weights_digest=backend.weights if backend else "",
-            layout=backend.layout if backend else "",
+            layout=backend.layout if backend else "",  # a digest of the tensors' names, types and shapes
             frozen_digest=prepared.frozen if prepared else UNSET,
             error_details=self._error_filter.sealed_envelope,
             made_progress=self._has_progressed or (host is not None and host.served_versions.loading_finished),
-            challenge=self._verifier.challenge,
+            challenge=self._verifier.challenge,  # a nonce that the coordinator must repeat when it sends the job's key
             epsilon_spent=self._epsilon_spent,
             dp_noise=prepared.dp_noise if prepared else UNSET,
             warnings=tuple(filter(None, self._warnings.values())) or UNSET,

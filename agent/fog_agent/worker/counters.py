@@ -1,4 +1,8 @@
-"""Collects the counters, gauges and resource usage for a worker's reports. This module does no I/O."""
+"""Collects the counters, gauges and resource usage that a worker reports to its node's agent.
+
+They describe the messages, the checkpoints and the ops (named tensor computations) of one job's tasks, and the host,
+the runtime that runs those tasks. A name that ends in `_j` holds joules. This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +36,7 @@ class UsageCounter:
         """The current round, or 0 until a task runs."""
         self._sent_bytes = 0
         self._preparing_j = 0.0
+        """The energy spent on computing before the first round, which belongs to no round."""
         self._received_j = 0.0
         """The energy spent on receiving up to the last op, in joules."""
         self._snapshots: list[UsageSnapshot] = []
@@ -80,7 +85,7 @@ class WorkerMetrics:
     def __init__(self, enabled: bool) -> None:
         """With `enabled` False, the worker reports only ALWAYS_REPORTED_COUNTERS."""
         self.roles: dict[str, str] = {}
-        """The role of each task that is placed here."""
+        """The role, such as "trainer" or "server", of each task that is placed here."""
         self.pending_ops = 0
         """The number of ops that are running or queued."""
         self._enabled = enabled
@@ -90,20 +95,28 @@ class WorkerMetrics:
         self.sent_bytes = dict.fromkeys(SENT_COUNTER_BY_USE, 0)
         """The bytes sent, by what they were used for."""
         self._last_checkpoint_blobs: dict[str, set[str]] = {}
-        """For each task, the blobs of its last checkpoint, which the next one does not write again."""
+        """For each task, the digests of its last checkpoint's blobs (large values), which are not written again."""
 
     def add(self, name: str, amount: float) -> None:
         if self._enabled:
             self._counters[intern(name)] = self._counters.get(name, 0) + amount
 
     def record_sent(self, frame: PublishFrame) -> None:
+        """Count a frame by its plane (its direction, such as "up") and by its use.
+
+        The uses "payload" and "joiners" (full models for tasks that join late) count only the bytes of tensors. The
+        rest of such a frame counts as "headers".
+        """
         self.add(f"sent_messages_{frame.plane}", 1)
         overhead_use: ByteUse = "headers" if frame.use in ("payload", "joiners") else frame.use
         self.sent_bytes[frame.use] += frame.blob_bytes
         self.sent_bytes[overhead_use] += len(frame.payload) - frame.blob_bytes
 
     def record_checkpoint(self, record: CheckpointRecord, seconds: float) -> None:
-        """Count a checkpoint or a replica that was written to disk."""
+        """Count a checkpoint, or a replica of another node's, that was written to disk.
+
+        Its size is that of the task's encoded state (`record.machine`) plus that of its new blobs.
+        """
         previous_blobs = self._last_checkpoint_blobs.get(record.task, ())
         self._last_checkpoint_blobs[record.task] = record.digests()
         self.add(
@@ -118,8 +131,8 @@ class WorkerMetrics:
     ) -> None:
         """Count the time of a completed op.
 
-        `op` is None if the method does not declare it. `metrics` are what the op returned. With `train.local_epochs`,
-        they are the only source for its number of steps.
+        `op` is None if the job's learning method does not declare it. `metrics` are what the op returned. With
+        `train.local_epochs`, they are the only source for its number of steps.
         """
         self.add("op_seconds", seconds)
         self.add(f"op_{compute.op}_seconds", seconds)
@@ -143,7 +156,7 @@ class WorkerMetrics:
             return {name: count for name, count in counts.items() if count}, {}
         gauges = {
             **host.reported_metrics,
-            "spool_bytes": float(host.spooled_bytes),
+            "spool_bytes": float(host.spooled_bytes),  # sent messages that are kept for resending
             "ops_queued": float(max(0, self.pending_ops - 1)),
         }
         if host.outbox.ack_timer.bandwidth_bytes_per_second is not None:

@@ -2,7 +2,7 @@
 
 The desired job is the coordinator's description of a job and its placement. Messages for users call it the job's table.
 A job is *sealed* if its messages are encrypted end to end. Its desired job then carries a *grant*: the job's key,
-wrapped for this node and signed by the coordinator.
+wrapped (encrypted) for this node and signed by the coordinator.
 
 This module does no I/O. The caller supplies the function that reads the node's keys.
 """
@@ -44,12 +44,12 @@ class DesiredJobVerifier:
     """Verifies each desired job that one worker receives, and holds the cryptographic state that results."""
 
     def __init__(self, setup: WorkerSetup, read_keys: ReadKeys | None) -> None:
-        """`read_keys` is None on a node without an identity."""
+        """`read_keys` is None on a node without an identity, that is, without private keys and a certificate."""
         self._setup, self._read_keys = setup, read_keys
         self.sealer: Sealer | None = None
         """Encrypts and decrypts the job's frames. It is None if the job is not sealed."""
         self.challenge = ""
-        """A random value that a grant must repeat to prove that it is fresh. See WorkerState.challenge."""
+        """A random value that a grant must repeat to prove that it is fresh. The worker's reports carry it."""
         self.problems: tuple[str, ...] = ()
         """Why the last desired job was rejected, as a message for the user."""
         self._accepted: DesiredJob | None = None
@@ -58,8 +58,12 @@ class DesiredJobVerifier:
         self.keys: IdentityKeys | None = None
         """The node's keys, if the job is sealed."""
         self._terms_and_digest: tuple[tuple[object, ...], bytes] = ((), b"")
+        """The fields of the last desired job that its signature covers, and their digest."""
         self._unsealed_inputs_cache: tuple[Inputs | None, Inputs | None] = (None, None)
-        """The job's inputs as they were received, and the same with their vocabulary decrypted."""
+        """The description of the model's inputs as it was received, and the same with its vocabulary decrypted.
+
+        The vocabulary lists the words that occur in the text columns of the training data.
+        """
         self._sealed_examples_cache: tuple[object, ExampleSummary | None] = (None, None)
         """The last pair of example summary and coordinator certificate, and the summary sealed for it."""
 
@@ -74,6 +78,7 @@ class DesiredJobVerifier:
             if previous is not None and (previous.grant is None) != (desired.grant is None):
                 raise WireError("a running job cannot change between sealed and not sealed")
             if desired.grant is not None:
+                # The view is a number that rises with each new placement.
                 if previous is not None and desired.placement.view < previous.placement.view:
                     return False  # an outdated placement, whose key a removed node may know
                 self._verify_and_install_key(now, desired, desired.grant)
@@ -122,7 +127,7 @@ class DesiredJobVerifier:
         return desired
 
     def seal_examples(self, examples: ExampleSummary | None) -> ExampleSummary | None:
-        """Return the summary of the node's examples in the form that a heartbeat may carry.
+        """Return the summary of the node's training examples in the form that a heartbeat may carry.
 
         In a sealed job, the words of its text columns are encrypted so that only the coordinator can read them.
         """

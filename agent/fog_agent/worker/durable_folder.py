@@ -40,6 +40,7 @@ class DurableFolder:
 
     def write(self, name: str, content: bytes | memoryview, header: bytes = b"") -> None:
         """Write `header` and then `content` to a file atomically. Its name is durable only after `sync`."""
+        # Large content that already lies in a memory-mapped temporary file is hard-linked instead of copied.
         if not header and is_large(len(content)) and link_mapped_file(content, Path(self._path + name), 0o600):
             return
         temporary = self._path + (self._take_spare(len(content)) or f"{name}.part")

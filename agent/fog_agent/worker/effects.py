@@ -1,6 +1,8 @@
-"""The effects with which WorkerCore asks for I/O, in addition to those that it passes on from its host.
+"""The effects (requests for I/O) that WorkerCore, the state machine of a job's worker process, returns.
 
-A shell performs them in order: `threads.py` on a real node, or the simulator.
+The core does no I/O itself. The code around it, its shell, performs the effects in order and reports the results by
+calling the core's `on_…` methods. The shell is `threads.py` on a real node, or the simulator. The imported members of
+`Effect`, except StateReport, come from the job's tasks, and the core only passes them on.
 """
 
 from __future__ import annotations
@@ -15,7 +17,10 @@ from fog_common.wire.control.messages import DesiredJob
 
 
 class PrepareBackend(Struct, frozen=True):
-    """Build the job's backend and run its preflight check, then call `on_prepared` or `on_prepare_failed`."""
+    """Build the backend that runs the job's tensor computations, and check the node's data, code and resources.
+
+    Then call `on_prepared` or `on_prepare_failed`. `desired` is the coordinator's description of the job.
+    """
 
     desired: DesiredJob
 
@@ -35,17 +40,23 @@ class Unsubscribe(Struct, frozen=True):
 
 
 class AssignSlots(Struct, frozen=True):
-    """Give the backend the job's inputs and this node's slots (shares of the training data) before any later op."""
+    """Tell the backend the model's inputs and this node's slots (its numbered parts of the training data).
+
+    This must take effect before any later Compute.
+    """
 
     desired: DesiredJob
 
 
 class PublishReply(PublishFrame, frozen=True):
-    """Publish a reply to a device. Replies have no flow control, so a shell drops them when it is congested."""
+    """Publish a reply to a device, an MQTT client that runs no agent and has sent an inference request or labels.
+
+    Replies have no flow control, so a shell drops them when its connection is congested.
+    """
 
 
 class SubmitLabels(Struct, frozen=True):
-    """Store the labels that a device has sent, then call `on_feedback_reply`."""
+    """Store the true labels that a device has sent for earlier requests, then call `on_feedback_reply`."""
 
     device: str
     payload: bytes
@@ -59,7 +70,7 @@ class LogMessage(Struct, frozen=True):
 
 
 class RecordWithheldError(Struct, frozen=True):
-    """Keep the full text of an error on the node, for `fog-agent check`."""
+    """Keep the full text of an error, which may quote private data, on the node for `fog-agent check`."""
 
     text: str
 

@@ -20,11 +20,12 @@ MAX_SUMMARY_LENGTH: Final = 300
 
 
 class ErrorFilter:
-    """Redacts the errors of one worker's preflight check and ops, before a task or the agent sees them.
+    """Redacts the errors of one worker's start-up checks and tensor computations, before a task or the agent sees them.
 
-    A private job reports only the public part of an error. Other training jobs report a summary that may travel
-    unencrypted. If such a job is sealed (encrypted end to end), the full text is also sent, encrypted for the
-    coordinator. Serving jobs and simulations that are not private report the full text.
+    A private job (one under differential privacy or a privacy budget) reports only an error's `public` form, which
+    reveals nothing about the data. Other training jobs report a summary, the `unsealed` form, which quotes no value and
+    may travel unencrypted. If such a job is sealed (encrypted end to end), the full text is also sent, encrypted for
+    the coordinator. Serving jobs and simulations that are not private report the full text.
     """
 
     def __init__(self, setup: WorkerSetup) -> None:
@@ -43,13 +44,14 @@ class ErrorFilter:
         # A serving job withholds nothing, because a client needs to know why its request has failed.
         if self._simulated or job.deployment is not None or problem.unsealed == full_text:
             return full_text
-        if keys is None or job.grant is None:
+        if keys is None or job.grant is None:  # only a sealed job has a grant, the coordinator's message with its key
             return f"{problem.unsealed}; {RUN_CHECK_HINT}"
         full_text = printable(full_text, MAX_LENGTH)
         for known_summary, known_text in self._full_text_by_summary.items():
             if known_text == full_text:
                 return known_summary
         one_line = " ".join(printable(problem.unsealed, MAX_SUMMARY_LENGTH).split())
+        # The reference is a random number that makes the summary unique, so the coordinator can look up its full text.
         summary = f"{one_line}; {RUN_CHECK_HINT}{new_reference(keys)}"
         self._full_text_by_summary = dict([*self._full_text_by_summary.items(), (summary, full_text)][-MAX_ERRORS:])
         self.sealed_envelope = seal_error_details(

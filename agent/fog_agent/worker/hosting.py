@@ -1,7 +1,9 @@
-"""Opens a job's host and runs its ops. Both the real worker and the simulator use these functions.
+"""Opens a job's host and runs its ops. Both the real worker process and the simulator use these functions.
 
 The *host* is the runtime that runs the state machines of one job's tasks on one node. An *op* is a named tensor
-computation that a task asks the backend for, and a *slot* is a numbered share of the job's training data.
+computation that a task asks the backend for, and a *slot* is a numbered share of the job's training data. Each task is
+an instance of a *role* of the learning method, such as `server` or `trainer`. A DesiredJob is the coordinator's
+description of the job, and its placement lists each task, with its node and slot, as a Peer.
 """
 
 from __future__ import annotations
@@ -61,22 +63,24 @@ class PreparedJob(Struct, frozen=True):
 
     job: JobFile
     backend: Backend
-    """The backend, which has passed its preflight check."""
+    """The backend, which has passed its preflight check (see `preflight`)."""
     disk: Disk
+    """Reads the blobs (large values, such as weights) of the checkpoints on this node."""
     checkpoint_index: CheckpointIndex
     speed_gauges: dict[str, float] = {}
     """The node's measured speed, as gauges (fog_common.telemetry.node_speed)."""
     space: LargeBlobSpace | None = None
+    """Storage for large incoming blobs. Without it, they are assembled on the heap."""
     guard: NoiseReporter | None = None
 
     @property
     def dp_noise(self) -> tuple[NoiseSetting, ...] | UnsetType:
-        """See WorkerState.dp_noise."""
+        """The noise settings for differential privacy, if the job uses it and they fit into a report."""
         return self.guard.noise if self.guard and self.job.privacy.dp and len(self.guard.noise) <= MAX_ITEMS else UNSET
 
     @property
     def frozen(self) -> str | UnsetType:
-        """See WorkerState.frozen_digest."""
+        """The digest of the model's frozen weights, which the worker can leave out of what it sends."""
         return getattr(self.backend, "frozen", UNSET)
 
 
@@ -93,9 +97,20 @@ def _cached_program(
     checkpoint_every_s: float,
     replicate_first: bool,
 ) -> Program:
-    """Build a Program. It is cached so that all hosts of a simulated fleet share one."""
+    """Build a Program, the description of a learning method from which a host runs its tasks.
+
+    It is cached so that all hosts of a simulated fleet share one.
+
+    Args:
+        lockstep: Whether all tasks advance, and roll back, together.
+        serves: Whether the job serves a model instead of training one.
+        collection_policy: How the nodes' personalised models are collected at the end, if they are.
+        replicate_first: Whether messages that follow a checkpoint wait until another node holds a copy of it.
+    """
     machines = {role.name: role.machine for role in roles}
+    # A `light` role needs no torch, and a `stateful` one has replicated checkpoints. Such a role aggregates updates.
     aggregating_roles = frozenset(role.name for role in roles if role.light and role.stateful and not lockstep)
+    # Whether every model that the server sends out is also part of one of its checkpoints.
     saves_calls = "server" in aggregating_roles and not (compressed or checkpoint_every_s)
     if collection_policy is not None:
         messages += COLLECTION_MESSAGES
@@ -103,7 +118,7 @@ def _cached_program(
         machines,
         messages,
         {role.name: role.talks_to for role in roles},
-        {role.name: role.casts_to for role in roles},
+        {role.name: role.casts_to for role in roles},  # the roles that receive its broadcasts
         lockstep,
         serves,
         collection_policy,
@@ -203,8 +218,8 @@ def preflight(job: JobFile, backend: Backend, roles: Collection[str] | None = No
 def plane_of(route: topics.Route, host: Host, tier: str) -> str:
     """Return the traffic category under which a received frame is counted.
 
-    It is "d2d" (device to device) within a site, and "cast" for a broadcast. A frame between sites is "up" unless the
-    sender's tier is above this node's, and then it is "down".
+    It is "d2d" (device to device) within a site, that is, a local network, and "cast" for a broadcast. A frame between
+    sites is "up" unless the sender's tier (thing, edge, fog or cloud) is above this node's, and then it is "down".
     """
     if route.plane in {"d2d", "cast"}:
         return route.plane
@@ -252,6 +267,7 @@ def disclosable_examples(
         replace(each, class_counts={}, rows={slot: each.rows[slot] for slot in local_slots if slot in each.rows})
         for each in example_sets
     )
+    # A declaration is the digest of the classes and features that the user's training code declares for a slot.
     declarations = {slot: digest for slot, digest in (examples.declarations or {}).items() if slot in local_slots}
     return replace(first, class_counts=counts, other_datasets=tuple(others), declarations=declarations or UNSET)
 
@@ -280,7 +296,7 @@ def disclosable_metrics(metrics: Metrics, op: Op | None, setup: WorkerSetup) -> 
 
 
 def op_params(host: Host, compute: Compute) -> dict[str, Any]:
-    """Return an op's params, with the model group of its task added if it has one."""
+    """Return an op's params, plus its task's model group if the job trains different models on different nodes."""
     return with_model_group(compute.params, host.table.peers.get(compute.task))
 
 
@@ -298,12 +314,13 @@ def run_op(
     *,
     on_begun: Callable[[Compute], None] | None = None,
 ) -> OpResult:
-    """Run an op on the values that its refs point to, and store its outputs in the host.
+    """Run an op on the values that its refs (references to the host's values) point to, and store its outputs there.
 
     Args:
         files: The node's file store, for ops that use files.
-        logs: Returns the log of a task, for ops that use one.
-        on_begun: Called once an op that consumes an input has fetched its values.
+        logs: Returns a task's durable local storage, for ops that use it.
+        on_begun: Called once an op that consumes an input, that is, may empty it to free memory, has fetched its
+            values.
 
     Returns:
         The op's outputs and its metrics.
@@ -314,7 +331,10 @@ def run_op(
     reads_rows = True
     try:
         op = method_of(job).op(compute.op)  # a backend may know ops that the method does not name
+        # The error of an op that can read rows (training samples) may quote them, and has to be redacted. `op.rows`
+        # marks an op that moves rows between nodes. An op that uses only numpy ("plain") or the node's keys reads none.
         reads_rows = op.rows or not (op.engine == "plain" or op.secrets)
+        # The epoch tells this instance of the task from those before a rollback.
         inputs = {name: host.refs.value(compute.task, ref, compute.epoch) for name, ref in compute.refs.items()}
         if on_begun is not None and CONSUME_PARAM in compute.params:
             on_begun(compute)

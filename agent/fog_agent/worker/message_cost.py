@@ -1,9 +1,9 @@
-"""Measures the fixed CPU cost of one message on this node, during the preflight check.
+"""Measures the fixed CPU cost of one message on this node before a job starts, for the coordinator's placement.
 
-Two hosts (task runtimes) in this process send a small blob back and forth. Each message takes the same path as a job's
-messages: the task's state machine, hashing, framing, the MQTT client, the broker, the acknowledgement, and the thread
-of the op that it starts. Only this process's CPU time counts. The agent measures the link's round-trip time separately
-(fog_agent.daemon.link_probes).
+Two hosts (task runtimes) in this process send a small blob of bytes back and forth. Each message takes the same path as
+a job's messages: the task's state machine, hashing, framing, the MQTT client (the bus), the broker, the
+acknowledgement, and the thread of the op (the computation) that it starts. Only this process's CPU time counts. The
+agent measures the link's round-trip time separately (fog_agent.daemon.link_probes).
 """
 
 from __future__ import annotations
@@ -43,6 +43,7 @@ _Inbox = queue.SimpleQueue[BusEvent | Compute]
 
 class _ProbeMessage(Struct, frozen=True, tag="Ball"):
     blob: Ref
+    """A reference to the bytes, which the host transfers along with the message."""
 
 
 class _EchoMachine(Machine):
@@ -103,7 +104,7 @@ def _exchange_messages(
             event = inbox.get(timeout=remaining_s)
         except queue.Empty:
             return
-        if isinstance(event, Compute):
+        if isinstance(event, Compute):  # an op has come back from the executor's thread, and computes nothing
             yield
             count += 1
             hosts[event.task].on_op_completed(0.0, event, {"blob": count.to_bytes(BLOB_BYTES)}, {})
@@ -123,6 +124,7 @@ def _exchange_messages(
 
 
 def _open_probe_host(node: str) -> Host:
+    """Open a host that acts as the node "ping" or "pong" of a made-up job, and runs the task of the same name."""
     address = Address(node, _PROBE_NAME, "edge", f"{topics.BULK}~{_PROBE_NAME}")
     blobs = BlobTable()
     host = Host(

@@ -1,4 +1,7 @@
-"""The queue of ops (tensor computations) between the worker's core and the thread that runs them."""
+"""The queue of ops (tensor computations) between a worker's state machine and the thread that runs them.
+
+Each op is queued as a Compute, which holds its name, its inputs and a unique serial number.
+"""
 
 from __future__ import annotations
 

@@ -49,11 +49,12 @@ class OpExecutor:
         self._queues: dict[bool, OpQueue] = {}
         """The queue of each thread, by the value of `Compute.concurrent`."""
         self._timed_refs: object = None
+        """The refs (references to input values, such as a loaded model) of the last op that declared its FLOPs."""
         self._seconds_per_flop = math.inf
-        """The estimated time per FLOP for ops on `_timed_refs`, the refs of the last op that declared its FLOPs."""
+        """The estimated time per FLOP for ops with the inputs `_timed_refs`."""
 
     def put(self, compute: Compute, inline_runner: InlineRunner | None = None) -> None:
-        """Schedule an op.
+        """Schedule the op that `compute` describes.
 
         `inline_runner` is the current thread, if it may run the op itself. Pass it only for a task that has one
         ordinary op at a time.

@@ -27,6 +27,7 @@ class PendingRequests:
         return self._last_request_id
 
     def resolve(self, respond: Respond) -> None:
+        """Pass the serving task's reply to the request's callback. An empty reply becomes a refusal."""
         self._callbacks.pop(respond.request_id)(respond.message or NOT_SERVING_REFUSAL)
 
     def refuse_all(self) -> None:

@@ -1,6 +1,6 @@
-"""Writes a personalised model that stays on its node, as the job key `own_models.to: nodes` asks.
+"""Writes a personalised model, one that is adapted to a single node's data, to a file that stays on that node.
 
-Both the real worker and the simulator use this module.
+A job asks for this with the key `own_models.to: nodes`. Both the real worker and the simulator use this module.
 """
 
 from __future__ import annotations
@@ -46,11 +46,17 @@ def store_personalised_model(
     compute: Compute,
     write: Callable[[str, bytes], None],
 ) -> OpResult:
-    """Run the op KEEP_MODEL_OP, which packs a task's personalised model into a file.
+    """Pack a task's personalised weights into a file, with a model card that describes their inputs and outputs.
 
-    The op's ref "own" holds the personalised weights, and "shared", if present, those that all nodes share. `write`
-    stores the file durably under the name JOB, or JOB.slot-N for an additional slot (share of the data) on this node.
-    Any failure is raised as OpError.
+    The task requests this like a tensor computation, as the op KEEP_MODEL_OP. Any failure is raised as OpError.
+
+    Args:
+        host: The runtime of the job's tasks on this node. It holds the values to which `compute.refs` refer.
+        desired: The coordinator's description of the job.
+        compute: The task's request. Its input "own" is the personalised weights, and "shared", if present, those that
+            all nodes share.
+        write: Stores the file durably under the name JOB. If the node holds several slots (numbered parts of the
+            training data), the name is JOB.slot-N for all but the first.
     """
     from fog_learning.core.model_card import job_card, pack_personalised_model
     from fog_learning.data.scaling import scale_from_moments
@@ -63,6 +69,7 @@ def store_personalised_model(
             desired.job, job, None if backend.classes is None else backend.classes.output_count, desired.inputs
         )
         if backend.examples is not None and backend.examples.moments is not None:
+            # The mean and variance of this node's features determine how the model's inputs are normalised.
             card = replace(card, scales={node: scale_from_moments(backend.examples.moments)})
         local_slots = {each.slot: node for each in host.table.peers.values() if each.node == node and each.slot >= 0}
         owner = owner_names(local_slots)[peer.slot]

@@ -1,4 +1,4 @@
-"""A fork server that starts workers from one process that has already imported torch.
+"""A fork server that starts workers (the processes that run jobs) from one process that has already imported torch.
 
 It starts 16 workers in 0.3 s instead of 17 s, and they need a fraction of the memory.
 
@@ -34,6 +34,7 @@ class Spawner:
     """Listens on a Unix socket, and forks one worker for each connection. Closing the connection kills the worker."""
 
     def __init__(self, path: str, work: Callable[[int], int], parent_fd: int) -> None:
+        """`work` runs in each child, with the descriptor of the worker's socket, and returns its exit code."""
         self._worker_main = work
         self._path = path
         self._pid = os.getpid()
@@ -56,6 +57,7 @@ class Spawner:
         signal_writer.setblocking(False)
         self._signal_writer = signal_writer
         signal.set_wakeup_fd(signal_writer.fileno(), warn_on_full_buffer=False)
+        # The handlers do nothing. They only make Python write each signal's number to the socket that `run` watches.
         signal.signal(signal.SIGCHLD, lambda signal_number, frame: None)
         signal.signal(signal.SIGTERM, lambda signal_number, frame: None)
         signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -101,7 +103,7 @@ class Spawner:
             request, fds = b"", []
         if request == FORK_REQUEST and len(fds) == 2 and connection not in self._pid_by_connection:
             self._fork(connection, *fds)
-        elif (pid := self._pid_by_connection.get(connection)) is not None:  # the daemon is gone, or kills the worker
+        elif (pid := self._pid_by_connection.get(connection)) is not None:  # the agent is gone, or wants it killed
             self._selector.unregister(connection)
             _kill(pid)
         else:
@@ -121,7 +123,7 @@ class Spawner:
         self._connection_by_pid[pid] = connection
         self._pid_by_connection[connection] = pid
         with contextlib.suppress(OSError):
-            connection.sendall(REPLY_FORMAT.pack(b"P", pid))
+            connection.sendall(REPLY_FORMAT.pack(b"P", pid))  # "P" announces the pid
 
     def _run_child(self, sock_fd: int, log_fd: int) -> None:
         """Run the worker in the forked child. This never returns."""
@@ -164,7 +166,7 @@ class Spawner:
             if connection is not None:
                 del self._pid_by_connection[connection]
                 with contextlib.suppress(OSError):
-                    connection.sendall(REPLY_FORMAT.pack(b"X", os.waitstatus_to_exitcode(status)))
+                    connection.sendall(REPLY_FORMAT.pack(b"X", os.waitstatus_to_exitcode(status)))  # "X" means exited
                 self._close_connection(connection)
 
     def _close_connection(self, connection: socket.socket) -> None:

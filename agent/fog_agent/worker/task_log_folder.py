@@ -1,5 +1,8 @@
 """Stores a task's log on this node's disk. This is a log of numbered binary entries, not of text lines.
 
+A task (one participant of a job, such as a trainer) uses it for data that must survive a crash, and that a rollback to
+an earlier checkpoint must not undo.
+
 Each entry is one file, `NUMBER.entry`, which begins with a CRC-32 of its number and content.
 """
 
@@ -31,6 +34,7 @@ class LogFolder:
             return []
 
     def read(self, number: int) -> bytes | None:
+        """Return an entry, or None if it is missing or damaged."""
         try:
             stored = (self._path / _entry_name(number)).read_bytes()
         except OSError:
@@ -39,6 +43,7 @@ class LogFolder:
         return content if stored[:_CHECKSUM_BYTES] == _checksum(number, content) else None
 
     def append(self, number: int, content: bytes | bytearray | memoryview) -> bool:
+        """Drop the entries from `number` on, then add this one durably. Return False if the disk refuses."""
         try:
             folder = self._folder()
             if superseded := [
@@ -57,12 +62,14 @@ class LogFolder:
         return True
 
     def trim(self, first: int) -> None:
+        """Drop the entries below `first`. Their files are kept as spares, which later entries overwrite."""
         with suppress(OSError):
             for number in self._list_entry_numbers():
                 if number < first:
                     self._folder().recycle(_entry_name(number))
 
     def erase(self, first: int) -> None:
+        """Drop the entries below `first` and keep no spares. This is for entries with secrets."""
         self.trim(first)
         with suppress(OSError):
             self._folder().drop_spares()

@@ -1,8 +1,13 @@
-"""The worker's shell on a real node: the threads, backend and broker connection around WorkerCore.
+"""The I/O side of a worker, the process that runs one job's tasks on a real (not simulated) node.
+
+WorkerCore, a state machine without I/O, makes the decisions and returns effects, which are requests for I/O. This
+module performs them with its threads, its broker connection and the backend, which runs the ops (named tensor
+computations such as `train`). The tasks themselves run in the core's host, a runtime for their state machines.
 
     python -m fog_agent.worker --fd N
 
-N is a socket to the agent's daemon, and the worker exits when it closes.
+N is a socket to the daemon, the main process of the node's agent, and the worker exits when it closes. The daemon sends
+the coordinator's description of the job (DesiredJob) over it, and receives the worker's reports.
 
 There is one thread each for the bus (the MQTT connection), for ops, for the disk and for reading the daemon's frames.
 The first three pass their events to the core themselves, under one lock, and then perform its effects (ADR 26). The
@@ -144,7 +149,7 @@ class DaemonGone(Struct, frozen=True):
 
 
 class FeedbackReply(Struct, frozen=True):
-    """The monitor's reply to a device that has sent labels."""
+    """The reply to a device (an MQTT client without an agent) that has sent true labels for its earlier requests."""
 
     device: str
     reply: bytes
@@ -192,13 +197,16 @@ class Worker:
         self._prepared: PreparedJob | None = None
         self._checkpoint_thread: CheckpointThread | None = None
         self._spill_folder: SpillFolder | None = None
+        """Holds large incoming values, such as updates, on disk when they should not stay in memory."""
         self._http: HttpFrontend | None = None
         self._privacy_guard: PrivacyGuard | None = None
+        """Wraps the backend of a job with privacy settings, and enforces them on its ops."""
         self._ended = threading.Event()
         self._pacer = TrainingThrottle()
         self.monitor: Monitor | None = None
+        """In a serving job, measures drift, and stores sampled requests and their labels."""
 
-    # -- life ------------------------------------------------------------------------------
+    # -- event loop ------------------------------------------------------------------------
 
     def run(self) -> int:
         """Run until the daemon sends Stop or is gone. Return 0, or 3 if another worker holds the job's folder."""
@@ -362,7 +370,7 @@ class Worker:
                         self._connection.subscribe(*filters)
                     case Unsubscribe(filters):
                         self._connection.unsubscribe(*filters)
-                    case AssignSlots(desired):
+                    case AssignSlots(desired):  # a slot is one numbered part of the training data
                         assert self._prepared is not None
                         self._prepared.backend.assign(*hosting.slots_of(desired, self._setup.node), desired.inputs)
                     case StateReport():
@@ -371,7 +379,7 @@ class Worker:
                             _log(log_message)
                     case LogMessage():
                         _log(effect)
-                    case RecordWithheldError(text):
+                    case RecordWithheldError(text):  # the full text may quote data, so it stays on the node
                         withheld_errors.record(Path(self._setup.state_dir), self._setup.job, text)
                     case LogException(text, error):
                         log.error("%s", text, exc_info=error)
@@ -403,7 +411,10 @@ class Worker:
             self.core.on_prepared(now, result)
 
     def _build(self, desired: DesiredJob) -> PreparedJob | list[str]:
-        """Build the job's backend and stores. Return them, or the problems that the preflight check has found."""
+        """Build the job's backend and stores, and run the preflight: the check of data, code and resources.
+
+        Return the built parts, or the problems that the check has found.
+        """
         METHODS.allow(self._setup.methods)
         setup, job = self._setup, job_from(desired.spec, f"job {desired.job}")
         backend = open_initial_backend(setup, job, desired)
@@ -497,6 +508,7 @@ class Worker:
         )
 
     def _start_monitor(self, host: Host) -> None:
+        """Create the monitor if the node takes requests. A helper only computes a part of the model for other nodes."""
         assert self._prepared is not None and self.core.desired is not None
         if (deployment := self.core.desired.deployment) is None or deployment.is_helper:
             return
@@ -515,7 +527,7 @@ class Worker:
             self._setup,
             deployment.model,
             plan.drift,
-            plan.shadow_budget,
+            plan.shadow_budget,  # the share of a core for comparing two versions during a rollout
             fetch_sample,
             getattr(self._prepared.backend, "sessions", {}),
         )
@@ -616,6 +628,7 @@ class Worker:
         except OpError as error:
             problem = problem_of(error)
             if isinstance(error.__cause__, FogError):  # it may quote data, and logs are sent unencrypted
+                # The `unsealed` form of the text quotes no values.
                 log.error("op failed op=%s task=%s: %s", compute.op, compute.task, problem.unsealed)
             else:
                 log.exception("op failed op=%s task=%s", compute.op, compute.task)
@@ -623,18 +636,18 @@ class Worker:
         busy_s, duty = clock() - started_at, self._setup.duty
         if not self._setup.shares_machine:  # time spent paused by the throttle says nothing about the node's speed
             busy_s = max(0.0, busy_s - (self._pacer.paused_s - paused_before_s))
-        if duty < 1.0:
+        if duty < 1.0:  # the node may compute only in this fraction of the time, so rest for the remainder
             self._ended.wait(busy_s * (1.0 / duty - 1.0))
         return OpSucceeded(compute, outputs, metrics, busy_s / duty)
 
 
 def _op_time() -> float:
-    """Return the CPU seconds of this thread, plus those of the child processes that run a Learner or a provider."""
+    """Return the CPU seconds of this thread, plus those of child processes that run user code or an ONNX provider."""
     return time.thread_time() + child_process.children_time()
 
 
 def _read_keys(identity: IdentityConfig) -> IdentityKeys:
-    from fog_common.identity.keyring import Keyring  # only a sealed job needs to import `cryptography`
+    from fog_common.identity.keyring import Keyring  # only an end-to-end encrypted job needs `cryptography`
 
     return Keyring.read(identity)
 
@@ -654,7 +667,7 @@ def _lock_file(path: Path) -> Any:
 
 
 def main(fd: int) -> int:
-    """Run the worker on the socket `fd`; returns the exit code."""
+    """Run the worker on the socket `fd`, and return its exit code."""
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # otherwise numpy takes threads that the job was not given
     sock = socket.socket(fileno=fd)
     setup = pipe.receive(sock)

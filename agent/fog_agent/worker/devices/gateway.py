@@ -1,4 +1,4 @@
-"""Passes the MQTT requests of devices to a serving task, and sends back the replies (ADR 34).
+"""Passes the MQTT inference requests of devices to the task that serves a model, and sends back replies (ADR 34).
 
 A device is a client of the broker that runs no agent. It sends one plain MQTT message and gets one back. Here it is
 identified by `user`, its login at the broker, which is the sender level of the topic.
@@ -54,8 +54,11 @@ class DeviceGateway:
         host: Host,
         emit: Callable[[PublishReply | LogMessage | LogException | SubmitLabels], None],
     ) -> None:
+        """`host` is the runtime that runs the serving task. `emit` hands a request for I/O to the worker."""
         self.kind = topics.infer_kind(model)
+        """The last level of the topic of a request."""
         self.feedback_kind = topics.feedback_kind(model)
+        """The same for feedback, in which a device sends the true labels of earlier requests."""
         self.filters = tuple(
             each
             for kind in (self.kind, self.feedback_kind)
@@ -85,7 +88,7 @@ class DeviceGateway:
         """
         if retained or not payload:
             self._increment("rejected_retained_total")
-        elif not self._devices.site_of(user):
+        elif not self._devices.site_of(user):  # only a registered device has a site, the name of its local network
             self._record_unauthorised(user)
         else:
             return True
@@ -169,6 +172,7 @@ class DeviceGateway:
         setup = self._setup
         if site := self._devices.site_of(user):
             topic = topics.inbox(setup.fleet, site, user, setup.node, setup.site, topics.answer_kind(self._model))
+            # The traffic counts as "d2d" (device to device) within a site, and as "down" (towards the edge) otherwise.
             self._emit(PublishReply(topic, payload, "d2d" if site == setup.site else "down"))
 
     def _record_unauthorised(self, user: str) -> None:

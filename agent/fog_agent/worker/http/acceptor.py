@@ -1,4 +1,4 @@
-"""Accepts HTTP connections in place of uvicorn's server.
+"""Accepts the HTTP connections of a node's inference server, in place of uvicorn's own server.
 
 That server limits neither the number of connections nor the time that a slow client may take, and it wakes up ten times
 a second when idle. Importing this module raises ImportError if uvicorn lacks an internal that is needed here.

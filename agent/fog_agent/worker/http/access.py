@@ -1,4 +1,4 @@
-"""Builds the token, TLS context, socket and URL of the HTTP server from the agent's `http:` section.
+"""Builds the token, TLS context, socket and URL of a node's inference server from its agent's `http:` section.
 
 This module does not import the server's libraries, so it works where they are not installed.
 """
@@ -48,6 +48,7 @@ def bearer_token(config: HttpConfig, key: str = "token_file") -> bytes:
             f"http.{key}: {file} must hold one word of {MIN_TOKEN_LENGTH} to 1000 ASCII characters; "
             "`openssl rand -hex 32` makes one"
         )
+    # The token of the labelling page gives access to stored requests, so it must differ from the clients' token.
     if key != "token_file" and token.encode() == bearer_token(config):
         raise ConfigError(
             f"http.{key}: every client of the model has this token, and could read the captured examples; make another"

@@ -1,4 +1,7 @@
-"""Reads and decompresses request bodies, with a size limit for each and a shared memory budget for all."""
+"""Reads and decompresses the request bodies of a node's HTTP inference server.
+
+Each body has a size limit, and all share a memory budget, so that many large requests cannot exhaust a small node.
+"""
 
 from __future__ import annotations
 

@@ -179,7 +179,7 @@ class HttpConnection(HttpToolsProtocol):
         """Close the connection. Send the error first, unless the client would mistake it for an earlier response."""
         if self.transport.is_closing():
             return
-        cycle = self.cycle
+        cycle = self.cycle  # uvicorn's state of the newest request and its response
         idle = cycle is None or cycle.response_complete
         in_body = not idle and cycle.more_body and not self.pipeline
         if not in_body:  # otherwise the application counts the request

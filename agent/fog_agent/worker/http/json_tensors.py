@@ -1,4 +1,4 @@
-"""Converts between JSON arrays and the raw bytes of tensors.
+"""Converts between JSON arrays and the raw bytes of tensors, for inference requests and their responses.
 
 Arrays are converted in chunks, because as Python objects their values would take twenty times the memory of the text.
 """

@@ -1,5 +1,6 @@
 """Serves the web page on which a person labels captured rows, and renders the rows for it.
 
+A captured row is one sample of an inference request that the node has stored, so that the model can be retrained on it.
 The page does not show the model's prediction, which would bias that person.
 """
 
@@ -84,7 +85,10 @@ def next_example(store: CaptureStore, body: bytes) -> bytes:
 
 
 def _render_declared_media(row: np.ndarray[Any, Any], declared: DeclaredImage | SoundInput) -> dict[str, Any]:
-    """Render an image in its original colours, or a recording as a WAV file."""
+    """Render an image in its original colours, or a recording as a WAV file.
+
+    `declared` is the model's description of its input, whose `scale` is the range of the row's values.
+    """
     if isinstance(declared, DeclaredImage):
         return _render_input(unscaled_pixels(row, declared).round().clip(0, 255).astype(np.uint8), ())
     with wave.open(file := BytesIO(), "wb") as writer:

@@ -1,7 +1,8 @@
 """Parses the body of an inference request in the Open Inference Protocol, including its binary data extension.
 
 A request to a tabular model may also give its columns *by name*, as one input per column, which is how MLServer's
-pandas codec sends a table. Such columns are joined into the model's inputs here.
+pandas codec sends a table. Such columns are joined into the model's inputs here. The model's Signature lists
+its input tensors (each a TensorSpec), and the names of its columns (`features`).
 
 Sources: kserve/open-inference-protocol, specification/protocol/inference_rest.md; triton-inference-server/server,
 docs/protocol/extension_binary_data.md.
@@ -169,7 +170,7 @@ class ParsedRequest(Struct, frozen=True, gc=False):
     """
     binary: bool
     deadline_s: float
-    """The request's deadline in seconds, or 0 to use the job's."""
+    """The request's deadline in seconds, or 0 to use the default of the serving job."""
     has_named_columns: bool = field(default=False, name="by_name")
     """Whether the request gave its columns by name, and `inputs` were joined from them."""
 

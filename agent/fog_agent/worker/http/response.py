@@ -1,7 +1,8 @@
 """Builds response bodies in the Open Inference Protocol: a model's metadata, and its answers.
 
-A classifier gets an extra output, "class", with the class name of each row. It is an output because every client can
-read those, and because the protocol's parameters cannot hold lists. `request.py` lists the specifications.
+A model's Signature describes its inputs and outputs. A classifier gets an extra output, "class", with the class name of
+each row (sample). It is an output because every client can read those, and because the protocol's parameters cannot
+hold lists. `request.py` lists the specifications.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ def model_metadata(served_versions: ServedVersions, signature: Signature) -> dic
         "classes": signature.classes,
         "features": signature.features,
         "columns": signature.columns,
-        "windows": signature.windows,
+        "windows": signature.windows,  # how a client cuts a time series into samples
         "image": signature.any_image,
         "sound": signature.sound,
         "text": signature.text,
@@ -64,6 +65,7 @@ def needed_outputs(request: ParsedRequest, signature: Signature) -> tuple[str, .
                 f"output {spec.name!r} is FP16, which comes as binary data only; set the parameter binary_data_output",
             )
     if CLASS_OUTPUT in request.outputs and _has_class_output(signature):
+        # `signature.label` is set if the model outputs each row's class itself. Otherwise the best score decides.
         source = signature.label.output if signature.label else signature.outputs[0].name
         return tuple({source if name == CLASS_OUTPUT else name: None for name in request.outputs})
     return tuple(request.outputs)
@@ -90,7 +92,7 @@ def encode_answer(
         if (tensor := tensors.get(name)) is not None:
             output: dict[str, Any] = {"name": name, "datatype": tensor.datatype, "shape": tensor.shape}
             data = tensor.data if binary else to_json(tensor)
-        else:
+        else:  # the extra output CLASS_OUTPUT
             if label := signature.label:
                 class_names = label.class_names(
                     msgspec.json.decode(msgspec.json.encode(to_json(tensors[label.output]))), signature.classes

@@ -1,4 +1,9 @@
-"""The endpoints of the Open Inference Protocol, version 2, as an ASGI application."""
+"""The HTTP endpoints of a node that serves a model, as an ASGI application.
+
+They implement the Open Inference Protocol, version 2. Requests are handed to the worker, whose serving task queues,
+batches and computes them. Two additions support retraining: clients can post feedback, the true labels of earlier
+requests, and a person can label stored requests on the page `/label`. The worker's monitor stores both kinds of labels.
+"""
 
 from __future__ import annotations
 
@@ -81,7 +86,10 @@ class InferenceApp:
     def __init__(self, worker: InferenceWorker, config: HttpConfig) -> None:
         """Read the tokens. Raise ConfigError if a token file is unusable."""
         self.counters: dict[str, float] = {}
-        """Counts the requests that were rejected before the task saw them, and the `network` latency of the rest."""
+        """Counts the requests that were rejected before the task saw them, and the `network` latency of the rest.
+
+        That latency is the part of a request's time that it did not spend in the task.
+        """
         self._worker = worker
         self._token = bearer_token(config)
         self._label_token = bearer_token(config, "label_token_file")

@@ -1,4 +1,7 @@
-"""Starts the HTTP server of a serving worker. A worker without one still answers requests through the broker."""
+"""Starts the HTTP server of a worker that serves a model.
+
+A worker without one still answers requests through the MQTT broker.
+"""
 
 from __future__ import annotations
 

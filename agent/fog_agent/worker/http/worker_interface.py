@@ -1,4 +1,4 @@
-"""The interface through which the HTTP server uses the worker."""
+"""The interface through which the HTTP server uses the worker, the process that serves a model on this node."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class InferenceWorker(Protocol):
 
     @property
     def monitor(self) -> Monitor | None:
-        """The monitor, which stores the labels that clients send."""
+        """The monitor, which stores sampled requests and the true labels that clients send for them."""
         ...
 
     def submit_request(

@@ -1,4 +1,4 @@
-"""Monitors a served model on its node: measures drift, captures rows and stores their labels (ADR 70).
+"""Monitors a served model on its node: measures drift, and stores sampled requests and their labels (ADR 70).
 
 Read `monitor.py` first.
 """

@@ -1,7 +1,8 @@
-"""Measures the drift of the requests that one node answers.
+"""Measures the data drift of the inference requests that one node answers.
 
-Drift is measured against a *reference*, which is learned from the first rows that a model version answered. The
-references are kept in a file, so that they survive restarts.
+A detector collects the sampled rows (the single examples in requests) into windows of a fixed size. It compares each
+full window with a *reference*, which is learned from the first windows that a model version answered. The references
+are kept in a file, so that they survive restarts.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ class DriftMonitor:
         self._file = file
         self._rng = Random()
         self.requests_per_tick = math.ceil(1 / max(settings.every_s, 1 / MAX_SAMPLED_REQUESTS))
-        """How many requests to sample in each one-second tick of the monitor."""
+        """How many requests the caller should sample in each tick, that is, for each of its calls once a second."""
         self._token_bucket: TokenBucket | None = None
         self._detectors: dict[int, DriftDetector] = {}
         try:
@@ -69,6 +70,7 @@ class DriftMonitor:
         return detector.record.drift_state if detector else DriftState()
 
     def add(self, now: float, version: int, rows: AnsweredRows) -> None:
+        """Feed a random sample of the rows to the version's detector, and save all detectors if a window is full."""
         if not (count := self._take_row_quota(now, rows)):
             return
         if version not in self._detectors:

@@ -1,4 +1,7 @@
-"""Parses feedback messages, in which clients send true labels over HTTP or MQTT, and encodes their errors."""
+"""Parses feedback messages, and encodes their errors.
+
+In such a message, a client of a served model sends the true labels of its earlier requests, over HTTP or MQTT.
+"""
 
 from __future__ import annotations
 

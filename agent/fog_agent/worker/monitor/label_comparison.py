@@ -1,6 +1,7 @@
-"""Compares the old and the new version of a rollout on the labelled rows that this node holds out from training.
+"""Compares the old and the new version of a served model during a rollout, the switch from one to the other.
 
-The coordinator uses the counts to decide whether the rollout may continue.
+Both predict the labelled rows (samples of past requests) that this node has stored and holds out from training. The
+coordinator uses the counts of correct answers to decide whether the rollout may continue.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ class LabelComparison:
         self._time_share = time_share
         self.counts: LabelCounts | None = None
         self._predictions: dict[str, tuple[str | None, str | None]] = {}
+        """The classes that the old and the new version have predicted, by the key of the row."""
         self._paused_until = 0.0
 
     def advance(self, old_session: ModelSession, new_session: ModelSession) -> None:

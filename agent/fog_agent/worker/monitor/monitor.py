@@ -1,8 +1,9 @@
-"""The background thread of a serving worker that measures drift, captures rows and stores labels.
+"""The background thread of a worker that serves a model. It measures drift, captures rows and stores labels.
 
-To *capture* a row is to store its inputs on the node, so that it can be labelled and used for retraining. Once a
-second, the thread fetches a sample of the requests that the serving task has answered. No request waits for this
-thread, and its errors never affect a request.
+A row is one sample of an inference request. To *capture* it is to store its inputs on the node, so that it can be
+labelled and used for retraining. Clients send those labels later, in *feedback* messages. Once a second, the thread
+fetches a sample of the requests that the serving task has answered. No request waits for this thread, and its errors
+never affect a request.
 """
 
 from __future__ import annotations
@@ -50,7 +51,11 @@ TICK_S: Final = 1.0
 MAX_PENDING_FEEDBACK: Final = 32
 """How many messages with labels may wait for the thread."""
 FetchSample = Callable[[int], tuple[RequestSample | None, ServedVersions, Deployment | None]]
-"""A function that returns the result of `Machine.take_request_sample`, and what the worker serves now."""
+"""A function that returns a random sample of the requests answered since its last call, and what is served now.
+
+Its argument limits the size of the next sample. ServedVersions are the loaded model versions, and the Deployment is
+what the coordinator wants served: an `active` version and, during a rollout, a `standby` one.
+"""
 
 
 class Monitor:
@@ -137,6 +142,7 @@ class Monitor:
         """Return what the node reports about drift, captured rows and labels.
 
         Accuracy and label counts are left out if the node's policy withholds "rating", which means evaluation results.
+        `judged` is the number of rows behind the accuracy, and `attempt` the number of the current rollout.
         """
         drift = self._drift.state(serving.active_version) if self._drift else None
         comparison = self._comparison
@@ -222,7 +228,7 @@ class Monitor:
         for device, id in used_ids:
             ids.setdefault(device, []).append(id)
         try:
-            if ids:
+            if ids:  # new requests have reused these ids, so a label with one of them no longer means an older row
                 store.release_ids(ids)
             if chosen_rows := self._sampler.choose(now, rows):
                 store.add(chosen_rows, rows.signature, self._setup.capture)

@@ -1,7 +1,8 @@
 """Samples the rows that a served model has answered, for drift detection and for capture.
 
-To capture a row is to store it on the node so that it can be labelled. This module also converts its inputs to and from
-their compact stored form.
+A row is one example in an inference request. To capture it is to store it on the node, so that it can be labelled and
+used for retraining. This module also converts a row's inputs to and from their compact stored form. A model's Signature
+describes its inputs, outputs and classes.
 """
 
 from __future__ import annotations
@@ -150,7 +151,7 @@ class CaptureSampler:
 
 def predicted_classes(signature: Signature, outputs: Sequence[Array]) -> list[str]:
     """Return the class that a client is told for each row."""
-    if label := signature.label:
+    if label := signature.label:  # the model outputs the class itself, which need not be the one with the best score
         return label.class_names(
             outputs[[spec.name for spec in signature.outputs].index(label.output)].ravel().tolist(), signature.classes
         )

@@ -1,6 +1,7 @@
 """Writes the snapshot of the labelled rows on which a retraining job trains.
 
-Thanks to the snapshot, a restarted worker trains on the same rows, whatever has been labelled since.
+The rows are samples of inference requests that this node has captured (stored) while serving the model. Thanks to the
+snapshot, a restarted worker trains on the same rows, whatever has been labelled since.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from fog_learning.training.captured import write_captured
 MIN_REMAINING_DAYS: Final = 2.0
 """A row that expires within this many days is left out, because the snapshot is erased with its oldest row.
 
-The margin is never more than a tenth of the policy's `max_days`.
+The margin is never more than a tenth of `max_days`, the time for which the node's owner lets it keep a row.
 """
 
 
@@ -59,6 +60,7 @@ def training_snapshot_path(setup: WorkerSetup, model: str) -> Path:
             write_captured(stream, inputs, [DTYPES[spec.datatype] for spec in specs], y)
             stream.flush()
             os.fsync(stream.fileno())
+        # The file gets the age of its oldest row, so that it expires with that row.
         oldest_at = min((row.at for row in rows), default=time.time())
         os.utime(temporary, (oldest_at, oldest_at))
         temporary.replace(file)
