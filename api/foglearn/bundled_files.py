@@ -42,13 +42,13 @@ def docs_folder() -> Path:
 def bundled_files() -> dict[Path, Path]:
     """Return the installed location of every bundled file, keyed by its path in the repository."""
     root = _bundle_root()
-    found = (
+    installed_files = (
         file
         for bundled_path in BUNDLED_PATHS
         for file in (root / bundled_path, *sorted((root / bundled_path).rglob("*")))
         if file.is_file()
     )
-    files = {file.relative_to(root): file for file in found}
+    files = {file.relative_to(root): file for file in installed_files}
     return {
         path: file
         for path, file in files.items()
@@ -71,7 +71,8 @@ def write_examples(folder: str | os.PathLike[str] = ".", *, force: bool = False)
     """
     outcomes: dict[Path, Outcome] = {}
     for path, source in bundled_files().items():
-        target, content = Path(folder).expanduser() / path, source.read_bytes()
+        target = Path(folder).expanduser() / path
+        content = source.read_bytes()
         try:
             if target.is_file() and target.stat().st_size == len(content) and target.read_bytes() == content:
                 outcomes[target] = "unchanged"

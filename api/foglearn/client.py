@@ -61,7 +61,8 @@ class SilenceDetector(Struct):
     """Time at which the last echo was sent."""
 
     def is_echo_due(self, now: float) -> bool:
-        return now >= (self.started_at if self.echoed_at is None else self.echoed_at) + ECHO_INTERVAL_S
+        waiting_since = self.started_at if self.echoed_at is None else self.echoed_at
+        return now >= waiting_since + ECHO_INTERVAL_S
 
     def silent_party(
         self, now: float, connected: bool, last_event_at: float
@@ -72,7 +73,8 @@ class SilenceDetector(Struct):
         """
         if now < self.started_at + SILENCE_THRESHOLD_S:
             return None
-        return "coordinator" if connected and now < last_event_at + SILENCE_THRESHOLD_S else "broker"
+        broker_answers = connected and now < last_event_at + SILENCE_THRESHOLD_S
+        return "coordinator" if broker_answers else "broker"
 
 
 class Signer:
@@ -80,7 +82,9 @@ class Signer:
 
     def __init__(self, keys: IdentityKeys, session: str, insecure: bool) -> None:
         """Create a signer. With `insecure`, it also accepts unsigned replies."""
-        self.keys, self._session, self.insecure = keys, session, insecure
+        self.keys = keys
+        self._session = session
+        self.insecure = insecure
         self.coordinator: CertificateHolder | None = None
         """The coordinator's identity, which is learnt from its first signed reply."""
         self.timestamp = CoordinatorTimestamp()
@@ -158,7 +162,8 @@ class Client:
         self.signer = _make_signer(settings, self.session)
         """The signer of requests, or None if the settings have no identity."""
         self._events: queue.SimpleQueue[BusEvent] = queue.SimpleQueue()
-        self._bus = (connect or _make_mqtt_bus)(settings, f"fogctl-{self.user}", self._events.put)
+        make_bus = connect or _make_mqtt_bus
+        self._bus = make_bus(settings, f"fogctl-{self.user}", self._events.put)
         self._codec = ControlCodec(self.session)
         self._watchdog = watchdog
         self._last_event_at = time.monotonic()
@@ -186,9 +191,9 @@ class Client:
     def __enter__(self) -> Self:
         kinds = (self._reply_kind, self.bulk_kind, topics.files_kind(self.session))
         inbox = [
-            filter
+            topic_filter
             for kind in kinds
-            for filter in topics.inbox_filters(self.settings.fleet, CLOUD_SITE, self.user, kind)
+            for topic_filter in topics.inbox_filters(self.settings.fleet, CLOUD_SITE, self.user, kind)
         ]
         self._bus.subscribe(*inbox)
         self._bus.start()
@@ -241,13 +246,8 @@ class Client:
             raise ConfigError(
                 f"unknown request {command!r}: {config.unknown_name_message(command, list(API_REQUESTS), 'request')}"
             )
-        return reply_to_json(
-            self.ask(
-                config.convert(
-                    {key: value for key, value in arguments.items() if value is not None}, API_REQUESTS[command]
-                )
-            )
-        )
+        given_arguments = {key: value for key, value in arguments.items() if value is not None}
+        return reply_to_json(self.ask(config.convert(given_arguments, API_REQUESTS[command])))
 
     def _send_and_wait(self, api_request: ApiRequest[ReplyBody], timeout_s: float) -> Any:
         if self._closed:
@@ -257,24 +257,24 @@ class Client:
             )
         request = Request(secrets.token_hex(8), api_request.command, msgspec.to_builtins(api_request))
         topic = topics.REQUEST.format(fleet=self.settings.fleet, sender=self.user, kind=f"request~{self.session}")
-        deadline, resend_at = time.monotonic() + timeout_s, 0.0
+        deadline = time.monotonic() + timeout_s
+        resend_at = 0.0
         while (now := time.monotonic()) < deadline:
             if self._connected and now >= resend_at:
-                for payload in self._encode_request(
-                    request if self.signer is None else self.signer.sign_request(request)
-                ):
+                outgoing = request if self.signer is None else self.signer.sign_request(request)
+                for payload in self._encode_request(outgoing):
                     self._bus.publish(topic, payload, qos=1)
                 resend_at = now + RESEND_INTERVAL_S
-            reply = self._handle_event(
-                self._next_event(min(deadline, resend_at if self._connected else deadline, self._check_silence()))
-            )
+            wake_at = min(deadline, resend_at if self._connected else deadline, self._check_silence())
+            reply = self._handle_event(self._next_event(wake_at))
             if reply is None or reply.id != request.id:
                 continue
             self._end_silence()
             if self.signer is not None:
                 timestamp = self.signer.timestamp
                 if (reply := self.signer.open_reply(reply)) is None:
-                    resend_at = resend_at if self.signer.timestamp == timestamp else 0.0
+                    if self.signer.timestamp != timestamp:
+                        resend_at = 0.0  # resend at once, with the coordinator's new timestamp
                     continue
             return reply_body(reply)
         if not self._connected or self._silent_party == "broker":
@@ -290,30 +290,32 @@ class Client:
         if self.on_silence is None:
             return math.inf
         now = time.monotonic()
-        detector = self._silence_detector = self._silence_detector or SilenceDetector(now)
+        if self._silence_detector is None:
+            self._silence_detector = SilenceDetector(now)
+        detector = self._silence_detector
         if self._connected and detector.is_echo_due(now):
             detector.echoed_at = now
             self.send_echo("silence")
         party = detector.silent_party(now, self._connected, self._last_event_at) if self._events.empty() else None
-        if (self._silent_party, party) == ("broker", "coordinator"):
+        if self._silent_party == "broker" and party == "coordinator":
             self._end_silence()
             # The broker is back, but the request has yet to be resent, so do not blame the coordinator yet.
             self._silence_detector = SilenceDetector(now + RESEND_INTERVAL_S)
         elif party not in (None, self._silent_party):
             self._silent_party = party
             broker = f"the broker {self.broker_address}"
-            problem = (
-                f"{broker} does not answer"
-                if party == "broker"
-                else f"the coordinator does not answer, but {broker} does"
-            )
+            if party == "broker":
+                problem = f"{broker} does not answer"
+            else:
+                problem = f"the coordinator does not answer, but {broker} does"
             self.on_silence(f"{problem}; trying again")
         return now + SILENCE_CHECK_INTERVAL_S
 
     def _end_silence(self) -> None:
         if self._silent_party and self.on_silence is not None:
             self.on_silence(f"the {self._silent_party} answers again")
-        self._silence_detector, self._silent_party = None, None
+        self._silence_detector = None
+        self._silent_party = None
 
     def _encode_request(self, request: Request) -> list[bytes]:
         """Encode a request as one or more MQTT payloads. Each attempt is encoded anew, to give them fresh ids."""
@@ -365,7 +367,8 @@ class Client:
         Returns:
             The monotonic arrival time of each echo in `ids` that came.
         """
-        deadline, arrived_at = time.monotonic() + timeout_s, dict[str, float]()
+        deadline = time.monotonic() + timeout_s
+        arrived_at = dict[str, float]()
         while not required_ids <= arrived_at.keys() and (event := self._next_event(deadline)) is not None:
             self._handle_event(event)
             if isinstance(event, Received):
@@ -406,19 +409,19 @@ class Client:
     def _handle_event(self, event: BusEvent | None) -> Reply | None:
         """Track the connection and pass payloads to the callbacks. Return the reply that the event holds, if any."""
         match event:
-            case Connected(max_payload, refused):
+            case Connected(max_payload, denied_subscriptions):
                 self._codec.on_connected(max_payload)
                 self.max_payload = max_payload
-                self._connected, self.denied_subscriptions, self._disconnect_reason = True, refused, "no answer"
+                self._connected = True
+                self.denied_subscriptions = denied_subscriptions
+                self._disconnect_reason = "no answer"
             case Disconnected(reason, is_permanent):
-                self._connected, self._disconnect_reason = False, reason
+                self._connected = False
+                self._disconnect_reason = reason
                 if is_permanent:
                     hint = ", or give --user and --password-file" if reason.endswith("broker.password") else ""
-                    raise Refused(
-                        f"the broker {reason}{hint}"
-                        if reason.startswith(tuple(self.broker_address.split(", ")))
-                        else reason
-                    )
+                    starts_with_address = reason.startswith(tuple(self.broker_address.split(", ")))
+                    raise Refused(f"the broker {reason}{hint}" if starts_with_address else reason)
             case Received(topic, payload):
                 try:
                     route = topics.parse(topic)

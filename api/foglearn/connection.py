@@ -57,7 +57,8 @@ class Fleet:
     """
 
     def __init__(self, client: Client, opened: contextlib.ExitStack) -> None:
-        self._client, self._exit_stack = client, opened
+        self._client = client
+        self._exit_stack = opened
         self.models = Registry(client)
         self.address = client.settings.broker.address_text
 
@@ -159,9 +160,8 @@ class Fleet:
         Args:
             active: Only those that have not ended.
         """
-        return [
-            Job(self._client, each.job, each.serving is not None) for each in self._client.ask(ListJobs(active)).jobs
-        ]
+        summaries = self._client.ask(ListJobs(active)).jobs
+        return [Job(self._client, summary.job, summary.serving is not None) for summary in summaries]
 
     def nodes(self) -> list[NodeSummary]:
         """List the nodes by name, with the fields of `fogctl node list --json`, such as `node`, `state`, `tier` and
@@ -240,8 +240,11 @@ class Fleet:
         select: dict[str, Any] = {
             key: [value] if isinstance(value, str) else list(value) for key, value in selectors.items() if value
         }
-        select |= {"labels": labels} if labels else {}
-        job = submission.serving_job(model) | ({"nodes": {"select": select}} if select else {})
+        if labels:
+            select["labels"] = labels
+        job = submission.serving_job(model)
+        if select:
+            job["nodes"] = {"select": select}
         job["model"]["precision"] = precision
         submitted = submission.start_serving(self._client, self._checked_spec(job, name, changes), timeout_s=timeout)
         return Job(self._client, submitted.job, serves=True).wait(timeout=timeout)
@@ -310,7 +313,8 @@ class Fleet:
 
         timeout = convert(timeout, _Seconds, key="timeout")
         inference_client = InferenceClient(self._client, model, node=node)
-        if inference_client.signature.own_scale and not node:
+        scales_per_node = inference_client.signature.own_scale
+        if scales_per_node and not node:
             raise ConfigError(
                 f"{model} scales its inputs differently on each node (data.scale: per_node); "
                 "pass node= to name the node that these samples come from"
@@ -348,7 +352,9 @@ def connect(
     """
 
     def argument_or_env(value: str | os.PathLike[str] | None, variable: str) -> str | None:
-        return os.fspath(value) if value is not None else os.environ.get(f"FOGLEARN_{variable}") or None
+        if value is not None:
+            return os.fspath(value)
+        return os.environ.get(f"FOGLEARN_{variable}") or None
 
     client_settings = load_settings(
         argument_or_env(config, "CONFIG"),
@@ -394,30 +400,31 @@ def local_fleet(
 
     node_count_type: Any = Annotated[int, Meta(ge=1, le=64)]
     broker_kind_type: Any = Literal["auto", "mosquitto", "embedded"]
-    nodes, broker = convert(nodes, node_count_type, key="nodes"), convert(broker, broker_kind_type, key="broker")
-    methods = {"methods": list(load_settings(os.environ.get("FOGLEARN_CONFIG")).methods)}
-    paths = {name: str(Path(path).expanduser().resolve()) for name, path in (datasets or {}).items()}
-    options = methods | {
+    nodes = convert(nodes, node_count_type, key="nodes")
+    broker = convert(broker, broker_kind_type, key="broker")
+    shared_options = {"methods": list(load_settings(os.environ.get("FOGLEARN_CONFIG")).methods)}
+    dataset_paths = {name: str(Path(path).expanduser().resolve()) for name, path in (datasets or {}).items()}
+    agent_options = shared_options | {
         "allow_models": [allow_models] if isinstance(allow_models, str) else list(allow_models),
-        "datasets": paths,
+        "datasets": dataset_paths,
     }
     with contextlib.ExitStack() as exit_stack:
-        fleet_folder = Path(
-            folder
-            or exit_stack.enter_context(tempfile.TemporaryDirectory(prefix="foglearn-", ignore_cleanup_errors=True))
-        )
+        if not folder:
+            temporary_folder = tempfile.TemporaryDirectory(prefix="foglearn-", ignore_cleanup_errors=True)
+            folder = exit_stack.enter_context(temporary_folder)
+        fleet_folder = Path(folder)
         running_fleet = LocalFleet(
             fleet_folder.expanduser().resolve(),
             nodes,
             broker=broker,
-            agent_options=options,
-            coordinator_options=methods,
+            agent_options=agent_options,
+            coordinator_options=shared_options,
         )
         exit_stack.enter_context(running_fleet)
         with running_fleet.client_without_timeout(lambda text: None) as startup_client:
             running_fleet.wait_for_nodes(startup_client, nodes + 1, math.inf)
         client = Client(
-            replace(startup_client.settings, methods=tuple(methods["methods"])),
+            replace(startup_client.settings, methods=tuple(shared_options["methods"])),
             timeout_s=60.0,
             watchdog=lambda silent_s: running_fleet.check_alive(),
         )

@@ -56,29 +56,24 @@ def data_stats(
         raise ConfigError(f"the time to wait must be above 0 s, got {wait_s:g}")
     format_keys = msgspec.to_builtins(config.convert(dict(format or {}), TableFormat, key="format"))
     request = StatsRequest(
-        "",
-        name,
-        " ".join(label.split()),
-        min_rows,
-        format_keys,
-        client.signer.keys.certificate if client.signer is not None else b"",
+        ticket="",
+        data=name,
+        label=" ".join(label.split()),
+        min_rows=min_rows,
+        format=format_keys,
+        certificate=client.signer.keys.certificate if client.signer is not None else b"",
     )
     holders = _nodes_to_ask(client, name, nodes)
     collector = _StatsCollector(client, request, wait_s)
     log(f"reading {printable(name, 64)} on {format_list(holders)}")
     collector.run_round(dict.fromkeys(holders))
     limits = bin_limits(collector.summaries)
-    limits_by_node = {
-        node: node_limits
-        for node, summary in collector.summaries.items()
-        if (
-            node_limits := {
-                name: limits[name]
-                for name, column in summary.columns.items()
-                if column.moments is not None and name in limits
-            }
-        )
-    }
+    limits_by_node = {}
+    for node, summary in collector.summaries.items():
+        numeric_columns = [column_name for column_name, column in summary.columns.items() if column.moments is not None]
+        node_limits = {column_name: limits[column_name] for column_name in numeric_columns if column_name in limits}
+        if node_limits:
+            limits_by_node[node] = node_limits
     if limits_by_node:
         log("counting the histograms")
         collector.run_round({node: msgspec.msgpack.encode(node_limits) for node, node_limits in limits_by_node.items()})
@@ -90,12 +85,11 @@ def _nodes_to_ask(client: Client, name: str, requested_nodes: Sequence[str]) -> 
     datasets_by_node = {node.node: node.datasets for node in client.ask(ListNodes()).nodes if not node.revoked}
     holders = [node for node, datasets in datasets_by_node.items() if name in datasets]
     if not holders:
-        known_datasets = sorted({each for datasets in datasets_by_node.values() for each in datasets})
-        hint = (
-            config.unknown_name_message(name, known_datasets, "data set")
-            if known_datasets
-            else "name it under `datasets:` in the agents' configuration"
-        )
+        known_datasets = sorted({dataset for datasets in datasets_by_node.values() for dataset in datasets})
+        if known_datasets:
+            hint = config.unknown_name_message(name, known_datasets, "data set")
+        else:
+            hint = "name it under `datasets:` in the agents' configuration"
         raise ConfigError(f"no node has a data set {name!r}: {hint}")
     if nodes_without_data := [node for node in requested_nodes if node not in holders]:
         raise ConfigError(f"{name} is not on {format_list(nodes_without_data)}, but on {format_list(holders)}")
@@ -106,7 +100,9 @@ class _StatsCollector:
     """Polls the nodes, and keeps each node's latest summary and the reasons for missing answers."""
 
     def __init__(self, client: Client, request: StatsRequest, wait_s: float) -> None:
-        self._client, self._base_request, self._wait_s = client, request, wait_s
+        self._client = client
+        self._base_request = request
+        self._wait_s = wait_s
         self._sealing_nodes: dict[str, CertificateHolder] = {}
         """The nodes that encrypted their answers. The bin limits for these nodes are encrypted too."""
         self.summaries: dict[str, DatasetSummary] = {}
@@ -114,7 +110,8 @@ class _StatsCollector:
 
     def run_round(self, limits: Mapping[str, bytes | None]) -> None:
         """Ask the nodes in `limits`, each with its encoded bin limits, until all have answered or been given up on."""
-        unasked, pending = iter(limits), dict[str, tuple[StatsRequest, float]]()
+        unasked = iter(limits)
+        pending = dict[str, tuple[StatsRequest, float]]()
         while True:
             for node in islice(unasked, MAX_CONCURRENT_NODES - len(pending)):
                 pending[node] = (self._request_for(node, limits[node]), self._client.now() + self._wait_s)
@@ -129,31 +126,29 @@ class _StatsCollector:
 
     def _request_for(self, node: str, limits: bytes | None) -> StatsRequest:
         """Return the request for one node, with a new random id in `ticket`."""
-        request, signer = replace(self._base_request, ticket=secrets.token_hex(12), limits=limits), self._client.signer
+        request = replace(self._base_request, ticket=secrets.token_hex(12), limits=limits)
+        signer = self._client.signer
         if limits is None or signer is None or node not in self._sealing_nodes:
             return request
-        return replace(
-            request,
-            limits=seal_envelope(signer.keys, self._sealing_nodes[node], request.associated_data("limits"), limits),
-        )
+        sealed_limits = seal_envelope(signer.keys, self._sealing_nodes[node], request.associated_data("limits"), limits)
+        return replace(request, limits=sealed_limits)
 
     def _record_answer(self, node: str, request: StatsRequest, relayed: RelayedStats) -> None:
         """Store the node's summary, which its answer has in `figures`, or else the reason why there is none.
 
         `relayed.absent` is the coordinator's explanation of why the node will not answer.
         """
-        answer, prefix = relayed.answer, "no histograms: " if node in self.summaries else ""
+        answer = relayed.answer
+        prefix = "no histograms: " if node in self.summaries else ""
         if answer is None:
-            self.failures.append(
-                NodeFinding("no_answer", node, "", prefix + (relayed.absent or f"no answer within {self._wait_s:g} s"))
-            )
+            reason = relayed.absent or f"no answer within {self._wait_s:g} s"
+            self.failures.append(NodeFinding("no_answer", node, "", prefix + reason))
         elif answer.figures is None:
             self.failures.append(NodeFinding("refused", node, "", f"{prefix or 'no statistics: '}{answer.refusal}"))
         else:
             try:
-                self.summaries[node] = msgspec.msgpack.decode(
-                    self._unseal(node, request, answer.figures), type=DatasetSummary
-                )
+                encoded_summary = self._unseal(node, request, answer.figures)
+                self.summaries[node] = msgspec.msgpack.decode(encoded_summary, type=DatasetSummary)
             except (WireError, msgspec.DecodeError, ValueError, RecursionError) as error:
                 self.failures.append(NodeFinding("no_answer", node, "", f"{prefix}the answer fails its check: {error}"))
 

@@ -33,7 +33,7 @@ class Declaration(NamedTuple):
 
     @property
     def is_empty(self) -> bool:
-        return all(each is None for each in self)
+        return all(value is None for value in self)
 
     def check_file(self, file: Path) -> None:
         if not self.is_empty and file.suffix != ".onnx":
@@ -71,9 +71,8 @@ class Declaration(NamedTuple):
         """
         if self.image is None and self.sound is None:
             return pushed
-        if any(
-            export.signature.declared_input for export in client.ask(ReadModel(pushed.model)).version.exports.values()
-        ):
+        exports = client.ask(ReadModel(pushed.model)).version.exports
+        if any(export.signature.declared_input for export in exports.values()):
             return pushed
         note = (
             f"{pushed.model} takes no files, because an older coordinator has checked it; "
@@ -91,7 +90,8 @@ def _checked_classes(classes: Any, proto: Any) -> list[str] | dict[str, list[str
     from fog_learning.serving.export.declarations import tensor_spec
     from fog_learning.serving.inference.declared import to_json_value
 
-    outputs, plain_classes = [tensor_spec(info) for info in proto.graph.output], to_json_value(classes)
+    outputs = [tensor_spec(info) for info in proto.graph.output]
+    plain_classes = to_json_value(classes)
     try:
         scores, names = find_class_output(plain_classes, outputs, first_has_scores=not isinstance(plain_classes, dict))
     except ValueError as error:
@@ -100,9 +100,9 @@ def _checked_classes(classes: Any, proto: Any) -> list[str] | dict[str, list[str
         raise ConfigError("classes: expected a list of different names")
     # With several outputs, the coordinator works out which one has the scores, and adds a note if it is unsure.
     if len(outputs) > 1 and not isinstance(plain_classes, dict):
-        return [*map(str, names)]
+        return list(map(str, names))
     if len(scores.shape) > 1 and scores.shape[-1] not in (-1, len(names)):
         raise ConfigError(
             f"classes: there are {len(names)} names, but output {scores.name!r} has shape {list(scores.shape)}"
         )
-    return {scores.name: [*map(str, names)]}
+    return {scores.name: list(map(str, names))}

@@ -41,10 +41,8 @@ class ExportDryRunCache:
                     job.learner,
                     project_files(Path(job.learner.project)),
                 ]
-                self._marker = (
-                    cache_folder("export-trials")
-                    / blake3(msgspec.msgpack.encode(cache_key, order="sorted")).hexdigest()
-                )
+                digest = blake3(msgspec.msgpack.encode(cache_key, order="sorted")).hexdigest()
+                self._marker = cache_folder("export-trials") / digest
 
     def has_passed(self) -> bool:
         """Return whether the dry run of an earlier simulation found no problem."""

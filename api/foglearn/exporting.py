@@ -43,7 +43,8 @@ def ensure_export(
     Raises the errors of `export_job` and `run_export`.
     """
     details = client.ask(ReadModel(model))
-    version, card = details.version, details.version.card
+    version = details.version
+    card = version.card
     if card is None or precision in (*version.exports, *details.pending):
         return version.ref
     if precision != "float32" or card.learner is not UNSET or needs_torch_to_export(card.model):
@@ -51,7 +52,7 @@ def ensure_export(
         try:
             run_export(client, job_spec(job_from(export_job(client, version, precision))), log, timeout_s)
         except (ConfigError, JobFailed, Refused) as error:
-            # The Learner's code has failed, so choosing another node would not help.
+            # Such an error names its own remedy. The Learner's code has failed, so another node would not help.
             if "fogctl model export" in str(error):
                 raise
             raise type(error)(
@@ -69,16 +70,14 @@ def export_job(
     With `choose_node`, the job is pinned to an online node that trained the version, if there is one. `has_named_data`
     says that the caller will name a data set. Raises ConfigError if data is needed and none is known.
     """
-    file = export_job_spec(version, precision, has_named_data)
+    spec = export_job_spec(version, precision, has_named_data)
     # If each node scaled its inputs differently, `scales` is keyed by the nodes that trained the version.
     nodes = list(version.card.scales if version.card else ()) or _training_nodes(client, version)
-    if choose_node and (
-        online := sorted(
-            {node.node for node in client.ask(ListNodes()).nodes if node.state == ONLINE}.intersection(nodes)
-        )
-    ):
-        file["nodes"]["select"] = {"names": online[:1]}
-    return file
+    if choose_node:
+        online_nodes = {node.node for node in client.ask(ListNodes()).nodes if node.state == ONLINE}
+        if candidates := sorted(online_nodes.intersection(nodes)):
+            spec["nodes"]["select"] = {"names": candidates[:1]}
+    return spec
 
 
 def _training_nodes(client: Client, version: ModelVersion) -> list[str]:
@@ -90,11 +89,9 @@ def _training_nodes(client: Client, version: ModelVersion) -> list[str]:
         status = brief_status(client, version.job) if version.job else None
     except ConfigError:
         return []
-    return (
-        [task.node for task in status.tasks if task.slot >= 0]
-        if status is not None and status.version == version.ref
-        else []
-    )
+    if status is None or status.version != version.ref:
+        return []
+    return [task.node for task in status.tasks if task.slot >= 0]
 
 
 def run_export(client: Client, spec: dict[str, Any], log: Callable[[str], None], timeout_s: float | None) -> None:
@@ -106,7 +103,9 @@ def run_export(client: Client, spec: dict[str, Any], log: Callable[[str], None],
         TimedOut: The job has not ended after `timeout_s`.
     """
     client.ask(PlanJob(spec))  # refused if no node could take it now
-    job, started_at, logged = client.ask(SubmitJob(spec, secrets.token_hex(16))).job, time.monotonic(), set()
+    job = client.ask(SubmitJob(spec, secrets.token_hex(16))).job
+    started_at = time.monotonic()
+    logged = set()
     still_running_hint = f"{job} keeps running; `fogctl job watch {job}` shows it"
 
     def has_ended(status: JobStatus) -> bool:
@@ -125,10 +124,12 @@ def run_export(client: Client, spec: dict[str, Any], log: Callable[[str], None],
         raise KeyboardInterrupt(still_running_hint) from None
     if final_status.state != FINISHED:
         raise JobFailed(f"{job}: {final_status.why or '; '.join(final_status.problems) or final_status.state}")
-    ref, precision = spec["model"]["registry"], spec["model"]["precision"]
+    ref = spec["model"]["registry"]
+    precision = spec["model"]["precision"]
     checked_version = poll(client, ReadModel(ref), lambda details: not details.pending).version
     if precision in checked_version.failed:
         raise Refused(f"the coordinator refuses the {precision} export of {ref}: {checked_version.failed[precision]}")
-    for text in checked_version.exports[precision].notes or () if precision in checked_version.exports else ():
-        log(f"warning: {printable(text, 500)}")
+    if precision in checked_version.exports:
+        for text in checked_version.exports[precision].notes or ():
+            log(f"warning: {printable(text, 500)}")
     log(f"{ref}: {precision} is ready")

@@ -50,11 +50,9 @@ def check_upload(file: Path, is_served: bool = False) -> None:
     except FileNotFoundError:
         raise ConfigError(f"{file}: no such file") from None
     except OSError as error:
-        hint = (
-            " for a model that is served; larger safetensors can be pushed with --weights"
-            if is_served and error.errno == errno.EFBIG
-            else ""
-        )
+        hint = ""
+        if is_served and error.errno == errno.EFBIG:
+            hint = " for a model that is served; larger safetensors can be pushed with --weights"
         raise ConfigError(f"{file} cannot be pushed: {error.strerror}{hint}") from None
 
 
@@ -102,11 +100,10 @@ def fetch_into(client: Client, digest: str, store: FileStore) -> None:
     request = OpenFile(digest, client.session)
     file = client.ask(request)
     opened_at = client.now()
-    chunk_policy = (
-        ChunkPolicy()
-        if client.signer is None
-        else ChunkPolicy(client.settings.broker.insecure, ChunkOpener(client.signer.keys))
-    )
+    if client.signer is None:
+        chunk_policy = ChunkPolicy()
+    else:
+        chunk_policy = ChunkPolicy(client.settings.broker.insecure, ChunkOpener(client.signer.keys))
     fetch = FileFetch(opened_at, store, file, policy=chunk_policy)
     with _receive_file_payloads(client, lambda payload: fetch.on_frame(client.now(), payload)):
         while (next_timer_at := fetch.next_timer()) is not None:
@@ -124,7 +121,8 @@ def fetch_into(client: Client, digest: str, store: FileStore) -> None:
 
 
 def _upload(client: Client, stream: BinaryIO) -> StoredFile:
-    hasher, sender = blake3(), ChunkSender()
+    hasher = blake3()
+    sender = ChunkSender()
     while content := stream.read(STEP_BYTES):
         hasher.update(content)
     file = StoredFile(str(hasher.hexdigest()), stream.tell())
@@ -135,39 +133,34 @@ def _upload(client: Client, stream: BinaryIO) -> StoredFile:
 
     def on_payload(payload: bytes) -> None:
         signer = client.signer
-        sealer = (
-            ChunkSealer(signer.keys, signer.coordinator)
-            if signer is not None and signer.coordinator is not None
-            else None
-        )
+        sealer = None
+        if signer is not None and signer.coordinator is not None:
+            sealer = ChunkSealer(signer.keys, signer.coordinator)
         # A request for chunks can arrive before the coordinator's identity is known. Do not answer it unencrypted,
         # unless the settings allow that.
         if sealer is not None or signer is None or client.settings.broker.insecure:
             _publish(client, sender.on_frame(client.now(), None, payload, read, sealer=sealer))
 
     with _receive_file_payloads(client, on_payload):
-        state, progress_at = client.ask(PutFile(file.digest, file.size_bytes, client.session)), client.now()
-        while state.state not in ("stored", "failed"):
-            poll_at, previous_state = client.now() + POLL_S, state
+        status = client.ask(PutFile(file.digest, file.size_bytes, client.session))
+        progress_at = client.now()
+        while status.state not in ("stored", "failed"):
+            poll_at = client.now() + POLL_S
+            previous_status = status
             while client.now() < poll_at:
                 client.process_next_event(poll_at)
-            is_receiving = state.state == "receiving"
-            state = client.ask(
-                ReadUpload(file.digest, client.session)
-                if is_receiving
-                else PutFile(file.digest, file.size_bytes, client.session)
-            )
-            if state != previous_state:
+            if status.state == "receiving":
+                status = client.ask(ReadUpload(file.digest, client.session))
+            else:
+                status = client.ask(PutFile(file.digest, file.size_bytes, client.session))
+            is_verifying = status.have_bytes == file.size_bytes
+            verify_s = file.size_bytes / MIN_VERIFY_BYTES_PER_S if is_verifying else 0.0
+            if status != previous_status:
                 progress_at = client.now()
-            elif (
-                client.now()
-                >= progress_at
-                + STALL_TIMEOUT_S
-                + (state.have_bytes == file.size_bytes) * file.size_bytes / MIN_VERIFY_BYTES_PER_S
-            ):
-                raise _stalled_error(file, state.have_bytes)
-    if state.why:
-        raise FogError(f"the coordinator cannot store the file: {state.why}")
+            elif client.now() >= progress_at + STALL_TIMEOUT_S + verify_s:
+                raise _stalled_error(file, status.have_bytes)
+    if status.why:
+        raise FogError(f"the coordinator cannot store the file: {status.why}")
     return file
 
 

@@ -34,7 +34,8 @@ def round_records(status: JobStatus, costs: bool = True) -> list[Record]:
 
 
 def _round_record(entry: RoundInfo, empty_metrics: dict[str, None], costs: bool) -> Record:
-    fields = {name: getattr(entry, name) for name in ("round", *COUNT_FIELDS, *(COST_FIELDS if costs else ()))}
+    cost_fields = COST_FIELDS if costs else ()
+    fields = {name: getattr(entry, name) for name in ("round", *COUNT_FIELDS, *cost_fields)}
     # Nodes choose the names of metrics, so the fixed fields come last and cannot be overwritten.
     return {
         "round": entry.round,
@@ -53,7 +54,8 @@ class ProgressReporter:
                 f"progress: expected True, False or a function, got {progress!r}; "
                 "a time limit is given as timeout=SECONDS"
             )
-        self._progress, self._costs = progress, costs
+        self._progress = progress
+        self._costs = costs
         self._state = ""
         self._warnings = WarningDeduplicator()
         self.last_round = 0

@@ -100,7 +100,8 @@ class InferenceClient:
             Unreachable: The coordinator does not answer.
             TimedOut: No node became ready.
         """
-        self._client, self._clock = client, client.now
+        self._client = client
+        self._clock = client.now
         self._route_request = OpenInference(f"{model}:{version}" if version else model, node)
         self._attempts: dict[str, _Attempt] = {}
         self._failed_at: dict[str, float] = {}
@@ -116,7 +117,8 @@ class InferenceClient:
                 )
             client.process_next_event(client.now() + RETRY_DELAY_S)
         self.route: InferenceRoute = route
-        self._version = route.version if ":" in self._route_request.model else 0
+        names_a_version = ":" in self._route_request.model
+        self._version = route.version if names_a_version else 0
         if self._version:  # ask by number from now on, because a tag may move to another version
             self._route_request = OpenInference(f"{route.model}:{route.version}", node)
 
@@ -153,36 +155,32 @@ class InferenceClient:
         """
         if sum(len(tensor.data) for tensor in inputs) > MAX_TENSOR_BYTES:
             raise ConfigError(f"a request may have {MAX_TENSOR_BYTES} bytes; send fewer samples at a time")
-        request, deadline = (
-            InferRequest(tuple(inputs), id or secrets.token_hex(12), version or self._version),
-            self._clock() + deadline_s,
-        )
-        self._attempts, self._client.on_bulk = {}, self._on_frame
+        request = InferRequest(tuple(inputs), id or secrets.token_hex(12), version or self._version)
+        deadline = self._clock() + deadline_s
+        self._attempts = {}
+        self._client.on_bulk = self._on_frame
         if self._failed_at and min(self._failed_at.values()) + FAILURE_PENALTY_S <= self._clock():
             self._failed_at = {}
             self._refresh_route(deadline - deadline_s / 2)
-        reason, iteration = "no node was asked", 0
+        reason = "no node was asked"
+        pass_number = 0
         while self._clock() < deadline:
-            iteration, route = iteration + 1, self.route
+            pass_number += 1
+            route = self.route
             for target in self._rank_targets(request.id):
                 if (now := self._clock()) >= deadline:
                     break
                 attempt = self._attempts.get(target.node)
                 if attempt is None or attempt.target != target or not attempt.is_in_progress(now):
-                    if (
-                        attempt is None
-                        and sum(each.is_computing(now) for each in self._attempts.values()) >= MAX_COMPUTING_NODES
-                    ):
+                    if attempt is None and self._count_computing_nodes(now) >= MAX_COMPUTING_NODES:
                         break
-                    node_request, number = (
-                        replace(request, deadline_s=min(deadline - now, MAX_SAFE_INTEGER)),
-                        next(_attempt_numbers),
-                    )
-                    attempt = self._attempts[target.node] = _Attempt(
-                        self._client, target, node_request, now, number, self._make_sealer(route, target, number)
-                    )
+                    node_request = replace(request, deadline_s=min(deadline - now, MAX_SAFE_INTEGER))
+                    number = next(_attempt_numbers)
+                    sealer = self._make_sealer(route, target, number)
+                    attempt = _Attempt(self._client, target, node_request, now, number, sealer)
+                    self._attempts[target.node] = attempt
                 attempt.last_activity_at = now
-                if answer := self._wait_for_answer(attempt, HEDGE_DELAY_S * iteration, deadline):
+                if answer := self._wait_for_answer(attempt, HEDGE_DELAY_S * pass_number, deadline):
                     return answer
                 self._failed_at[target.node] = self._clock()
                 if isinstance(attempt.reply, InferRefusal):
@@ -205,12 +203,16 @@ class InferenceClient:
             f"see `fogctl job status {self.route.jobs[0]}`"
         )
 
+    def _count_computing_nodes(self, now: float) -> int:
+        return sum(attempt.is_computing(now) for attempt in self._attempts.values())
+
     def _make_sealer(self, route: InferenceRoute, target: InferenceTarget, attempt_number: int) -> Sealer | None:
         """Return the sealer that encrypts one attempt, or None if it is sent unencrypted.
 
         Raises Refused if the job is not sealed and the settings do not allow that.
         """
-        client, signer = self._client, self._client.signer
+        client = self._client
+        signer = self._client.signer
         if signer is None or (not target.key and signer.insecure):
             return None
         if not target.key:
@@ -220,9 +222,8 @@ class InferenceClient:
             )
         key = route.keys[target.key]
         if target.key not in self._keys:
-            self._keys = {
-                target.key: FrameKey(bytes.fromhex(target.key), signer.keys.unwrap(key.wrapped, USER_KEY_CONTEXT))
-            }
+            key_name = bytes.fromhex(target.key)
+            self._keys = {target.key: FrameKey(key_name, signer.keys.unwrap(key.wrapped, USER_KEY_CONTEXT))}
         sealer = Sealer(
             signer.keys.primitives,
             f"{client.user}{topics.SESSION_SEPARATOR}{client.session}",
@@ -234,10 +235,11 @@ class InferenceClient:
 
     def _rank_targets(self, id: str) -> list[InferenceTarget]:
         """Order the nodes by rendezvous hashing of the id, with those that failed recently at the end."""
-        return sorted(
-            self.route.targets,
-            key=lambda each: (self._failed_at.get(each.node, -math.inf), blake3(f"{each.node} {id}".encode()).digest()),
-        )
+
+        def rank(target: InferenceTarget) -> tuple[float, bytes]:
+            return self._failed_at.get(target.node, -math.inf), blake3(f"{target.node} {id}".encode()).digest()
+
+        return sorted(self.route.targets, key=rank)
 
     def _wait_for_answer(
         self, attempt: _Attempt | None, timeout_s: float, deadline: float
@@ -248,15 +250,17 @@ class InferenceClient:
         """
         started_at = self._clock()
         while True:
-            for node, each in self._attempts.items():
-                if isinstance(each.reply, InferAnswer):
-                    return node, each.reply
-            end = min(deadline, (attempt.last_activity_at if attempt else started_at) + timeout_s)
-            if self._clock() >= end or (attempt is not None and attempt.reply is not None):
+            for node, open_attempt in self._attempts.items():
+                if isinstance(open_attempt.reply, InferAnswer):
+                    return node, open_attempt.reply
+            silent_since = attempt.last_activity_at if attempt else started_at
+            wait_until = min(deadline, silent_since + timeout_s)
+            if self._clock() >= wait_until or (attempt is not None and attempt.reply is not None):
                 return None
-            self._client.process_next_event(min([end, *(each.next_timer() for each in self._attempts.values())]))
-            for each in self._attempts.values():
-                each.on_timer(self._clock())
+            timers = [open_attempt.next_timer() for open_attempt in self._attempts.values()]
+            self._client.process_next_event(min([wait_until, *timers]))
+            for open_attempt in self._attempts.values():
+                open_attempt.on_timer(self._clock())
 
     def _refresh_route(self, deadline: float) -> None:
         with contextlib.suppress(Unreachable):
@@ -286,14 +290,17 @@ class _Attempt:
         sealer: Sealer | None,
     ) -> None:
         """Send the request. `number` must be higher than that of any earlier attempt of this process."""
-        self.target, self.last_activity_at, self._last_frame_at = target, now, now
+        self.target = target
+        self.last_activity_at = now
+        self._last_frame_at = now
         self.reply: InferReply | None = None
-        self._client, self._number, self._expected_id_and_digest = client, number, (request.id, request.digest())
+        self._client = client
+        self._number = number
+        self._expected_id_and_digest = (request.id, request.digest())
         sender = Address(client.user, CLOUD_SITE, "cloud", client.bulk_kind)
         recipient = Address(target.node, target.site, target.tier, f"{topics.BULK}~{target.job}")
-        limits = LIMITS.for_max_payload(
-            min_known_limit(LIMITS.chunk_bytes, client.max_payload, target.payload_bytes) - SESSION_HEADER.size
-        )
+        max_payload = min_known_limit(LIMITS.chunk_bytes, client.max_payload, target.payload_bytes)
+        limits = LIMITS.for_max_payload(max_payload - SESSION_HEADER.size)
         self._endpoint = Endpoint(
             sender,
             client.settings.fleet,
@@ -328,9 +335,10 @@ class _Attempt:
         self._drain_endpoint()
 
     def on_frame(self, now: float, parsed_topic: topics.Route, payload: bytes) -> None:
-        if not (reason := self._endpoint.on_frame(now, parsed_topic, payload)):
+        drop_reason = self._endpoint.on_frame(now, parsed_topic, payload)
+        if not drop_reason:
             self.last_activity_at = self._last_frame_at = now
-        elif reason == UNKNOWN_KEY:
+        elif drop_reason == UNKNOWN_KEY:
             self.reply = self.reply or KEY_MISMATCH
         self._drain_endpoint()
 

@@ -25,6 +25,7 @@ COORDINATOR_TIMEOUT_S: Final = 60.0
 """Seconds for which the coordinator may be silent while a job is followed. It can restart while the job runs."""
 STRAGGLER_TIMEOUT_S: Final = 15.0
 """Seconds to wait for the remaining nodes of a serving job, once the first one answers."""
+_AFTER_ALL_ROUNDS: Final = 1 << 30
 
 
 class RequestClient(Protocol):
@@ -50,10 +51,12 @@ def follow_job(
         TimedOut: The job has not ended after `timeout_s`.
         Unreachable: The coordinator was silent for COORDINATOR_TIMEOUT_S.
     """
-    after_round, deadline = 0, math.inf if timeout_s is None else clock() + timeout_s
+    after_round = 0
+    deadline = math.inf if timeout_s is None else clock() + timeout_s
     while True:
         status = ask_with_retry(client, ReadJob(job, after_round), deadline, clock, sleep)
-        after_round = max([after_round, *(entry.round for entry in status.history if entry.counted != "pending")])
+        complete_rounds = [entry.round for entry in status.history if entry.counted != "pending"]
+        after_round = max([after_round, *complete_rounds])
         on_status(status)
         if status.state in ENDED_STATES:
             return full_status(client, job)  # late reports may have changed earlier rounds
@@ -80,20 +83,21 @@ def wait_until_serving(
         Refused: All available nodes refuse the job or have failed. The job is not stopped.
         TimedOut: No node answers after `timeout_s`. The job is not stopped.
     """
-    deadline, straggler_deadline, last_logged = math.inf if timeout_s is None else clock() + timeout_s, math.inf, ""
+    deadline = math.inf if timeout_s is None else clock() + timeout_s
+    straggler_deadline = math.inf
+    last_logged = ""
     while True:
         status = ask_with_retry(client, ReadJob(job), deadline, clock, sleep)
         if status.state in ENDED_STATES or status.serving is None:
             raise JobFailed(f"{job}: {status.line}")
-        states, reason = (
-            {server.state for server in status.serving.nodes},
-            "; ".join(server_notes(status.serving)[:3]) or status.line,
-        )
+        states = {server.state for server in status.serving.nodes}
+        reason = "; ".join(server_notes(status.serving)[:3]) or status.line
         if "answering" in states:
             straggler_deadline = min(straggler_deadline, deadline, clock() + STRAGGLER_TIMEOUT_S)
             # If the model is split between nodes, they first measure at which layer to cut it.
             is_choosing_cut = any(server.cut is not None and not server.cut.settled for server in status.serving.nodes)
-            if not ("starting" in states or is_choosing_cut) or clock() >= straggler_deadline:
+            has_stragglers = "starting" in states or is_choosing_cut
+            if not has_stragglers or clock() >= straggler_deadline:
                 return status
         elif "starting" not in states and states & {"refused", "failed"}:
             raise Refused(f"no node answers: {reason}; the job waits for one that can, `fogctl job stop {job}` ends it")
@@ -101,10 +105,11 @@ def wait_until_serving(
             raise TimedOut(
                 f"no node answers after {timeout_s:g} s ({reason}); the job keeps running, see `fogctl job watch {job}`"
             )
-        elif (
-            text := "the nodes are fetching and loading the model" if "starting" in states else reason
-        ) != last_logged:
-            log(f"{job}: {(last_logged := text)}")
+        else:
+            text = "the nodes are fetching and loading the model" if "starting" in states else reason
+            if text != last_logged:
+                last_logged = text
+                log(f"{job}: {text}")
         sleep(POLL_S)
 
 
@@ -143,7 +148,7 @@ def poll(client: RequestClient, request: ApiRequest[ReplyBody], is_done: Callabl
 
 def brief_status(client: RequestClient, job: str) -> JobStatus:
     """Return the job's status without its history."""
-    return client.ask(ReadJob(job, after=1 << 30))
+    return client.ask(ReadJob(job, after=_AFTER_ALL_ROUNDS))
 
 
 def wait_until_ended(client: RequestClient, job: str) -> JobStatus:
@@ -152,9 +157,9 @@ def wait_until_ended(client: RequestClient, job: str) -> JobStatus:
     If the job was paused and is queued or waits long for its nodes, its current status is returned instead.
     """
     while (status := brief_status(client, job)).state not in ENDED_STATES:
-        if status.state == QUEUED or (
-            status.state == PREPARING and any(wait.since_s > COORDINATOR_TIMEOUT_S for wait in status.waits)
-        ):
+        if status.state == QUEUED:
+            break
+        if status.state == PREPARING and any(wait.since_s > COORDINATOR_TIMEOUT_S for wait in status.waits):
             break
         time.sleep(POLL_S)
     return status

@@ -24,7 +24,13 @@ class WarningDeduplicator:
 
     def new_in_lines(self, lines: Iterable[str]) -> list[str]:
         """Return the lines that have not been seen yet. They have the format of `JobStatus.warnings`."""
-        keyed_lines = [(mask_paths_and_numbers(line.partition(": ")[2].partition(" (on ")[0]), line) for line in lines]
+        keyed_lines = [(_deduplication_key(line), line) for line in lines]
         new_lines = [line for key, line in keyed_lines if key not in self._seen]
         self._seen.update(key for key, _ in keyed_lines)
         return new_lines
+
+
+def _deduplication_key(line: str) -> str:
+    """Reduce a line such as "NODES: TEXT (on NODE; similar on the others)" to its TEXT, without paths and numbers."""
+    text = line.partition(": ")[2].partition(" (on ")[0]
+    return mask_paths_and_numbers(text)

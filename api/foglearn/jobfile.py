@@ -74,10 +74,10 @@ def checked_spec(
         document = document.with_override("grid", key, value)
     if name is not None:
         document = document.with_override("argument", "name", name)
-    checked = job_from_document(document, require_startable=True)
-    for text in collect_warnings(document, checked, is_single_site):
+    job_file = job_from_document(document, require_startable=True)
+    for text in collect_warnings(document, job_file, is_single_site):
         warnings.warn(text, stacklevel=_caller_stacklevel())
-    return job_spec(checked)
+    return job_spec(job_file)
 
 
 def _caller_stacklevel() -> int:
@@ -141,4 +141,5 @@ def without_labels(spec: dict[str, Any]) -> dict[str, Any]:
     select = dict(spec.get("nodes", {}).get("select", {}))
     if not select.pop("labels", None):
         return spec
-    return {**spec, "nodes": {**spec["nodes"], "select": {**select, "tier": select.get("tier") or Nodes().select.tier}}}
+    select["tier"] = select.get("tier") or Nodes().select.tier
+    return {**spec, "nodes": {**spec["nodes"], "select": select}}

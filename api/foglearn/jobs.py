@@ -1,4 +1,4 @@
-"""`Job`, through which a Python program follows and controls a job that trains or serves a model on a fleet of nodes."""
+"""`Job`, through which a Python program follows and controls a training or serving job on a fleet of nodes."""
 
 from __future__ import annotations
 
@@ -30,7 +30,9 @@ class Job:
 
     def __init__(self, client: Client, name: str, serves: bool, project: str = "") -> None:
         """`serves` marks a serving job. `project` is the local folder with the job's own training code, if known."""
-        self._client, self._serves, self._project = client, serves, project
+        self._client = client
+        self._serves = serves
+        self._project = project
         self.name = name
 
     def __repr__(self) -> str:

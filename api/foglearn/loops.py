@@ -55,7 +55,7 @@ def read_loop(document: config.Document, warn: Log = warnings.warn) -> LoopFile:
     )
     _require_captured(section)
     job = job_from_document(section, require_startable=True)
-    for text in collect_warnings(section, job, False):
+    for text in collect_warnings(section, job, is_flat_fleet=False):
         warn(text)
     return replace(file, job=job_spec(replace(job, retrain=UNSET)))
 
@@ -84,5 +84,6 @@ def submit_loop(
     `key` is the private key that signs the code, unless `unsigned` is set. Raises the errors of
     `foglearn.submission.submit`.
     """
-    job = ship_projects(client, with_pretrained_base(file.job, client, push=True, log=log), key, unsigned, log)
+    job = with_pretrained_base(file.job, client, push=True, log=log)
+    job = ship_projects(client, job, key, unsigned, log)
     return client.ask(StartLoop(file.model, msgspec.to_builtins(replace(file, job=job))))

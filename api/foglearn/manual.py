@@ -35,12 +35,10 @@ def find_page(name: str) -> str:
     Raises:
         ConfigError: There is no such page.
     """
-    parts = [
-        part
-        for part in PurePosixPath(name.lower().partition("#")[0].removesuffix(".md")).parts
-        if part not in ("..", "docs")
-    ]
-    requested, all_pages = "/".join(parts), pages()
+    path = PurePosixPath(name.lower().partition("#")[0].removesuffix(".md"))
+    parts = [part for part in path.parts if part not in ("..", "docs")]
+    requested = "/".join(parts)
+    all_pages = pages()
     for suffix in (requested, f"{requested}/index"):
         if found := next((page for page in all_pages if f"/{page}".endswith(f"/{suffix}")), None):
             return found

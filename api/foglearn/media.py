@@ -34,8 +34,13 @@ def media_array(rows: Any, signature: Signature) -> Array | None:
         rows = rows[signature.text.column]
     item_types = (str, bytes, os.PathLike) if signature.takes_files else (str,)
     is_sequence = isinstance(rows, list | tuple) or getattr(rows, "ndim", 0) == 1
-    items = [rows] if isinstance(rows, item_types) else list(rows) if is_sequence else []
-    return np.array(items, object) if items and all(isinstance(each, item_types) for each in items) else None
+    if isinstance(rows, item_types):
+        items = [rows]
+    elif is_sequence:
+        items = list(rows)
+    else:
+        return None
+    return np.array(items, object) if items and all(isinstance(item, item_types) for item in items) else None
 
 
 def media_requests(examples: Array, signature: Signature) -> Iterator[Iterator[list[InferTensor]]]:
@@ -43,11 +48,11 @@ def media_requests(examples: Array, signature: Signature) -> Iterator[Iterator[l
 
     A file that cannot be read raises ConfigError.
     """
-    max_examples = (
-        MAX_REQUEST_TEXTS
-        if signature.text
-        else min(MAX_MEDIA_ITEMS, MAX_REQUEST_VALUES // prod(signature.inputs[0].shape[1:]))
-    )
+    if signature.text:
+        max_examples = MAX_REQUEST_TEXTS
+    else:
+        values_per_example = prod(signature.inputs[0].shape[1:])
+        max_examples = min(MAX_MEDIA_ITEMS, MAX_REQUEST_VALUES // values_per_example)
     step = max(1, max_examples) if signature.batches else 1
     return (
         _request_encodings(examples[start : start + step], start, signature) for start in range(0, len(examples), step)
@@ -65,10 +70,12 @@ def _request_encodings(examples: Array, offset: int, signature: Signature) -> It
         yield [InferTensor(spec.name, "BYTES", (len(examples),), pack_texts(examples))]
         return
     decoded_bytes = len(examples) * prod(spec.shape[1:]) * ITEM_BYTES[spec.datatype]
-    sources, files = [each if isinstance(each, bytes) else Path(each).expanduser() for each in examples], []
+    sources = [source if isinstance(source, bytes) else Path(source).expanduser() for source in examples]
+    files = []
     with suppress(OSError):  # decoding, below, reports an unreadable file by its name
-        if sum(len(each) if isinstance(each, bytes) else each.stat().st_size for each in sources) < decoded_bytes:
-            files = [each if isinstance(each, bytes) else each.read_bytes() for each in sources]
+        file_bytes = sum(len(source) if isinstance(source, bytes) else source.stat().st_size for source in sources)
+        if file_bytes < decoded_bytes:
+            files = [source if isinstance(source, bytes) else source.read_bytes() for source in sources]
     if files and all(file.startswith(FILE_MAGIC_BYTES) for file in files):
         yield [InferTensor(spec.name, "BYTES", (len(files),), pack_bytes(files))]
     yield [array_tensor(spec, file_rows(sources, signature, offset))]

@@ -106,22 +106,20 @@ class Prediction:
         without `classes`.
         """
         scores = self._scores()
-        return (
-            None
-            if scores is None
-            else class_probabilities(scores, self.signature.probabilities if self.signature else False)
-        )
+        if scores is None:
+            return None
+        already_probabilities = self.signature.probabilities if self.signature else False
+        return class_probabilities(scores, already_probabilities)
 
     def _scores(self) -> Array | None:
         """Return the first output with the shape (samples, classes), or None if it does not hold class scores."""
-        output = (
-            self.output[None] if self.output.shape == (len(self.classes),) and len(self.classes) > 1 else self.output
-        )
-        if (
-            not (output.ndim and self.classes)
-            or output.dtype == object
-            or output.size != len(output) * len(self.classes)
-        ):
+        output = self.output
+        lacks_batch_axis = output.shape == (len(self.classes),) and len(self.classes) > 1
+        if lacks_batch_axis:
+            output = output[None]
+        if output.ndim == 0 or not self.classes or output.dtype == object:
+            return None
+        if output.size != len(output) * len(self.classes):
             return None
         return output.reshape(len(output), len(self.classes))
 
@@ -134,11 +132,11 @@ def input_arrays(rows: Any, signature: Signature) -> list[Array]:
     if (media := media_array(rows, signature)) is not None:
         return [media]
     names = [spec.name for spec in signature.inputs]
-    if (
-        is_keyed_by_column(rows, signature)
-        if isinstance(rows, Mapping)
-        else signature.features and hasattr(rows, "columns")
-    ):
+    if isinstance(rows, Mapping):
+        has_named_columns = is_keyed_by_column(rows, signature)
+    else:
+        has_named_columns = bool(signature.features) and hasattr(rows, "columns")
+    if has_named_columns:
         rows = _from_columns(rows, signature)
     elif inputs_are_columns(signature) and hasattr(rows, "columns"):
         rows = {name: rows[[name]] for name in names if name in rows.columns}
@@ -148,18 +146,23 @@ def input_arrays(rows: Any, signature: Signature) -> list[Array]:
         raise ConfigError(
             f"rows: expected a dict with an array for each of the model's inputs: {', '.join(names)}" + or_columns
         )
-    arrays, takes_single_rows = [], signature.takes_single_rows
+    arrays = []
+    takes_single_rows = signature.takes_single_rows
     for spec in signature.inputs:
-        value, argument_name = inputs_by_name[spec.name], f"rows[{spec.name!r}]" if inputs_by_name is rows else "rows"
+        value = inputs_by_name[spec.name]
+        argument_name = f"rows[{spec.name!r}]" if inputs_by_name is rows else "rows"
         # A DataFrame's columns may be in any order.
         if hasattr(value, "columns") and (columns := dict(column_inputs(signature)).get(spec)):
             if missing := [column.name for column in columns if column.name not in value.columns]:
                 raise ConfigError(f"{argument_name} has no column {format_names(missing)}, which the model takes")
             value = _stack_columns(value, spec, columns)
         x = _string_array(argument_name, value) if spec.datatype == "BYTES" else _numeric_array(argument_name, value)
-        if x.ndim == 2 and min(spec.shape[1:], default=0) > 0 and x.shape[1] == np.prod(spec.shape[1:]):
+        has_fixed_row_shape = min(spec.shape[1:], default=0) > 0
+        if x.ndim == 2 and has_fixed_row_shape and x.shape[1] == np.prod(spec.shape[1:]):
             x = x.reshape(len(x), *spec.shape[1:])  # the rows came flattened, as images do in a CSV file
-        if not shape_matches(x.shape, (-1, *spec.shape[1:]) if takes_single_rows else spec.shape) or not x.size:
+        # A model that takes single rows gets a request for each, so the caller may give any number.
+        allowed_shape = (-1, *spec.shape[1:]) if takes_single_rows else spec.shape
+        if not shape_matches(x.shape, allowed_shape) or not x.size:
             raise ConfigError(
                 f"{argument_name} has shape {x.shape}, the model takes {spec.shape}; "
                 "-1 stands for any length above 0, such as the number of rows"
@@ -178,8 +181,10 @@ def _from_columns(table: Any, signature: Signature) -> dict[str, Any]:
     given_names = set(table if isinstance(table, Mapping) else table.columns)
     if reason := missing_columns_problem(given_names, signature):
         raise ConfigError(f"rows {reason}")
-    others = {spec.name: table[spec.name] for spec in signature.inputs if spec.name in given_names}
-    return others | {spec.name: _stack_columns(table, spec, columns) for spec, columns in column_inputs(signature)}
+    named_inputs = {spec.name: table[spec.name] for spec in signature.inputs if spec.name in given_names}
+    return named_inputs | {
+        spec.name: _stack_columns(table, spec, columns) for spec, columns in column_inputs(signature)
+    }
 
 
 def _stack_columns(table: Any, spec: TensorSpec, columns: tuple[ServedColumn, ...]) -> Array:
@@ -203,7 +208,8 @@ def _column_array(values: Any, column: ServedColumn, axes: int, as_strings: bool
     `axes` is the rank of the model's input. A single value counts as one row.
     """
     x = np.atleast_1d(np.asarray(values, object) if isinstance(values, list | tuple) else np.asarray(values))
-    x = x[:, 0] if x.ndim == axes and x.shape[1:2] == (1,) else x
+    if x.ndim == axes and x.shape[1:2] == (1,):
+        x = x[:, 0]
     if x.dtype.kind == "M":
         x = x.astype("datetime64[us]")  # `tolist` gives these as datetime
     if x.dtype.kind in "biuf" and not as_strings:
@@ -226,7 +232,8 @@ def _numeric_array(argument_name: str, value: Any) -> Array:
         )
     try:
         x = np.asarray(value.detach().cpu() if hasattr(value, "detach") else value)
-        x = x.astype(float) if x.dtype == object else x
+        if x.dtype == object:
+            x = x.astype(float)
     except (TypeError, ValueError) as error:
         raise ConfigError(f"{argument_name}: expected an array of numbers: {error}") from None
     if x.dtype.kind not in "biuf":
@@ -247,39 +254,35 @@ def predict(model: ServedModel, arrays: list[Array], id: str, deadline_s: float,
     `deadline_s` applies to each request. If `version` is 0, the version that answers the first request is used for all.
     Raises the errors of `InferenceClient.infer`.
     """
-    replies, expected = [], model.signature_of(version) if version else model.signature
-    is_media = expected.takes_media and arrays[0].dtype == object
-    requests = (
-        media_requests(arrays[0], expected)
-        if is_media
-        else (iter([inputs]) for inputs in _split_into_requests(arrays, expected))
-    )
+    replies: list[tuple[str, InferAnswer]] = []
+    expected_signature = model.signature_of(version) if version else model.signature
+    is_media = expected_signature.takes_media and arrays[0].dtype == object
+    # Each request is an iterator over its possible encodings. Only media can have a second one, as a fallback.
+    if is_media:
+        requests = media_requests(arrays[0], expected_signature)
+    else:
+        requests = (iter([inputs]) for inputs in _split_into_requests(arrays, expected_signature))
     for index, encodings in enumerate(requests):
-        inputs, request_args = next(encodings), (f"{id}-{index}" if id and index else id, deadline_s, version)
+        inputs = next(encodings)
+        request_id = f"{id}-{index}" if id and index else id
         try:
-            replies.append(model.infer(inputs, *request_args))
+            replies.append(model.infer(inputs, request_id, deadline_s, version))
         except ConfigError:
             if (fallback_inputs := next(encodings, None)) is None:
                 raise
-            replies.append(model.infer(fallback_inputs, *request_args))
-        version = replies[0][1].version  # during a rollout, too, one version answers for all rows
-        if (
-            is_media
-            and (answering_signature := model.signature_of(version)).declared_input != expected.declared_input
-            and answering_signature.takes_files
-        ):
-            # Start again, because the files may have been decoded with another version's preprocessing.
-            return predict(model, arrays, id and f"{id}-v{version}", deadline_s, version)
-    signature, nodes = model.signature_of(version), tuple(sorted({node for node, _ in replies}))
-    return Prediction(
-        _join_outputs(replies, signature),
-        tuple(signature.classes),
-        model.route.model,
-        version,
-        nodes,
-        replies[0][1].id,
-        signature,
-    )
+            replies.append(model.infer(fallback_inputs, request_id, deadline_s, version))
+        _, first_answer = replies[0]
+        version = first_answer.version  # during a rollout, too, one version answers for all rows
+        if is_media:
+            actual_signature = model.signature_of(version)
+            if actual_signature.declared_input != expected_signature.declared_input and actual_signature.takes_files:
+                # Start again, because the files may have been decoded with another version's preprocessing.
+                return predict(model, arrays, f"{id}-v{version}" if id else id, deadline_s, version)
+    signature = model.signature_of(version)
+    nodes = tuple(sorted({node for node, _ in replies}))
+    outputs = _join_outputs(replies, signature)
+    _, first_answer = replies[0]
+    return Prediction(outputs, tuple(signature.classes), model.route.model, version, nodes, first_answer.id, signature)
 
 
 def cast_to_input_type(file: str, x: Array, spec: TensorSpec) -> Array:
@@ -291,7 +294,10 @@ def cast_to_input_type(file: str, x: Array, spec: TensorSpec) -> Array:
         return _string_array(file, x)
     with np.errstate(all="ignore"):
         values = x.astype(DTYPES[spec.datatype])
-    if (np.isfinite(values) != np.isfinite(x) if values.dtype.kind == "f" else values != x).any():
+    # A float may be rounded, but must not overflow. Any other value must stay the same.
+    is_float = values.dtype.kind == "f"
+    is_lost = (np.isfinite(values) != np.isfinite(x)) if is_float else (values != x)
+    if is_lost.any():
         raise ConfigError(f"{file} has a value that {spec.datatype}, which the model takes, cannot hold")
     return values
 
@@ -299,11 +305,10 @@ def cast_to_input_type(file: str, x: Array, spec: TensorSpec) -> Array:
 def _split_into_requests(arrays: list[Array], signature: Signature) -> Iterator[list[InferTensor]]:
     parts = [arrays]
     if signature.batches or (signature.takes_single_rows and len({len(x) for x in arrays}) == 1):
-        step = (
-            max(1, min(MAX_REQUEST_ROWS, MAX_REQUEST_BYTES // sum(x[:1].nbytes for x in arrays)))
-            if signature.batches
-            else 1
-        )
+        step = 1
+        if signature.batches:
+            row_bytes = sum(x[:1].nbytes for x in arrays)
+            step = max(1, min(MAX_REQUEST_ROWS, MAX_REQUEST_BYTES // row_bytes))
         parts = [[x[start : start + step] for x in arrays] for start in range(0, len(arrays[0]), step)]
     for part in parts:
         yield [array_tensor(spec, x) for spec, x in zip(signature.inputs, part, strict=True)]
@@ -321,27 +326,27 @@ def _join_outputs(replies: list[tuple[str, InferAnswer]], signature: Signature) 
                 )
             parts[spec.name].append(tensor_array(tensors[spec.name]))
     # An output of variable length arrives padded, and another output holds its true length.
-    lengths, outputs = signature.length_outputs, {}
+    length_output_of = signature.length_outputs
+    outputs = {}
     for name, output_parts in parts.items():
-        if name in lengths:
-            outputs[name] = _ragged_array(
-                [
-                    padded[0, : max(0, length[0])]
-                    for padded, length in zip(output_parts, parts[lengths[name]], strict=True)
-                ]
-            )
-        elif name not in lengths.values():
-            outputs[name] = (
-                _concatenate_rows(output_parts, signature.batches) if len(output_parts) > 1 else output_parts[0]
-            )
+        if name in length_output_of:
+            padded_parts = zip(output_parts, parts[length_output_of[name]], strict=True)
+            outputs[name] = _ragged_array([padded[0, : max(0, length[0])] for padded, length in padded_parts])
+        elif name not in length_output_of.values():
+            if len(output_parts) > 1:
+                outputs[name] = _concatenate_rows(output_parts, signature.batches)
+            else:
+                outputs[name] = output_parts[0]
     return outputs
 
 
 def _concatenate_rows(parts: list[Array], supports_batches: bool) -> Array:
     """Join the parts of one output. Answers to single rows may lack a batch axis or differ in shape."""
     if not supports_batches and len({part.shape for part in parts}) > 1:
-        return _ragged_array([part[0] for part in parts] if all(part.shape[:1] == (1,) for part in parts) else parts)
-    return np.concatenate(parts) if supports_batches or parts[0].shape[:1] == (1,) else np.stack(parts)
+        all_have_batch_axis = all(part.shape[:1] == (1,) for part in parts)
+        return _ragged_array([part[0] for part in parts] if all_have_batch_axis else parts)
+    has_batch_axis = supports_batches or parts[0].shape[:1] == (1,)
+    return np.concatenate(parts) if has_batch_axis else np.stack(parts)
 
 
 def _ragged_array(rows: list[Array]) -> Array:

@@ -50,18 +50,20 @@ def with_pretrained_base(
         ConfigError: The source does not exist, or cannot be used.
         FogError: The hub cannot be reached, or a transfer failed.
     """
-    if not is_pretrained(model := spec.get("model", {})) or (section := pretrained_of(model)) is None:
+    model = spec.get("model", {})
+    section = pretrained_of(model) if is_pretrained(model) else None
+    if section is None:
         return spec
     try:
-        source, file = (
-            _pull_from_registry(section.source, client)
-            if section.in_registry
-            else _pack_from_source(section.source, push, log)
-        )
+        if section.in_registry:
+            source, file = _pull_from_registry(section.source, client)
+        else:
+            source, file = _pack_from_source(section.source, push, log)
         description = read_description(base_cache().path(file.digest), source)
     except ConfigError as error:
         raise ConfigError(f"model.source: {error}") from None
-    overrides, image = spec.get("data", {}).get("image"), None
+    overrides = spec.get("data", {}).get("image")
+    image = None
     if description.preprocessing is not None:
         if "max_tokens" in model:
             raise ConfigError(f"model.max_tokens: {source} takes images; remove the key")
@@ -69,10 +71,10 @@ def with_pretrained_base(
     elif overrides:
         raise ConfigError(f"data.image: {source} takes text; remove the section")
     if push and client is not None and not section.in_registry:
-        name = re.sub(r"[^a-z0-9]+", "-", f"base-{source.partition('@')[0].rpartition('/')[2].lower()}")[:32].rstrip(
-            "-"
-        )
-        original_source, source = source, push_weights(client, name, base_cache().path(file.digest)).model
+        short_name = source.partition("@")[0].rpartition("/")[2].lower()  # the NAME of OWNER/NAME@REVISION
+        name = re.sub(r"[^a-z0-9]+", "-", f"base-{short_name}")[:32].rstrip("-")
+        original_source = source
+        source = push_weights(client, name, base_cache().path(file.digest)).model
         licence = "" if description.provenance is UNSET else f" (licence: {description.provenance.licence_text})"
         log(f"{original_source} is in the registry as {source}{licence}")
     base = msgspec.json.decode(msgspec.json.encode(PinnedBase(file, description.width, image)))
@@ -91,19 +93,23 @@ def _pack_from_source(source: str, for_registry: bool, log: Callable[[str], None
     from fog_learning.models.pretrained.packing import pack_base
 
     file = pack_base(checkpoint, source, checkpoint.provenance() if for_registry else UNSET)
-    return Path(source).resolve().name.replace(":", "-") if Path(source).is_dir() else source, file
+    name = Path(source).resolve().name.replace(":", "-") if Path(source).is_dir() else source
+    return name, file
 
 
 def _pull_from_registry(source: str, client: Client | None) -> tuple[str, StoredFile]:
+    """Download a version into the cache, unless it is there already. Return its NAME:N and the base's file."""
     if client is None:
         raise ConfigError(
             f"a simulation has no registry with {source}; give the model's name on the hub, or its folder"
         )
-    version, cache = client.ask(ReadModel(source)).version, base_cache()
-    if not file_matches(cache.path(version.source.digest), version.source):
-        cache.delete(version.source.digest)
-        fetch_into(client, version.source.digest, cache)
-    return version.ref, version.source
+    version = client.ask(ReadModel(source)).version
+    cache = base_cache()
+    file = version.source
+    if not file_matches(cache.path(file.digest), file):
+        cache.delete(file.digest)
+        fetch_into(client, file.digest, cache)
+    return version.ref, file
 
 
 def _apply_image_overrides(model_image: ImageInput, overrides: ImageSection) -> ImageInput:

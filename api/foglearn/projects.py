@@ -73,14 +73,16 @@ def ship_projects(
     if key and unsigned:
         raise ConfigError("--unsigned and --key exclude each other")
     files_by_folder: dict[Path, dict[str, bytes]] = {}
-    archives, shipped = {}, {}
+    archives = {}
+    shipped = {}
     for name, section in sections.items():
-        folder, entry = Path(section["project"]).expanduser(), entry_point(section, name)
+        folder = Path(section["project"]).expanduser()
+        project_entry_point = entry_point(section, name)
         if folder not in files_by_folder:
             files_by_folder[folder] = project_files(folder, log, name)
             archives[folder] = pack(files_by_folder[folder])
-        _check_entry(folder, entry, files_by_folder[folder], name)
-        project = ShippedProject(file=stored_file(archives[folder]), entry=entry)
+        _check_entry(folder, project_entry_point, files_by_folder[folder], name)
+        project = ShippedProject(file=stored_file(archives[folder]), entry=project_entry_point)
         if not unsigned:
             project = sign_code(project, read_key(key or client.settings.signing_key))
         shipped[name] = {
@@ -123,22 +125,21 @@ def project_files(folder: Path, log: Log = lambda text: None, section: str = "le
             del files[name]
         elif name.endswith(".py"):
             _check_syntax(folder / name, content)
-        elif name.endswith((".yaml", ".yml")) and all(
-            key.search(content) for key in _JOB_KEYS
-        ):  # job files are left out, so that variants of a job share one project
+        elif name.endswith((".yaml", ".yml")) and all(key.search(content) for key in _JOB_KEYS):
+            # Job files are left out, so that variants of a job share one project.
             del files[name]
     return files
 
 
 def _file_sizes(folder: Path, log: Log, section: str) -> dict[str, int]:
     """Return the size of each file to ship, by path, without opening them. Raise ConfigError if a limit is exceeded."""
-    ignore = folder / IGNORE_FILE
-    lines = ignore.read_text(encoding="utf-8-sig", errors="replace").splitlines() if ignore.is_file() else []
+    ignore_file = folder / IGNORE_FILE
+    lines = ignore_file.read_text(encoding="utf-8-sig", errors="replace").splitlines() if ignore_file.is_file() else []
     patterns = [
         *DEFAULT_IGNORE_PATTERNS,
         *(line.strip() for line in lines if line.strip() and not line.startswith("#")),
     ]
-    advice = f"name what the nodes do not need in {ignore}"
+    advice = f"name what the nodes do not need in {ignore_file}"
     sizes: dict[str, int] = {}
     for name, size in _walk(folder, folder, patterns, log):
         if not is_safe_name(name):
@@ -148,9 +149,8 @@ def _file_sizes(folder: Path, log: Log, section: str) -> dict[str, int]:
             )
         sizes[name] = size
         if len(sizes) > MAX_PROJECT_FILES:
-            ((top_folder, _),) = Counter(
-                "".join(each.partition("/")[:2]) if "/" in each else "./" for each in sizes
-            ).most_common(1)
+            top_folders = Counter(path.partition("/")[0] + "/" if "/" in path else "./" for path in sizes)
+            top_folder, _ = top_folders.most_common(1)[0]
             raise ConfigError(
                 f"{section}.project: {folder} has more than {MAX_PROJECT_FILES} files, "
                 f"most of them in {top_folder}; {advice}"
@@ -184,7 +184,7 @@ def _walk(root: Path, folder: Path, patterns: list[str], log: Log) -> Iterator[t
         elif entry.is_dir():
             if not any(os.path.exists(path / marker) for marker in ("pyvenv.cfg", "conda-meta")):
                 yield from _walk(root, path, patterns, log)
-        elif any(fnmatchcase(each.name, secret) for each in (path, target) for secret in SECRET_FILE_PATTERNS):
+        elif any(fnmatchcase(file.name, secret) for file in (path, target) for secret in SECRET_FILE_PATTERNS):
             log(f"{name} is not shipped: such files hold keys or passwords")
         elif entry.is_file():
             yield name, entry.stat().st_size
@@ -198,7 +198,8 @@ def _is_ignored(name: str, is_folder: bool, patterns: list[str], default: bool) 
     for line in reversed(patterns):
         pattern = line.removeprefix("!").removesuffix("/")
         subject = name if "/" in pattern else name.rpartition("/")[2]
-        if (is_folder or not line.endswith("/")) and fnmatchcase(subject, pattern.removeprefix("/")):
+        applies = is_folder or not line.endswith("/")
+        if applies and fnmatchcase(subject, pattern.removeprefix("/")):
             return not line.startswith("!")
     return default
 

@@ -70,19 +70,19 @@ def read_source(path: Path, factory: str) -> bytes:
         raise ConfigError(f"{path}: a module has at most {MAX_MODULE_BYTES} B; weights belong in model.weights")
     try:
         text = decode_source(source)
-        tree, symbols = ast.parse(text, path.name), symtable.symtable(text, path.name, "exec").get_symbols()
+        tree = ast.parse(text, path.name)
+        symbols = symtable.symtable(text, path.name, "exec").get_symbols()
     except (SyntaxError, ValueError, RecursionError, MemoryError) as error:
         raise ConfigError(f"{path} is not Python: {error}") from None
-    if line := next((node.lineno for node in ast.walk(tree) if isinstance(node, ast.ImportFrom) and node.level), 0):
+    relative_imports = (node for node in ast.walk(tree) if isinstance(node, ast.ImportFrom) and node.level)
+    if line := next((node.lineno for node in relative_imports), 0):
         raise ConfigError(
             f"{path}:{line}: only this file is shipped, so it cannot import its neighbours; copy what it needs into it"
         )
     defined = [symbol.get_name() for symbol in symbols if symbol.is_assigned()]
     if factory not in defined:
-        raise ConfigError(
-            f"--factory: {path.name} does not define {factory}"
-            + (f": {unknown_name_message(factory, defined, 'name')}" if defined else "")
-        )
+        hint = f": {unknown_name_message(factory, defined, 'name')}" if defined else ""
+        raise ConfigError(f"--factory: {path.name} does not define {factory}{hint}")
     return source
 
 
@@ -139,7 +139,8 @@ class Registry:
         Raises:
             ConfigError: The file cannot be read, is too large, or fails the check.
         """
-        path, declaration = Path(file).expanduser(), Declaration(image, sound, classes)
+        path = Path(file).expanduser()
+        declaration = Declaration(image, sound, classes)
         declaration.check_file(path)
         if weights or is_plain_weights(path):
             check_weights_file(path)
@@ -174,7 +175,8 @@ class Registry:
         Raises:
             ConfigError: The file is not Python or lacks the factory, or the key cannot be read.
         """
-        path, key_file = Path(file).expanduser(), key or ("" if unsigned else self._client.settings.signing_key)
+        path = Path(file).expanduser()
+        key_file = key or ("" if unsigned else self._client.settings.signing_key)
         module, source = signed_module(
             path, model_name(path, name), factory, Path(key_file) if key_file else None, unsigned
         )
@@ -206,8 +208,10 @@ class Registry:
         Raises:
             ConfigError: There is no such version or export, or the folder cannot be written.
         """
-        check_folder(out := Path(folder).expanduser())
-        return pull(self._client, model, out, onnx, precision, blocks, node)[1]
+        out = Path(folder).expanduser()
+        check_folder(out)
+        _, files = pull(self._client, model, out, onnx, precision, blocks, node)
+        return files
 
     def pull_project(self, model: str, folder: str | os.PathLike[str] = ".") -> Path:
         """Download a version's project, the folder with the user's own training code (the Learner) that produced it.
@@ -225,7 +229,8 @@ class Registry:
             ConfigError: There is no such version, it has no project, or the subfolder exists.
             Refused: The project cannot be unpacked.
         """
-        check_folder(out := Path(folder).expanduser())
+        out = Path(folder).expanduser()
+        check_folder(out)
         return pull_project(self._client, model, out)
 
     def tag(self, model: str, tag: str, *, remove: bool = False) -> tuple[str, ...]:
@@ -255,7 +260,8 @@ class Registry:
 
 def set_tag(client: Client, model: str, tag: str, remove: bool) -> ModelTagged:
     # Resolve the version to its number first, so that a resent request refers to the same version.
-    return client.ask(TagModel(client.ask(ReadModel(model)).version.ref, tag, remove))
+    version = client.ask(ReadModel(model)).version
+    return client.ask(TagModel(version.ref, tag, remove))
 
 
 def model_name(file: Path, requested_name: str) -> str:
@@ -292,9 +298,12 @@ def model_source(
     except (OSError, WireError):  # the upload or the coordinator's check says what is wrong
         return file
     card = read_result_card(file, content, supplied or SuppliedDetails())
+    warn = log or warnings.warn
     for text in assumptions(card):
-        (log or warnings.warn)(text)
-    return file if card == stored_card(str(file), content) else b"".join(with_model_card(content, card))
+        warn(text)
+    if card == stored_card(str(file), content):
+        return file
+    return b"".join(with_model_card(content, card))
 
 
 def _self_contained_onnx(file: Path, log: Callable[[str], None] | None) -> Path | bytes:
@@ -304,7 +313,8 @@ def _self_contained_onnx(file: Path, log: Callable[[str], None] | None) -> Path 
     """
     try:
         with file.open("rb") as stream, mmap.mmap(stream.fileno(), 0, access=mmap.ACCESS_READ) as content:
-            if content.find(b"\n\x08location") < 0 or not find_spec("onnx"):  # the key by which a tensor names its file
+            # This is the protobuf encoding of the key "location", by which a tensor names its external file.
+            if content.find(b"\n\x08location") < 0 or not find_spec("onnx"):
                 return file
     except (OSError, ValueError):  # the upload or the check says what is wrong
         return file
@@ -312,12 +322,11 @@ def _self_contained_onnx(file: Path, log: Callable[[str], None] | None) -> Path 
 
     if (inlined := inline_external_data(file)) is None:
         return file
+    merged_model, data_files = inlined
     if log is not None:
-        log(
-            f"{file.name} is joined with its external data: "
-            f"{', '.join(inlined[1][:5])}{', …' if inlined[1][5:] else ''}"
-        )
-    return inlined[0]
+        ellipsis = ", …" if len(data_files) > 5 else ""
+        log(f"{file.name} is joined with its external data: {', '.join(data_files[:5])}{ellipsis}")
+    return merged_model
 
 
 def push_model(
@@ -325,8 +334,9 @@ def push_model(
 ) -> ModelPushed:
     """Upload a model and wait until it has a version. `on_check` is called if the coordinator's check takes a while."""
     stored = upload(client, source)
-    if (body := client.ask(PushModel(name, stored))).model:
-        return body
+    reply = client.ask(PushModel(name, stored))
+    if reply.model:
+        return reply
     on_check()
     return poll(client, ReadPush(name, stored), lambda pushed: bool(pushed.model))
 
@@ -386,7 +396,9 @@ def signed_module(file: Path, name: str, factory: str, key: Path | None, unsigne
         raise ConfigError("--unsigned and --key exclude each other")
     source = read_source(file, factory)
     module = ShippedModule(name=name, factory=factory, file=stored_file(source))
-    return module if unsigned else sign_code(module, read_key(key)), source
+    if not unsigned:
+        module = sign_code(module, read_key(key))
+    return module, source
 
 
 def push_module(client: Client, module: ShippedModule, source: bytes) -> ModelPushed:
@@ -398,7 +410,8 @@ def pull(
     client: Client, model: str, out: Path, onnx: bool, precision: str, blocks: bool, node: str
 ) -> tuple[str, list[Path]]:
     """Download a version, and return its NAME:N and the written files. See `Registry.pull` for the arguments."""
-    export_precision: Precision = config.convert(precision or "float32", Precision, key="--precision")  # type: ignore[arg-type]
+    precision_type: Any = Precision
+    export_precision: Precision = config.convert(precision or "float32", precision_type, key="--precision")
     version = client.ask(ReadModel(model)).version
     stem = f"{version.name}.v{version.number}"
     if not (onnx or precision or blocks or node):
@@ -423,10 +436,12 @@ def pull_project(client: Client, model: str, out: Path) -> Path:
     section = version.card.learner if version.card is not None else None
     if not section or (project := pinned_project(section)) is None:
         raise ConfigError(f"{version.ref} has no project: it is not the result of a Learner whose folder was shipped")
-    if (folder := out / f"{version.name}.v{version.number}.project").exists():
+    folder = out / f"{version.name}.v{version.number}.project"
+    if folder.exists():
         raise ConfigError(f"{folder} exists already; remove it, or choose another folder")
     with tempfile.TemporaryDirectory() as scratch:
-        download(client, project.file, archive := Path(scratch, "project.zip"))
+        archive = Path(scratch, "project.zip")
+        download(client, project.file, archive)
         unpack(project, archive, folder)
     return folder
 
@@ -474,16 +489,14 @@ def _pull_export(client: Client, export: Export, stem: Path, blocks: bool, scale
     """Download an export as one file or, with `blocks`, in parts. `scale` is embedded in the first file."""
     if blocks and not export.blocks:
         raise ConfigError("--blocks: this model is one file without blocks; leave the option out")
-    files = {Path(f"{stem}.onnx"): export.whole}
-    if blocks:  # block names may come from a node, so they are sanitised
+    if blocks:
         files = {
-            Path(f"{stem}.{position:02}-{re.sub(r'[^A-Za-z0-9_-]', '_', name)}.onnx"): file
+            Path(f"{stem}.{position:02}-{_sanitised(name)}.onnx"): file
             for position, (name, file) in enumerate(export.blocks.items(), 1)
         }
-        files |= {
-            Path(f"{stem}.exit-{re.sub(r'[^A-Za-z0-9_-]', '_', name)}.onnx"): head.file
-            for name, head in export.exits.items()
-        }
+        files |= {Path(f"{stem}.exit-{_sanitised(name)}.onnx"): head.file for name, head in export.exits.items()}
+    else:
+        files = {Path(f"{stem}.onnx"): export.whole}
     for path, file in files.items():
         download(client, file, path)
     if scale is not None:
@@ -492,3 +505,8 @@ def _pull_export(client: Client, export: Export, stem: Path, blocks: bool, scale
         first_file = next(iter(files))
         write_atomically(first_file, embed_scale(first_file.read_bytes(), scale))
     return list(files)
+
+
+def _sanitised(block_name: str) -> str:
+    """Make a block's name safe for use in a file name, since it may come from a node."""
+    return re.sub(r"[^A-Za-z0-9_-]", "_", block_name)

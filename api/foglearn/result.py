@@ -54,14 +54,18 @@ class Result:
 
         `project` is the local folder of the job's Learner, that is, of the user's own training code.
         """
-        digests = [body.digest, *(model.digest for model in body.status.own_models if not body.round)]
-        self._body, self._project, self._files = (
-            body,
-            project,
-            {digest: read(digest) for digest in set(digests) if digest},
-        )
-        self.job, self.metrics, self.digest, self.version = body.job, body.numbers, body.digest, body.status.version
-        self.problems, self.warnings = body.status.problems, body.status.warnings
+        digests = [body.digest]
+        if not body.round:  # only the last round has personalised models
+            digests += [model.digest for model in body.status.own_models]
+        self._body = body
+        self._project = project
+        self._files = {digest: read(digest) for digest in set(digests) if digest}
+        self.job = body.job
+        self.metrics = body.numbers
+        self.digest = body.digest
+        self.version = body.status.version
+        self.problems = body.status.problems
+        self.warnings = body.status.warnings
         self.privacy = body.status.privacy or None
 
     def __repr__(self) -> str:
@@ -80,7 +84,8 @@ class Result:
         Raises:
             ConfigError: A file is in the way.
         """
-        check_folder(directory := Path(folder).expanduser())
+        directory = Path(folder).expanduser()
+        check_folder(directory)
         written = write_result(self._body, self._files.__getitem__, directory)
         return Path(written["weights"] or written["metrics"])
 
@@ -135,39 +140,41 @@ def write_result(body: JobResult, read: Callable[[str], memoryview], folder: Pat
 
     job = body.job
     name = f"{job}.{body.round}" if body.round else job
-    metrics, weights = folder / f"{name}.json", folder / f"{name}.safetensors"
-    for path in (metrics, weights, *(personalised_model_path(weights, model.node) for model in body.status.own_models)):
+    metrics_path = folder / f"{name}.json"
+    weights_path = folder / f"{name}.safetensors"
+    personalised_paths = [personalised_model_path(weights_path, model.node) for model in body.status.own_models]
+    for path in (metrics_path, weights_path, *personalised_paths):
         check_replaceable(path)
     content = read(body.digest) if body.digest else None
     folder.mkdir(parents=True, exist_ok=True)
     if content is not None:
-        write_atomically(weights, *with_model_card(content, body.model))
-    write_atomically(
-        metrics, json.dumps({"format": FORMAT, **reply_to_json(body)}, indent=1, ensure_ascii=False).encode() + b"\n"
-    )
-    # With `overlaid`, the personalised models are partial, and take their other tensors from the shared weights.
-    personalised_summary = (
-        {} if body.round else _write_personalised_models(body, read, content if body.overlaid else None, weights)
-    )
-    return {
+        write_atomically(weights_path, *with_model_card(content, body.model))
+    metrics_json = json.dumps({"format": FORMAT, **reply_to_json(body)}, indent=1, ensure_ascii=False)
+    write_atomically(metrics_path, metrics_json.encode() + b"\n")
+    personalised_summary: dict[str, Any] = {}
+    if not body.round:
+        # With `overlaid`, the personalised models are partial, and take their other tensors from the shared weights.
+        personalised_summary = _write_personalised_models(body, read, content if body.overlaid else None, weights_path)
+    summary: dict[str, Any] = {
         "job": job,
         "state": body.state,
         "numbers": body.numbers,
         "rounds": body.rounds,
         "digest": body.digest,
-        "metrics": str(metrics),
-        "weights": str(weights) if content is not None else None,
+        "metrics": str(metrics_path),
+        "weights": str(weights_path) if content is not None else None,
         "weights_bytes": len(content) if content is not None else 0,
-        **({"by_node": reply_to_json(body.status.by_node)} if body.status.by_node and not body.round else {}),
-        **(
-            {"class_metrics": reply_to_json(body.status.class_metrics)}
-            if body.status.class_metrics and not body.round
-            else {}
-        ),
-        **({"problems": list(body.status.problems)} if body.status.problems else {}),
-        **({"warnings": list(body.status.warnings)} if body.status.warnings else {}),
-        **personalised_summary,
     }
+    status = body.status
+    if status.by_node and not body.round:
+        summary["by_node"] = reply_to_json(status.by_node)
+    if status.class_metrics and not body.round:
+        summary["class_metrics"] = reply_to_json(status.class_metrics)
+    if status.problems:
+        summary["problems"] = list(status.problems)
+    if status.warnings:
+        summary["warnings"] = list(status.warnings)
+    return summary | personalised_summary
 
 
 def _write_personalised_models(
@@ -184,20 +191,16 @@ def _write_personalised_models(
     from fog_learning.models.groups import job_for_group
 
     # Groups of nodes may train different architectures. A slot's `model` names its group.
-    job, groups = msgspec.convert(body.status.spec, JobFile), {slot.slot: slot.model for slot in body.status.slots}
+    job = msgspec.convert(body.status.spec, JobFile)
+    groups = {slot.slot: slot.model for slot in body.status.slots}
     paths = {model.node: personalised_model_path(weights, model.node) for model in body.status.own_models}
     for model in body.status.own_models:
         if model.digest:
             paths[model.node].parent.mkdir(exist_ok=True)
+            architecture = job_for_group(job, groups[model.slot]).model
             write_atomically(
                 paths[model.node],
-                pack_personalised_model(
-                    body.model,
-                    model.node,
-                    job_for_group(job, groups[model.slot]).model,
-                    read(model.digest),
-                    shared_weights,
-                ),
+                pack_personalised_model(body.model, model.node, architecture, read(model.digest), shared_weights),
             )
         else:
             paths.pop(model.node).unlink(missing_ok=True)
@@ -227,7 +230,8 @@ def _download_temporarily(client: Client, digest: str) -> memoryview:
         free_bytes = spare_disk_bytes(Path(tempfile.gettempdir()))
     except OSError:  # a read-only system
         free_bytes = 0
-    if is_large(size_bytes := client.ask(OpenFile(digest, client.session)).size_bytes) and size_bytes <= free_bytes:
+    size_bytes = client.ask(OpenFile(digest, client.session)).size_bytes
+    if is_large(size_bytes) and size_bytes <= free_bytes:
         with tempfile.TemporaryDirectory(prefix="foglearn-") as folder:
             return _download_to_folder(client, Path(folder), digest)
     store = MemoryFileStore()
@@ -237,10 +241,9 @@ def _download_temporarily(client: Client, digest: str) -> memoryview:
 
 def check_folder(folder: Path) -> None:
     """Raise ConfigError if the output folder, or one of its parents, exists but is not a folder."""
-    if blocking_file := next(
-        (directory for directory in (folder, *folder.parents) if directory.exists() and not directory.is_dir()), None
-    ):
-        raise ConfigError(f"--out {folder}: {blocking_file} is not a folder")
+    for path in (folder, *folder.parents):
+        if path.exists() and not path.is_dir():
+            raise ConfigError(f"--out {folder}: {path} is not a folder")
 
 
 def with_model_card(content: memoryview, card: ModelCard | None) -> tuple[bytes | memoryview, ...]:

@@ -61,32 +61,29 @@ def load_settings(
     Raises ConfigError if a file that was named is missing or invalid.
     """
     file = Path(path).expanduser() if path else config_home() / "fogctl.yaml"
-    base = resolve_pem_paths(config.load(file, Settings), file) if path or file.exists() else Settings()
-    broker_config = base.broker
+    file_settings = resolve_pem_paths(config.load(file, Settings), file) if path or file.exists() else Settings()
+    broker_config = file_settings.broker
     if broker is not None:
         host, port = parse_address(broker, broker_config.has_tls)
         broker_config = replace(broker_config, host=host, port=port, hosts=())
-    name = validate_id(user, "--user") if user is not None else base.user
+    user_name = validate_id(user, "--user") if user is not None else file_settings.user
     if broker_config.username and user is not None and broker_config.username != user:
         broker_config = replace(broker_config, username=user, password="")
     if password_file is not None:
-        secret = _first_line(password_file)
-        broker_config = replace(broker_config, username=name, password=secret, password_file="")
+        password = _first_line(password_file)
+        broker_config = replace(broker_config, username=user_name, password=password, password_file="")
     elif broker_config.password_file and not broker_config.password:
-        broker_config = replace(
-            broker_config,
-            password=_first_line(str(file.parent / Path(broker_config.password_file).expanduser())),
-            password_file="",
-        )
-    key = os.environ.get("FOGLEARN_SIGNING_KEY") or (
-        base.signing_key and str(file.parent / Path(base.signing_key).expanduser())
-    )
+        password = _first_line(str(file.parent / Path(broker_config.password_file).expanduser()))
+        broker_config = replace(broker_config, password=password, password_file="")
+    signing_key = os.environ.get("FOGLEARN_SIGNING_KEY", "")
+    if not signing_key and file_settings.signing_key:
+        signing_key = str(file.parent / Path(file_settings.signing_key).expanduser())
     return replace(
-        base,
-        fleet=validate_id(fleet, "--fleet") if fleet is not None else base.fleet,
-        user=name,
+        file_settings,
+        fleet=validate_id(fleet, "--fleet") if fleet is not None else file_settings.fleet,
+        user=user_name,
         broker=broker_config,
-        signing_key=key,
+        signing_key=signing_key,
     )
 
 

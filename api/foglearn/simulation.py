@@ -92,12 +92,13 @@ class Run:
         Raises:
             Refused: The job has not kept that round.
         """
-        if (found := self._results.get("" if round is None else str(round))) is None:
+        result = self._results.get("" if round is None else str(round))
+        if result is None:
             raise Refused(
                 f"{self.status.job} has not kept the model of round {round}; "
                 "set evaluation.keep_best or evaluation.keep_every"
             )
-        return found
+        return result
 
 
 def simulate(
@@ -157,9 +158,8 @@ def simulate(
         "local": local,
     }
     files = {key: os.path.expanduser(path) for key, path in paths.items()}
-    setting = config.convert(
-        {"spec": checked_spec(job, name, changes, is_single_site=not topology), **options, **files}, SimSetting
-    )
+    spec = checked_spec(job, name, changes, is_single_site=not topology)
+    setting = config.convert({"spec": spec, **options, **files}, SimSetting)
     reporter = ProgressReporter(progress, costs=not local)
 
     def on_progress(world: Simulation, closed_rounds: int, rounds: int) -> None:
@@ -208,14 +208,15 @@ def run_simulation(
         parent = ParentVersion.find(spec["retrain"]["model"])
         spec["retrain"] = {**spec["retrain"], "model": parent.name}
         parent_options = {"weights": parent.weight_files, "inherited": parent.inputs}
-    started_at, job = time.perf_counter(), job_from(spec, "the job")
-    node_profiles = (
-        load_shape(Path(setting.topology))
-        if setting.topology
-        else shape_for(job, setting.nodes or job.nodes.count or DEFAULT_NODES)
-    )
+    started_at = time.perf_counter()
+    job = job_from(spec, "the job")
+    if setting.topology:
+        node_profiles = load_shape(Path(setting.topology))
+    else:
+        node_profiles = shape_for(job, setting.nodes or job.nodes.count or DEFAULT_NODES)
     check_groups_match_fleet(job, {profile.name: (profile.tier, profile.site) for profile in node_profiles})
-    schedule, models = load_schedule(Path(setting.faults)) if setting.faults else None, fleet(setting.links)
+    fault_schedule = load_schedule(Path(setting.faults)) if setting.faults else None
+    link_models = fleet(setting.links)
     _check_code(job, setting.allow_models)
     _check_packages(job)
     on_start()
@@ -226,40 +227,40 @@ def run_simulation(
     with contextlib.ExitStack() as exit_stack:
 
         def make_backend(*arguments: Any, **options: Any) -> tuple[Backend, costs.OpCosts]:
-            backend_and_costs = costs.torch_backend(
-                *arguments,
-                **options | parent_options | {"allow_models": setting.allow_models, "try_export": try_export},
-            )
-            if (
-                try_export
-                and backend_and_costs[0].examples is not None
-                and not getattr(backend_and_costs[0], "warnings", True)
-            ):
+            """Open the backend, which performs the job's tensor computations, and return it with their costs."""
+            run_options = {"allow_models": setting.allow_models, "try_export": try_export}
+            backend, op_costs = costs.torch_backend(*arguments, **(options | parent_options | run_options))
+            # Only a backend that has data (`examples`) can have tested the export.
+            if try_export and backend.examples is not None and not getattr(backend, "warnings", True):
                 dry_run_cache.record_pass()
             # End a Learner's process with the run, instead of leaving that to the garbage collector.
-            exit_stack.callback(getattr(backend_and_costs[0], "close", lambda: None))
-            return backend_and_costs
+            exit_stack.callback(getattr(backend, "close", lambda: None))
+            return backend, op_costs
+
+        def on_round(closed_rounds: int, rounds: int) -> None:
+            on_progress(world, closed_rounds, rounds)
 
         if setting.local:
             world = fleet_for(job, node_profiles, make_backend)
             if parent is not None:
                 parent.register(world.coordinator)
-            submit_result(
-                world, job, run_on(world, job, lambda closed_rounds, rounds: on_progress(world, closed_rounds, rounds))
-            )
+            submit_result(world, job, run_on(world, job, on_round))
             return world, full_status(world.coordinator, job.name), time.perf_counter() - started_at
         world = Simulation(
-            node_profiles, models, make_backend, seed=setting.seed, trace=trace, chunk_bytes=CHUNK_BYTES[setting.level]
+            node_profiles,
+            link_models,
+            make_backend,
+            seed=setting.seed,
+            trace=trace,
+            chunk_bytes=CHUNK_BYTES[setting.level],
         )
         world.start(setting.limit_s)
         if parent is not None:
             parent.register(world.coordinator)
         name = world.submit(spec, after_s=0.0)
-        if schedule is not None:
-            world.inject(schedule)
-        world.run(
-            name, setting.limit_s, on_progress=lambda closed_rounds, rounds: on_progress(world, closed_rounds, rounds)
-        )
+        if fault_schedule is not None:
+            world.inject(fault_schedule)
+        world.run(name, setting.limit_s, on_progress=on_round)
     status = full_status(world.coordinator, name)
     if status.state not in ENDED_STATES:
         raise TimedOut(f"{name} is {status.state} after {setting.limit_s:g} simulated seconds: {status.line}")
@@ -305,10 +306,10 @@ def simulated_results(world: Simulation, job: str) -> tuple[dict[str, JobResult]
     """
     assert world.coordinator.core is not None
     # In the coordinator's entry for a job, `job` is its record and `file` its job file.
-    files, entry = world.coordinator.files.contents, world.coordinator.core.job_table[job]
-    results = {
-        key: world.coordinator.ask(FetchResult(job, key)) for key in ("", *map(str, sorted(entry.job.kept_digests)))
-    }
+    files = world.coordinator.files.contents
+    entry = world.coordinator.core.job_table[job]
+    kept_rounds = map(str, sorted(entry.job.kept_digests))
+    results = {key: world.coordinator.ask(FetchResult(job, key)) for key in ("", *kept_rounds)}
     if entry.file.evaluation.keep_best:
         with contextlib.suppress(FogError):  # no round may have been evaluated
             results["best"] = world.coordinator.ask(FetchResult(job, "best"))

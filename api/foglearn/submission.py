@@ -35,7 +35,8 @@ def submit(
     has no effect on this fleet. The other arguments and the errors are those of `ship_projects`.
     """
     spec = _with_pretrained_base(client, spec, push=True, log=log)
-    submitted = client.ask(SubmitJob(ship_projects(client, spec, key, unsigned, log), token or secrets.token_hex(16)))
+    shipped_spec = ship_projects(client, spec, key, unsigned, log)
+    submitted = client.ask(SubmitJob(shipped_spec, token or secrets.token_hex(16)))
     for text in _ineffective_key_warnings(client, spec, submitted.job):
         warn(text)
     return submitted
@@ -57,11 +58,10 @@ def _ineffective_key_warnings(client: Client, spec: dict[str, Any], name: str) -
 
     try:
         job = job_from(spec)
-        return (
-            flat_tree_warnings(job, {task.role for task in client.ask(ReadJob(name)).tasks})
-            if has_cluster_head_keys(job)
-            else []
-        )
+        if not has_cluster_head_keys(job):
+            return []
+        placed_roles = {task.role for task in client.ask(ReadJob(name)).tasks}
+        return flat_tree_warnings(job, placed_roles)
     except FogError:  # the job is submitted all the same, and its status has these warnings
         return []
 
@@ -83,7 +83,7 @@ def start_serving(
     model = spec["model"]
     exported = ensure_export(client, model["registry"], model.get("precision", "float32"), log, timeout_s)
     spec = {**spec, "model": {**model, "registry": exported}}
-    plan(client, spec)
+    plan(client, spec)  # only for its refusal, since a submitted job would wait for nodes
     return submit(client, spec)
 
 

@@ -135,9 +135,8 @@ def sweep(
         Refused: A worker has other source code.
         JobFailed: The executor broke, or a run's process died twice.
     """
-    METHODS.allow(
-        methods := load_settings(os.environ.get("FOGLEARN_CONFIG")).methods if methods is None else tuple(methods)
-    )
+    methods = load_settings(os.environ.get("FOGLEARN_CONFIG")).methods if methods is None else tuple(methods)
+    METHODS.allow(methods)
     if parallel < 1 or (executor is not None and parallel > 1):
         raise ConfigError("parallel: expected 1 or more processes, and no executor beside them")
     if local and links != "wifi":
@@ -145,13 +144,12 @@ def sweep(
     points = grid_points(job, grid, seeds, changes, is_single_site=not topology)
     files = {"links": os.path.expanduser(links), "topology": os.path.expanduser(topology)}
     options: dict[str, Any] = {"spec": {}, "nodes": nodes, "allow_models": allow_models, "local": local}
-    setting, code_digest = config.convert(options | files, SimSetting), cache(_code_digest)
-    calls = [
-        partial(
-            _simulate, replace(setting, spec=spec, seed=index % seeds), methods, code_digest(_project_folders(spec))
-        )
-        for index, (_, spec) in enumerate(points)
-    ]
+    setting = config.convert(options | files, SimSetting)
+    code_digest = cache(_code_digest)
+    calls = []
+    for index, (_, spec) in enumerate(points):
+        run_setting = replace(setting, spec=spec, seed=index % seeds)
+        calls.append(partial(_simulate, run_setting, methods, code_digest(_project_folders(spec))))
     try:
         store = RunStore(cache_folder("sweeps"), _input_files(setting, points))
     except OSError as error:
@@ -163,7 +161,8 @@ def sweep(
         runner = Runner(store, pool if executor is None else ExecutorPool(executor), fresh)
         if progress is not None:
             runner.on_progress = lambda state: progress(state.finished, state.total)
-        runs = runner.results("", [("", call) for call in calls])
+        runs = runner.results("", [("", call) for call in calls])  # without a title or labels
+    # Failed runs leave the cache, so that the next sweep tries them again.
     store.discard(call_identity(call) for call, run in zip(calls, runs, strict=True) if run.error)
     return [
         replace(run, values=values, seed=spec["seed"], resumed=runner.finished[call_identity(call)].resumed)
@@ -184,29 +183,34 @@ def sweep_on_fleet(
     """
     if parallel < 1:
         raise ConfigError("parallel: expected 1 or more jobs")
-    states = {job.name: job for job in reversed(ask_with_retry(client, ListJobs()).jobs)}
-    job_by_name = {
-        name: job.job
-        for name, job in states.items()
-        if job.state not in (ENDED_STATES if fresh else (FAILED, CANCELLED))
-    }
-    existing_jobs, project_digest = set(job_by_name.values()), cache(_project_digest)
-    waiting, running, runs = deque(points), deque[tuple[GridPoint, str]](), list[SweepRun]()
+    newest_jobs = {job.name: job for job in reversed(ask_with_retry(client, ListJobs()).jobs)}
+    unusable_states = ENDED_STATES if fresh else (FAILED, CANCELLED)
+    # `name` is what was asked for, and `job.job` is the name on the fleet, which may have a suffix such as -2.
+    job_by_name = {name: job.job for name, job in newest_jobs.items() if job.state not in unusable_states}
+    existing_jobs = set(job_by_name.values())
+    project_digest = cache(_project_digest)
+    waiting = deque(points)
+    running = deque[tuple[GridPoint, str]]()
+    runs = list[SweepRun]()
     while waiting or running:
         while waiting and len(running) < parallel:
-            _, spec = point = waiting.popleft()
-            name = f"{spec['name'][:21]}-{blake3(repr((spec, project_digest(_project_folders(spec)))).encode()).hexdigest()[:10]}"
-            job_by_name[name] = job_by_name.get(name) or submission.submit(client, {**spec, "name": name}).job
+            point = waiting.popleft()
+            _, spec = point
+            content = repr((spec, project_digest(_project_folders(spec))))
+            content_hash = blake3(content.encode()).hexdigest()
+            name = f"{spec['name'][:21]}-{content_hash[:10]}"  # a job's name has at most 32 characters
+            if not job_by_name.get(name):
+                job_by_name[name] = submission.submit(client, {**spec, "name": name}).job
             running.append((point, job_by_name[name]))
         if progress is not None:
             progress(len(runs), len(points))
         (values, spec), job = running.popleft()
-        status = poll(client, ReadJob(job, after=1 << 30), lambda status: status.state in ENDED_STATES)
-        run = (
-            _finished_run(status, ask_with_retry(client, FetchResult(job)).digest)
-            if status.state == FINISHED
-            else SweepRun(error=status.why or status.state)
-        )
+        read_without_history = ReadJob(job, after=1 << 30)
+        status = poll(client, read_without_history, lambda status: status.state in ENDED_STATES)
+        if status.state == FINISHED:
+            run = _finished_run(status, ask_with_retry(client, FetchResult(job)).digest)
+        else:
+            run = SweepRun(error=status.why or status.state)
         runs.append(replace(run, values=values, seed=spec["seed"], job=job, resumed=job in existing_jobs))
     if progress is not None:
         progress(len(runs), len(points))
@@ -271,13 +275,13 @@ def _finished_run(status: JobStatus, digest: str) -> SweepRun:
 
 
 def _project_folders(spec: dict[str, Any]) -> tuple[str, ...]:
-    return tuple(folder for name in ("learner", "strategy") if (folder := (spec.get(name) or {}).get("project")))
+    sections = [spec.get(name) or {} for name in ("learner", "strategy")]
+    return tuple(section["project"] for section in sections if section.get("project"))
 
 
 def _project_digest(folders: tuple[str, ...]) -> str:
-    return blake3(
-        msgspec.msgpack.encode([project_files(Path(folder)) for folder in folders], order="sorted")
-    ).hexdigest()
+    contents = [project_files(Path(folder)) for folder in folders]
+    return blake3(msgspec.msgpack.encode(contents, order="sorted")).hexdigest()
 
 
 @cache
@@ -291,9 +295,8 @@ def _code_digest(projects: tuple[str, ...]) -> str:
 
 def _input_files(setting: SimSetting, points: Sequence[GridPoint]) -> list[Path]:
     """Return the files whose change invalidates cached runs: data, allowed modules and any file that a job names."""
-    modules = (
-        find_spec(name.partition(".")[0]) for name in setting.allow_models if name.partition(".")[0].isidentifier()
-    )
+    top_level_names = (name.partition(".")[0] for name in setting.allow_models)
+    modules = (find_spec(name) for name in top_level_names if name.isidentifier())
     named_paths = {
         setting.links,
         setting.topology,
@@ -303,15 +306,13 @@ def _input_files(setting: SimSetting, points: Sequence[GridPoint]) -> list[Path]
     # The links file may name a file with recorded movements of the nodes.
     if (mobility := fleet(setting.links).mobility) is not None and mobility.trace:
         named_paths.add(mobility.trace)
-    data = {
-        str(location)
-        for name in {spec.get("data", {}).get("name", "") for _, spec in points}
-        if name
-        for location in dataset_search_paths(name, {}, os.environ)
+    dataset_names = {spec.get("data", {}).get("name", "") for _, spec in points}
+    data_paths = {
+        str(location) for name in dataset_names if name for location in dataset_search_paths(name, {}, os.environ)
     }
     if any("learner" in spec for _, spec in points):  # the user's training code may open any data set
-        data.add(os.path.expanduser(os.environ.get("FOGLEARN_DATA", "")))
-    return [Path(location) for location in sorted({*data, *filter(os.path.isfile, named_paths)}) if location]
+        data_paths.add(os.path.expanduser(os.environ.get("FOGLEARN_DATA", "")))
+    return [Path(location) for location in sorted({*data_paths, *filter(os.path.isfile, named_paths)}) if location]
 
 
 def _strings_in(value: object) -> Iterator[str]:

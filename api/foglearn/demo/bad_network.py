@@ -99,7 +99,9 @@ class ProxyLink:
     """One listening port and the connections through it. Made by Proxy.link."""
 
     def __init__(self, proxy: Proxy, name: str, host: str, target_port: int, chunk_bytes: int = CHUNK_BYTES) -> None:
-        self.name, self.host, self.target_port = name, host, target_port
+        self.name = name
+        self.host = host
+        self.target_port = target_port
         self.port = 0
         self.up = ProxyLane()
         """The direction to the broker."""
@@ -172,9 +174,10 @@ class ProxyLink:
         for lane in (self.up, self.down):
             lane.latency_s = lane.rate_bytes_s = 0.0
             lane.unblocked.set()
-        for connection in [
+        broken_connections = [
             connection for connection in self._connections if connection.is_half_open or connection.broker is None
-        ]:
+        ]
+        for connection in broken_connections:
             connection.reset()
 
     # -- on the loop -----------------------------------------------------------------------------
@@ -224,7 +227,8 @@ class ProxyLink:
             connecting = asyncio.open_connection(self.host, self.target_port, limit=self._chunk_bytes)
             connection.broker = await asyncio.wait_for(connecting, CONNECT_TIMEOUT_S)
             if connection.is_closed:  # a fault came during the connect
-                _abort(connection.broker[1])
+                _, broker_writer = connection.broker
+                _abort(broker_writer)
                 return
             await connection.run(self.up, self.down)
         except OSError as error:
@@ -266,7 +270,8 @@ class ProxiedConnection:
         on_forwarded: Callable[[], None],
     ) -> None:
         self.agent = (reader, writer)
-        self._chunk_bytes, self._on_forwarded = chunk_bytes, on_forwarded
+        self._chunk_bytes = chunk_bytes
+        self._on_forwarded = on_forwarded
         self.broker: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
         self.is_closed = False
         self.is_half_open = False
@@ -275,8 +280,12 @@ class ProxiedConnection:
     async def run(self, up: ProxyLane, down: ProxyLane) -> None:
         """Forward bytes until one direction has ended and been delivered in full, or until a fault ends the pair."""
         assert self.broker is not None
-        lanes = ((self.agent[0], self.broker[1], up), (self.broker[0], self.agent[1], down))
-        pumps = [asyncio.ensure_future(self._pump(*lane)) for lane in lanes]
+        agent_reader, agent_writer = self.agent
+        broker_reader, broker_writer = self.broker
+        pumps = [
+            asyncio.ensure_future(self._pump(agent_reader, broker_writer, up)),
+            asyncio.ensure_future(self._pump(broker_reader, agent_writer, down)),
+        ]
         ended = asyncio.ensure_future(self._ended.wait())
         try:
             await asyncio.wait([*pumps, ended], return_when=asyncio.FIRST_COMPLETED)
@@ -297,7 +306,8 @@ class ProxiedConnection:
             self.is_closed = True
             for end in (self.agent, self.broker):
                 if end is not None:
-                    _abort(end[1])
+                    _, writer = end
+                    _abort(writer)
         self._ended.set()
 
     def drop_broker(self) -> None:
@@ -305,7 +315,8 @@ class ProxiedConnection:
         if self.is_closed or self.broker is None:
             return
         self.is_half_open = True
-        _abort(self.broker[1])
+        _, broker_writer = self.broker
+        _abort(broker_writer)
 
     async def _pump(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, lane: ProxyLane) -> None:
         """Forward one direction with the lane's delay, until the reader has ended and all its bytes are delivered."""

@@ -85,7 +85,9 @@ class ShiftScenario:
     """
 
     def __init__(self, client: Client, data: Dataset, seed: int = 0, model: str = "") -> None:
-        self.client, self.data, self.model = client, data, model or data.name
+        self.client = client
+        self.data = data
+        self.model = model or data.name
         self.shift_pixels = 2 if data.name == "mnist" else 1
         self.rng = np.random.default_rng(seed)
         self.job = ""
@@ -101,9 +103,8 @@ class ShiftScenario:
         """Train version 1 and serve it. With `every_s` 0, the drift statistics count every row instead of a sample."""
         job = submit(self.client, checked_spec(self.training_job, self.model)).job
         require_finished(poll(self.client, ReadJob(job), lambda status: status.state in ENDED_STATES))
-        self.job = start_serving(
-            self.client, checked_spec(serving_job(self.model), changes={"method.drift.every_s": 0})
-        ).job
+        serving_spec = checked_spec(serving_job(self.model), changes={"method.drift.every_s": 0})
+        self.job = start_serving(self.client, serving_spec).job
         self.wait_for_servers()
 
     def start_loop(self, labels: int = LABELS_PER_CYCLE, **trigger: float) -> None:
@@ -121,11 +122,10 @@ class ShiftScenario:
 
         def is_ready(status: JobStatus) -> bool:
             nodes = status.serving.nodes if status.serving else ()
-            if reason := next(
-                (each.note or (each.capture and each.capture.problem) for each in nodes if _is_unusable(each)), ""
-            ):
+            problems = (node.note or (node.capture and node.capture.problem) for node in nodes if _is_unusable(node))
+            if reason := next(problems, ""):
                 raise JobFailed(reason)
-            return bool(nodes) and all(each.capture and each.drift and each.drift.windows >= windows for each in nodes)
+            return bool(nodes) and all(node.capture and node.drift and node.drift.windows >= windows for node in nodes)
 
         serving = poll(self.client, ReadJob(self.job), is_ready).serving
         assert serving is not None
@@ -141,10 +141,8 @@ class ShiftScenario:
         """Send images, and return the feedback that would label them."""
         feedback = []
         for start in range(0, count, REQUEST_ROWS):
-            rows, id = (
-                self.rng.integers(len(self.data.train_y), size=min(REQUEST_ROWS, count - start)),
-                self.rng.bytes(8).hex(),
-            )
+            rows = self.rng.integers(len(self.data.train_y), size=min(REQUEST_ROWS, count - start))
+            id = self.rng.bytes(8).hex()
             self.infer(url, shift_images(self.data.train_x[rows], right, down), id)
             feedback += [
                 {"id": id, "row": index, "label": label} for index, label in enumerate(self.data.train_y[rows].tolist())
@@ -157,23 +155,23 @@ class ShiftScenario:
             post_json(f"{url}/v2/models/{self.model}/feedback", feedback[index : index + MAX_LABELS])
             for index in range(0, len(feedback), MAX_LABELS)
         )
-        return sum(each["status"] == 200 for reply in replies for each in reply["results"])
+        return sum(result["status"] == 200 for reply in replies for result in reply["results"])
 
     def accuracy(self, version: int, right: int, down: int = 0) -> float:
         """Return a version's accuracy on the shifted test images.
 
         Its ONNX file runs in this process, because sending the images as requests would affect the drift statistics.
         """
-        return float(
-            (self.scores(version, shift_images(self.data.test_x, right, down)).argmax(1) == self.data.test_y).mean()
-        )
+        scores = self.scores(version, shift_images(self.data.test_x, right, down))
+        return float((scores.argmax(1) == self.data.test_y).mean())
 
     def scores(self, version: int, images: Array) -> Array:
         from fog_learning.serving.inference.onnx_sessions import runtime_session
 
         # `whole` is the ONNX file of the full model, as opposed to those of its parts.
         file = self.client.ask(ReadModel(f"{self.model}:{version}")).version.exports["float32"].whole
-        fetch_into(self.client, file.digest, store := MemoryFileStore())
+        store = MemoryFileStore()
+        fetch_into(self.client, file.digest, store)
         return np.asarray(runtime_session(load_file(store, file)).run(None, {"input": images.astype(np.float32)})[0])
 
     def wait_for_cycle(self, cycle_number: int, on_phase: Callable[[Cycle], None] = lambda cycle: None) -> Cycle:
@@ -181,7 +179,7 @@ class ShiftScenario:
         seen_phases = set()
 
         def has_ended(reply: LoopList) -> bool:
-            for cycle in reply.loops[0].cycles[cycle_number - 1 : cycle_number]:
+            for cycle in reply.loops[0].cycles[cycle_number - 1 : cycle_number]:  # empty until the cycle has begun
                 if cycle.phase not in seen_phases:
                     seen_phases.add(cycle.phase)
                     on_phase(cycle)
@@ -226,43 +224,43 @@ def run_loop_demo(folder: Path, agents: int, seed: int, log: Callable[[str], Non
         log(f"training {data.name}:1, and serving it on {agents} nodes")
         scenario.train_and_serve()
         scenario.start_loop(accuracy_below=0.9)
-        servers, steady_windows, windows = scenario.wait_for_servers(), 5, 0
+        servers = scenario.wait_for_servers()
+        steady_windows = 5
+        windows = 0
         for window in range(1, steady_windows + 1):
             for server in servers:
                 scenario.send_images(server.url, WINDOW_ROWS, 0)
             servers = scenario.wait_for_servers(window)
         log(f"{steady_windows} windows of {WINDOW_ROWS} images on each node: {_format_drift(servers)}")
-        while windows < 10 and not all(each.drift and each.drift.state == "drifting" for each in servers):
+        while windows < 10 and not all(server.drift and server.drift.state == "drifting" for server in servers):
             for server in servers:
                 scenario.send_images(server.url, WINDOW_ROWS, scenario.shift_pixels)
-            servers = scenario.wait_for_servers(steady_windows + (windows := windows + 1))
+            windows += 1
+            servers = scenario.wait_for_servers(steady_windows + windows)
             log(f"window {windows} after a shift of {scenario.shift_pixels} px: {_format_drift(servers)}")
-        labels = sum(
-            scenario.send_labels(
-                each.url, scenario.send_images(each.url, math.ceil(LABELS_PER_CYCLE / agents), scenario.shift_pixels)
-            )
-            for each in servers
-        )
+        labels = 0
+        for server in servers:
+            feedback = scenario.send_images(server.url, math.ceil(LABELS_PER_CYCLE / agents), scenario.shift_pixels)
+            labels += scenario.send_labels(server.url, feedback)
         log(f"{labels} labels have arrived on the nodes")
-        cycle = scenario.wait_for_cycle(
-            1,
-            lambda current_cycle: log(
-                f"{current_cycle.phase}: "
-                f"{current_cycle.outcome or (f'{data.name}:{current_cycle.version}' if current_cycle.version else current_cycle.reason)}"
-            ),
-        )
+
+        def log_phase(cycle: Cycle) -> None:
+            version_or_reason = f"{data.name}:{cycle.version}" if cycle.version else cycle.reason
+            log(f"{cycle.phase}: {cycle.outcome or version_or_reason}")
+
+        cycle = scenario.wait_for_cycle(1, log_phase)
         if cycle.phase != "promoted":
             raise JobFailed(cycle.outcome)
         before, after = (
-            Accuracies(scenario.accuracy(each, scenario.shift_pixels), scenario.accuracy(each, 0))
-            for each in (1, cycle.version)
+            Accuracies(scenario.accuracy(version, scenario.shift_pixels), scenario.accuracy(version, 0))
+            for version in (1, cycle.version)
         )
     return DemoResult(data.name, agents, windows, labels, before, after)
 
 
 def _format_drift(servers: Sequence[ServingNodeInfo]) -> str:
-    states = [each.drift for each in servers if each.drift]
+    states = [server.drift for server in servers if server.drift]
     return (
-        f"distance up to {max(each.distance for each in states):.2f}, "
-        f"drift on {sum(each.state == 'drifting' for each in states)} nodes"
+        f"distance up to {max(drift.distance for drift in states):.2f}, "
+        f"drift on {sum(drift.state == 'drifting' for drift in states)} nodes"
     )

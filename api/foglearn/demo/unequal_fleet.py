@@ -11,7 +11,8 @@ from typing import Any, Final, Self
 from foglearn.demo.bad_network import Proxy
 from foglearn.fleet.local_fleet import LocalFleet
 
-SLOW_NODE, BAD_LINK_NODE = "agent-1", "agent-2"
+SLOW_NODE = "agent-1"
+BAD_LINK_NODE = "agent-2"
 DUTY_CYCLE: Final = 0.25
 """The fraction of the time in which the slow node computes."""
 LATENCY_S: Final = 0.02

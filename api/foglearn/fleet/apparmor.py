@@ -96,11 +96,9 @@ class Profile:
             )
         except OSError as error:
             return f"apparmor_parser: {error.strerror}"
-        return (
-            (" ".join(completed.stderr.split()) or f"apparmor_parser ended with code {completed.returncode}")
-            if completed.returncode
-            else None
-        )
+        if not completed.returncode:
+            return None
+        return " ".join(completed.stderr.split()) or f"apparmor_parser ended with code {completed.returncode}"
 
 
 def find_profile() -> Profile | None:
@@ -109,9 +107,11 @@ def find_profile() -> Profile | None:
         return None
     for name in ("mosquitto", "usr.sbin.mosquitto"):
         file = ROOT / PROFILES_FOLDER / name
-        if (text := read_if_present(file)) is not None and not (ROOT / PROFILES_FOLDER / "disable" / name).exists():
-            local = _LOCAL_INCLUDE.search(text)
-            return Profile(file, ROOT / PROFILES_FOLDER / local[1] if local else file)
+        text = read_if_present(file)
+        if text is not None and not (ROOT / PROFILES_FOLDER / "disable" / name).exists():
+            include = _LOCAL_INCLUDE.search(text)
+            local_rules_file = ROOT / PROFILES_FOLDER / include[1] if include else file
+            return Profile(file, local_rules_file)
     return None
 
 

@@ -112,7 +112,8 @@ class Broker:
             process = _spawn(command, log)
             if reason := _wait_ready(process, chosen_port, tls):
                 _stop_process(process)
-                if port or attempt == PORT_TRIES - 1 or "ended" not in reason:
+                can_try_another_port = not port and attempt < PORT_TRIES - 1 and "ended" in reason
+                if not can_try_another_port:
                     folder.cleanup()
                     raise Unreachable(
                         f"{kind} on port {chosen_port} {reason}{_format_log_tail(log)}{_apparmor_hint(kind, reason)}"
@@ -304,14 +305,14 @@ def _apparmor_hint(program: str, reason: str) -> str:
 
     The log may not show this, because AppArmor can deny mosquitto the log file too.
     """
-    if program != "mosquitto" or "ended" not in reason or (profile := apparmor.find_profile()) is None:
+    if program != "mosquitto" or "ended" not in reason:
+        return ""
+    if (profile := apparmor.find_profile()) is None:
         return ""
     rule = apparmor.temporary_rule(Path(tempfile.gettempdir()).resolve())
-    return (
-        ""
-        if profile.has_rules([rule])
-        else f"; AppArmor confines mosquitto: to let it read temporary files, add `{rule}` {profile.remedy}"
-    )
+    if profile.has_rules([rule]):
+        return ""
+    return f"; AppArmor confines mosquitto: to let it read temporary files, add `{rule}` {profile.remedy}"
 
 
 def _format_log_tail(log: Path | None) -> str:

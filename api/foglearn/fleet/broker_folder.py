@@ -93,7 +93,8 @@ def members_in(folder: Path) -> list[Member]:
 
     An operator whom the coordinator's file does not admit gets an empty role.
     """
-    file, members = folder / COORDINATOR_FILE, []
+    file = folder / COORDINATOR_FILE
+    members = []
     text = file.read_text(encoding="utf-8") if file.exists() else ""
     roles = {str(name): role for name, role in config_edits.read_section(text, "operators").items()}
     unlisted_role = "" if config_edits.is_allowlist(text, "operators") else "admin"
@@ -139,7 +140,8 @@ def write_fleet_folder(
         ConfigError: Names or ports clash, or the folder belongs to another fleet. No file has been written then.
     """
     folder = folder.expanduser().resolve()
-    if (existing_fleet := fleet_in(folder)) not in (None, fleet):
+    existing_fleet = fleet_in(folder)
+    if existing_fleet not in (None, fleet):
         raise ConfigError(
             f"--fleet {fleet}: {folder} belongs to the fleet {existing_fleet}; "
             "leave --fleet out, or give the new fleet a folder of its own"
@@ -174,31 +176,31 @@ def write_fleet_folder(
             "close that first (--close-plain), and give no --site"
         )
     folder.mkdir(parents=True, exist_ok=True)
-    member_files, is_new = (
-        _MemberFiles(folder, fleet, addresses[0], listeners),
-        not (folder / COORDINATOR_FILE).exists(),
-    )
+    member_files = _MemberFiles(folder, fleet, addresses[0], listeners)
+    is_new = not (folder / COORDINATOR_FILE).exists()
     new_members = [member for member in members if not member_files.has_credentials(member)]
     for member in new_members:
         member_files.add(member, plaintext == "open")
-    existing_members, requested_names = members_in(folder), {member.name for member in members}
+    existing_members = members_in(folder)
+    requested_names = {member.name for member in members}
+    # An operator without a role was removed from the coordinator's file, and comes back only if named again.
     removed = [
-        each.name
-        for each in existing_members
-        if each.kind == "operator" and not each.role and each.name not in requested_names
+        member.name
+        for member in existing_members
+        if member.kind == "operator" and not member.role and member.name not in requested_names
     ]
-    all_members = [Member(COORDINATOR, "coordinator"), *(each for each in existing_members if each.name not in removed)]
-    upgraded = [
-        member
-        for member in all_members
-        if plaintext != "open" and member.is_local and member_files.upgrade_to_certificate(member)
-    ]
+    all_members = [Member(COORDINATOR, "coordinator")]
+    all_members += [member for member in existing_members if member.name not in removed]
+    upgraded = []
+    if plaintext != "open":
+        for member in all_members:
+            if member.is_local and member_files.upgrade_to_certificate(member):
+                upgraded.append(member)
     if plaintext == "close":
         member_files.close_plaintext(all_members)
     unrecorded = _register_members(folder, members, is_new)
-    operators, devices = (
-        [member.name for member in all_members if member.kind == kind] for kind in ("operator", "device")
-    )
+    operators = [member.name for member in all_members if member.kind == "operator"]
+    devices = [member.name for member in all_members if member.kind == "device"]
     _write_broker_file(folder / "passwords", mosquitto.password_file(member_files.passwords))
     # Removed operators are restricted like devices, because a user without rules would have a node's rights.
     acl = mosquitto.access_list(fleet, operators, [*devices, *removed])
@@ -210,33 +212,26 @@ def write_fleet_folder(
     else:
         if listeners.certificates:
             _write_tls(Identities(folder, fleet), addresses)
-        _write_broker_file(
-            folder / "acl",
-            acl + "".join(mosquitto.bridge_acl(fleet, site, sorted(site_listeners)) for site in sorted(site_listeners)),
-        )
-        _write_broker_file(
-            conf,
-            mosquitto.configuration(
-                listeners, str(folder), plugin, mosquitto.BRIDGED_QUOTAS if site_listeners else mosquitto.QUOTAS
-            ),
-        )
-    address, port = (
-        f"[{addresses[0]}]" if ":" in addresses[0] else addresses[0],
-        listeners.plain if plaintext == "open" else listeners.certificates,
-    )
+        site_names = sorted(site_listeners)
+        bridge_acls = "".join(mosquitto.bridge_acl(fleet, site, site_names) for site in site_names)
+        _write_broker_file(folder / "acl", acl + bridge_acls)
+        quotas = mosquitto.BRIDGED_QUOTAS if site_listeners else mosquitto.QUOTAS
+        _write_broker_file(conf, mosquitto.configuration(listeners, str(folder), plugin, quotas))
+    address = f"[{addresses[0]}]" if ":" in addresses[0] else addresses[0]
+    port = listeners.plain if plaintext == "open" else listeners.certificates
     for site, site_listener in site_listeners.items():
         passwords = {
-            each.name: member_files.passwords[each.name]
-            for each in all_members
-            if (each.kind, each.site) == ("device", site) and member_files.has_credentials(each)
+            member.name: member_files.passwords[member.name]
+            for member in all_members
+            if member.kind == "device" and member.site == site and member_files.has_credentials(member)
         }
         site_folder.write_site_folder(
             Identities(folder, fleet), site, site_listener, f"{addresses[0]}:{listeners.certificates}", acl, passwords
         )
     return {
         "sites": [
-            {"site": site, "host": existing_fleet.host, "folder": str(site_folder.site_path(folder, site))}
-            for site, existing_fleet in site_listeners.items()
+            {"site": site, "host": site_listener.host, "folder": str(site_folder.site_path(folder, site))}
+            for site, site_listener in site_listeners.items()
         ],
         "rabbitmq": [{"host": host, "folder": str(rabbitmq.node_folder(folder, host))} for host in hosts],
         "folder": str(folder),
@@ -246,18 +241,20 @@ def write_fleet_folder(
         "fleet": fleet,
         "members": [
             {
-                "name": m.name,
-                "kind": m.kind,
-                "tier": m.tier,
-                "site": m.site,
-                "role": m.role,
-                "file": str(folder / m.file),
-                "new": m in new_members,
+                "name": member.name,
+                "kind": member.kind,
+                "tier": member.tier,
+                "site": member.site,
+                "role": member.role,
+                "file": str(folder / member.file),
+                "new": member in new_members,
+                "needs": member_files.required_files(member),
             }
-            | {"needs": member_files.required_files(m)}
-            for m in members
+            for member in members
         ],
-        "unsealed": [each.file for each in all_members if not listeners.plain and member_files.is_insecure_node(each)],
+        "unsealed": [
+            member.file for member in all_members if not listeners.plain and member_files.is_insecure_node(member)
+        ],
         "upgraded": [member.name for member in upgraded],
         "unrecorded": unrecorded,
         "removed": removed,
@@ -278,7 +275,9 @@ def _plan_listeners(previous: Listeners, listen: str, plaintext: PlaintextMode, 
                 "--close-plain: nobody has a certificate yet; "
                 "run the command without it, and move all nodes first (see `fogctl docs upgrade`)"
             )
-        port = (port if port != previous.plain else 0) or previous.certificates or mosquitto.TLS_PORT
+        if port == previous.plain:  # `listen` names the old plaintext listener, whose port TLS does not take over
+            port = 0
+        port = port or previous.certificates or mosquitto.TLS_PORT
         listeners = Listeners(
             host, port, password_port or previous.passwords or port + 1, previous.plain if plaintext == "keep" else 0
         )
@@ -301,7 +300,8 @@ def _check_names(folder: Path, members: list[Member]) -> None:
     kinds: tuple[HolderKind, ...] = ("node", "operator", "device")
     for member in members:
         for kind in kinds:
-            if kind != member.kind and (other := folder / Member(member.name, kind).file).exists():
+            other = folder / Member(member.name, kind).file
+            if kind != member.kind and other.exists():
                 raise ConfigError(
                     f"{member.name!r} is in use already ({other}); give the {member.kind} a name of its own"
                 )
@@ -311,7 +311,10 @@ class _MemberFiles:
     """Creates and edits the members' configuration files, and keeps the hashes of their passwords."""
 
     def __init__(self, folder: Path, fleet: str, address: str, listeners: Listeners) -> None:
-        self._folder, self._fleet, self._address, self._listeners = folder, fleet, address, listeners
+        self._folder = folder
+        self._fleet = fleet
+        self._address = address
+        self._listeners = listeners
         file = folder / "passwords"
         self.passwords = mosquitto.parse_password_file(file.read_text()) if file.exists() else {}
 
@@ -332,23 +335,21 @@ class _MemberFiles:
 
     def add(self, member: Member, plaintext: bool) -> None:
         """Write a new member's file, with a password for a device or with `plaintext`, and else with a certificate."""
-        name, fleet = config_edits.yaml_scalar(member.name), f"fleet: {config_edits.yaml_scalar(self._fleet)}\n"
+        name = config_edits.yaml_scalar(member.name)
+        fleet = f"fleet: {config_edits.yaml_scalar(self._fleet)}\n"
         header = {
             "node": f"node: {name}\ntier: {member.tier}\nsite: {config_edits.yaml_scalar(member.site)}\n",
             "device": f"device: {name}\nsite: {config_edits.yaml_scalar(member.site)}\n",
             "operator": f"user: {name}\n",
         }.get(member.kind, "")
-        access = (
-            self._password_access(member, plaintext)
-            if plaintext or member.kind == "device"
-            else self._certificate_access(member, {})
-        )
+        if plaintext or member.kind == "device":
+            access = self._password_access(member, plaintext)
+        else:
+            access = self._certificate_access(member, {})
         text = header + fleet + to_flow_yaml(access)
-        write_text_atomically(
-            self._folder / member.file,
-            config_edits.add_empty_sections(text) if member.kind == "coordinator" else text,
-            secret=True,
-        )
+        if member.kind == "coordinator":
+            text = config_edits.add_empty_sections(text)
+        write_text_atomically(self._folder / member.file, text, secret=True)
 
     def upgrade_to_certificate(self, member: Member) -> bool:
         """Switch a member from a password to a certificate. Return False if it already has one.
@@ -356,9 +357,10 @@ class _MemberFiles:
         The password stays valid until the plaintext listener is closed.
         """
         content = _read_yaml(self._folder / member.file)
-        if "identity" not in content:
-            self._replace_sections(member, self._certificate_access(member, content.get("broker", {})))
-        return "identity" not in content
+        if "identity" in content:
+            return False
+        self._replace_sections(member, self._certificate_access(member, content.get("broker", {})))
+        return True
 
     def close_plaintext(self, members: list[Member]) -> None:
         """Move devices to the TLS port, drop all other passwords, and remove `insecure` from all files but nodes'."""
@@ -372,9 +374,9 @@ class _MemberFiles:
             elif "tls_cert" in broker and member.kind != "node":  # a node may still run jobs that are not sealed
                 self._replace_sections(member, {"broker": broker})
         self.passwords = {
-            each.name: self.passwords[each.name]
-            for each in members
-            if each.kind == "device" and each.name in self.passwords
+            member.name: self.passwords[member.name]
+            for member in members
+            if member.kind == "device" and member.name in self.passwords
         }
 
     def use_cluster(self, members: list[Member], hosts: Sequence[str]) -> RabbitMQConfig:
@@ -384,7 +386,8 @@ class _MemberFiles:
             broker = _read_yaml(self._folder / member.file).get("broker", {})
             broker.pop("host", None)
             port = self._listeners.passwords if member.kind == "device" else self._listeners.certificates
-            self._replace_sections(member, {"broker": {"hosts": [], **broker} | {"hosts": list(hosts), "port": port}})
+            broker = {"hosts": [], **broker}  # makes `hosts` the first key
+            self._replace_sections(member, {"broker": broker | {"hosts": list(hosts), "port": port}})
             if member.kind == "device" and "password" in broker:
                 hashes[member.name] = rabbitmq.hash_password(member.name, broker["password"])
         section = _read_yaml(self._folder / COORDINATOR_FILE).get("rabbitmq") or {"password": mosquitto.new_password()}
@@ -402,12 +405,13 @@ class _MemberFiles:
     def _password_access(self, member: Member, plaintext: bool) -> dict[str, Any]:
         secret = mosquitto.new_password()
         self.passwords[member.name] = mosquitto.hash_password(secret)
-        broker = {"host": self._address, "port": self._listeners.plain if plaintext else self._listeners.passwords}
-        return {
-            "broker": broker
-            | {"username": member.name, "password": secret}
-            | ({"insecure": True} if plaintext else {"tls_ca": CA_FILE})
-        }
+        port = self._listeners.plain if plaintext else self._listeners.passwords
+        broker = {"host": self._address, "port": port, "username": member.name, "password": secret}
+        if plaintext:
+            broker["insecure"] = True
+        else:
+            broker["tls_ca"] = CA_FILE
+        return {"broker": broker}
 
     def _certificate_access(self, member: Member, previous: dict[str, Any]) -> dict[str, Any]:
         """Issue a certificate for the member, and return the configuration sections that use it.
@@ -461,7 +465,8 @@ def _register_members(folder: Path, members: list[Member], is_new: bool) -> dict
     Returns the entries that could not be inserted, by section. `is_new` means that this run created the file, so nobody
     can have been removed from it.
     """
-    file, unrecorded = folder / COORDINATOR_FILE, {}
+    file = folder / COORDINATOR_FILE
+    unrecorded = {}
     previous_text = text = file.read_text(encoding="utf-8")
     for section, kinds in (("nodes", ("node", "device")), ("operators", ("operator",))):
         is_allowlist = not is_new and config_edits.is_allowlist(text, section)
@@ -487,10 +492,8 @@ def _config_entry(member: Member) -> str:
     """Return the YAML value that stands after the member's name in the coordinator's file."""
     if member.kind == "operator":
         return member.role or "admin"
-    return (
-        f"{{tier: {member.tier}, site: "
-        f"{config_edits.yaml_scalar(member.site)}{', device: true' if member.kind == 'device' else ''}}}"
-    )
+    device_flag = ", device: true" if member.kind == "device" else ""
+    return f"{{tier: {member.tier}, site: {config_edits.yaml_scalar(member.site)}{device_flag}}}"
 
 
 def _read_yaml(path: Path) -> dict[str, Any]:

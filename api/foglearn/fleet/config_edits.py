@@ -52,14 +52,12 @@ def add_entries(text: str, section: str, entries: Mapping[str, str]) -> tuple[st
     if not new_entries or f"{section}:" not in lines:
         return text, new_entries
     insert_at = lines.index(f"{section}:") + 1
-    indent = (
-        lines[insert_at][: len(lines[insert_at]) - len(lines[insert_at].lstrip())]
-        if insert_at < len(lines) and existing
-        else "  "
-    )
-    return "\n".join(
-        [*lines[:insert_at], *(f"{indent}{line}" for line in format_entries(new_entries)), *lines[insert_at:]]
-    ) + "\n", {}
+    indent = "  "
+    if insert_at < len(lines) and existing:
+        first_entry = lines[insert_at]
+        indent = first_entry.removesuffix(first_entry.lstrip())
+    lines[insert_at:insert_at] = [f"{indent}{line}" for line in format_entries(new_entries)]
+    return "\n".join(lines) + "\n", {}
 
 
 def format_entries(entries: Mapping[str, str]) -> list[str]:

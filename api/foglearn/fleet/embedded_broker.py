@@ -33,7 +33,8 @@ class EmbeddedBroker(amqtt_broker.Broker):  # type: ignore[misc]
         previous_session = self._sessions.get(client_id)
         if previous_session is not None:
             with contextlib.suppress(Exception):  # the older connection may be ending already
-                await previous_session[1].handle_connection_closed()
+                _, connection_handler = previous_session
+                await connection_handler.handle_connection_closed()
         await super()._delete_session(client_id)
 
 

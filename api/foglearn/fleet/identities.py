@@ -48,7 +48,9 @@ class Identities:
     """
 
     def __init__(self, folder: Path, fleet: str) -> None:
-        self.folder, self.ca, self.ca_key = folder, folder / CA_FILE, folder / CA_KEY_FILE
+        self.folder = folder
+        self.ca = folder / CA_FILE
+        self.ca_key = folder / CA_KEY_FILE
         if not self.ca.exists():
             folder.mkdir(parents=True, exist_ok=True)
             authority = CertificateAuthority.new(fleet)
@@ -61,9 +63,8 @@ class Identities:
         file = self._file(broker, "broker", "crt")
         if not file.exists():
             return []
-        names = read_certificate(str(file), "the broker's certificate").extensions.get_extension_for_class(
-            x509.SubjectAlternativeName
-        )
+        certificate = read_certificate(str(file), "the broker's certificate")
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
         return [str(name.value) for name in names.value]
 
     def issue(
@@ -73,15 +74,13 @@ class Identities:
 
         `hosts` has the names and addresses under which a broker is reached, which go into its certificate.
         """
-        key_file, certificate_file = self._file(name, kind, "key"), self._file(name, kind, "crt")
+        key_file = self._file(name, kind, "key")
+        certificate_file = self._file(name, kind, "crt")
         if not key_file.exists():
             write_text_atomically(key_file, private_key_pem(generate_key()), secret=True)
-        public_point = encode_public_key(read_key(str(key_file), f"key of {name}").public_key())
-        write_text_atomically(
-            certificate_file,
-            certificate_pem(self.authority.issue(name, kind, public_point, time.time() + valid_s, hosts)),
-            secret=False,
-        )
+        public_key = encode_public_key(read_key(str(key_file), f"key of {name}").public_key())
+        certificate = self.authority.issue(name, kind, public_key, time.time() + valid_s, hosts)
+        write_text_atomically(certificate_file, certificate_pem(certificate), secret=False)
         return IdentityConfig(str(self.ca), str(certificate_file), str(key_file))
 
     def _file(self, name: str, kind: HolderKind, suffix: str) -> Path:

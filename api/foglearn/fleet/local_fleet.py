@@ -148,7 +148,7 @@ class LocalFleet:
 
     def close(self) -> None:
         """End all processes of the fleet. Idempotent."""
-        for name in [name for name in self.processes if name not in {"spawner"}]:
+        for name in [name for name in self.processes if name != "spawner"]:
             self.kill(name)
         if "spawner" in self.processes:
             self.kill("spawner")
@@ -172,7 +172,9 @@ class LocalFleet:
     def site_of(self, node: str) -> str:
         if node == CLOUD_NODE:
             return CLOUD_SITE
-        return self.sites[self.agents.index(node) % len(self.sites)] if self.sites and node in self.agents else "home"
+        if self.sites and node in self.agents:
+            return self.sites[self.agents.index(node) % len(self.sites)]
+        return "home"
 
     def tier_of(self, node: str) -> str:
         return "cloud" if node == CLOUD_NODE else "edge"
@@ -188,9 +190,8 @@ class LocalFleet:
         self.traffic_counters[CLOUD_SITE] = TrafficCounter(self.fleet, cloud_broker, CLOUD_SITE)
         for site in self.sites:
             config = mosquitto.bridge_config(site, f"{cloud_broker.host}:{self._bridge_port(site, cloud_broker.port)}")
-            self.site_brokers[site] = broker = Broker.start(
-                "mosquitto", config=config, log=self.folder / f"broker-{site}.log"
-            )
+            broker = Broker.start("mosquitto", config=config, log=self.folder / f"broker-{site}.log")
+            self.site_brokers[site] = broker
             self.traffic_counters[site] = TrafficCounter(
                 self.fleet, BrokerConfig(host=broker.host, port=broker.port), site
             )
@@ -252,17 +253,8 @@ class LocalFleet:
             **self._coordinator_options,
             **options,
         }
-        self.spawn(
-            "coordinator",
-            [
-                sys.executable,
-                "-m",
-                "fog_coordinator.shell.app",
-                "run",
-                "--config",
-                str(self._write_config("coordinator", config)),
-            ],
-        )
+        config_file = str(self._write_config("coordinator", config))
+        self.spawn("coordinator", [sys.executable, "-m", "fog_coordinator.shell.app", "run", "--config", config_file])
 
     def _uses_spawner(self) -> bool:
         """Whether the fleet has a spawner, which is worthwhile only for workers that import torch."""
@@ -307,9 +299,8 @@ class LocalFleet:
             "modules": {"keys": [public_key_line(read_key(self.signing_key))]},
             **msgspec.to_builtins(config.get("policy", {})),
         }
-        self.spawn(
-            node, [sys.executable, "-m", "fog_agent.app", "run", "--config", str(self._write_config(node, config))]
-        )
+        config_file = str(self._write_config(node, config))
+        self.spawn(node, [sys.executable, "-m", "fog_agent.app", "run", "--config", config_file])
 
     @property
     def metrics_url(self) -> str:
@@ -387,21 +378,17 @@ class LocalFleet:
         """Raise JobFailed if a process has exited unexpectedly, with its name, exit status and last log lines."""
         for name, process in self.processes.items():
             if (code := process.poll()) is not None:
-                raise JobFailed(
-                    f"{name} ended: "
-                    f"{exit_reason(code, last_lines(self.folder / f'{name}.log', LOG_TAIL_LINES))}{self._disk_full_hint()}"
-                )
+                log_tail = last_lines(self.folder / f"{name}.log", LOG_TAIL_LINES)
+                raise JobFailed(f"{name} ended: {exit_reason(code, log_tail)}{self._disk_full_hint()}")
         for broker in (self.broker, *self.site_brokers.values()):
             if broker is not None and not broker.running:
                 raise JobFailed(f"{broker.name} ended{broker.log_tail}{self._disk_full_hint()}")
 
     def _disk_full_hint(self) -> str:
         """Return a suffix for a message if the disk is full, in which case a process cannot even log the reason."""
-        return (
-            f"; there is no room left on the disk of {self.folder}"
-            if shutil.disk_usage(self.folder).free < MIN_FREE_BYTES
-            else ""
-        )
+        if shutil.disk_usage(self.folder).free < MIN_FREE_BYTES:
+            return f"; there is no room left on the disk of {self.folder}"
+        return ""
 
     def wait_for_nodes(
         self, client: Client, count: int, timeout_s: float = 60.0, note: Callable[[str], None] = lambda text: None
@@ -415,9 +402,11 @@ class LocalFleet:
             JobFailed: A process has exited.
             Unreachable: The coordinator still does not answer after `timeout_s`.
         """
-        deadline, throttled_log = time.monotonic() + timeout_s, _ThrottledLog(note)
+        deadline = time.monotonic() + timeout_s
+        throttled_log = _ThrottledLog(note)
         while True:
-            unreachable_error, online = None, set[str]()
+            unreachable_error = None
+            online = set[str]()
             try:
                 online = {node.node for node in client.ask(ListNodes()).nodes if node.state == ONLINE}
             except Unreachable as error:  # on a slow machine the coordinator may still be starting
@@ -426,12 +415,10 @@ class LocalFleet:
             if len(online) >= count and is_spawner_ready:
                 return
             self.check_alive()
-            missing = ", ".join(
-                [
-                    *sorted({CLOUD_NODE, *self.agents} - online),
-                    *([] if is_spawner_ready else ["spawner, which imports torch"]),
-                ]
-            )
+            missing_processes = sorted({CLOUD_NODE, *self.agents} - online)
+            if not is_spawner_ready:
+                missing_processes.append("spawner, which imports torch")
+            missing = ", ".join(missing_processes)
             if time.monotonic() > deadline:
                 if unreachable_error is not None:
                     raise unreachable_error
@@ -457,7 +444,8 @@ class _ThrottledLog:
     """Passes on at most one message every LOG_INTERVAL_S, and none during the first interval."""
 
     def __init__(self, log: Callable[[str], None]) -> None:
-        self._log, self._next_log_at = log, time.monotonic() + LOG_INTERVAL_S
+        self._log = log
+        self._next_log_at = time.monotonic() + LOG_INTERVAL_S
 
     def log(self, text: str) -> None:
         if (now := time.monotonic()) >= self._next_log_at:
@@ -467,8 +455,9 @@ class _ThrottledLog:
 
 def _is_short_lived(process: psutil.Process) -> bool:
     """Whether a child of an agent only reads a data set or decrypts chunks, or has just exited."""
+    short_lived_modules = {"fog_learning.data.contents", "fog_agent.daemon.node.unsealing"}
     try:
-        return not {"fog_learning.data.contents", "fog_agent.daemon.node.unsealing"}.isdisjoint(process.cmdline())
+        return not short_lived_modules.isdisjoint(process.cmdline())
     except psutil.NoSuchProcess:
         return True
 
