@@ -61,6 +61,7 @@ JobNamePattern = Annotated[
 ]
 PositiveLimit = Annotated[float, Meta(gt=0, le=1e18)]
 CONFIG_HINT: Final = "policy in its agent's configuration"
+_BYTES_PER_KBIT: Final = 125.0
 
 
 class DayLimits(Struct, frozen=True, forbid_unknown_fields=True):
@@ -152,7 +153,8 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
 
     def refusal(self, node: str, desired: DesiredJob) -> str | None:
         """Return the first reason why the job may not run on this node as it is placed now, or None if it may."""
-        if reason := self._name_refusal(desired.user, desired.job, _section(desired.spec, "method").get("name")):
+        method_name = _section(desired.spec, "method").get("name")
+        if reason := self._name_refusal(desired.user, desired.job, method_name):
             return reason
         reason = (
             self._module_refusal(node, desired)
@@ -191,7 +193,8 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
     def _module_refusal(self, node: str, desired: DesiredJob) -> str | None:
         """Return why the shipped code that this node's tasks need is not trusted, or None if it is."""
         try:
-            modules, projects = pinned_modules(desired.spec), job_projects(desired.spec)
+            modules = pinned_modules(desired.spec)
+            projects = job_projects(desired.spec)
         except ConfigError as error:
             return str(error)
         for section, code in projects.items():
@@ -222,31 +225,34 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         if not self.privacy_budgets or desired.deployment is not None:  # only a serving job has a deployment
             return None
         # Each entry of a `views` section describes the features of one source, and may name its own data set.
-        views = [_section(section, "views") for section in (data, _section(spec, "method"))]
+        view_sections = [_section(section, "views") for section in (data, _section(spec, "method"))]
+        main_dataset = data.get("name", "digits")
         dataset_names = [
-            data.get("name", "digits"),
+            main_dataset,
             _section(data, "public").get("name"),
-            *(_section(each, name).get("data") for each in views for name in each),
+            *(_section(views, source).get("data") for views in view_sections for source in views),
         ]
         runs_learner = "learner" in spec or _section(model, "card").get("learner")
-        if trains and "retrain" in spec and not runs_learner and dataset_names[0] not in self.privacy_budgets:
+        if trains and "retrain" in spec and not runs_learner and main_dataset not in self.privacy_budgets:
             return (
                 "captured examples count against a privacy budget here; "
                 f"set data.name to one of {_format_names((*self.privacy_budgets,))} ({CONFIG_HINT})"
             )
         # A Learner is user code that could read any data set, so every budget applies to it.
-        name = next((name for name in self.privacy_budgets if runs_learner or name in dataset_names), None)
-        if name is None:
+        budgeted_dataset = next((name for name in self.privacy_budgets if runs_learner or name in dataset_names), None)
+        if budgeted_dataset is None:
             return None
-        evaluation, remedy = _section(spec, "evaluation"), None
+        evaluation = _section(spec, "evaluation")
         # "rater" is the role of a task that evaluates the model. By default the root, which aggregates, does that.
         evaluates = any(
             peer.role == "rater" or (peer.task == desired.placement.root and evaluation.get("by", "root") == "root")
             for peer in tasks
         )
+        dp = _section(privacy, "dp")
+        remedy = None
         if "registry" in model:
             remedy = "an export measures rows without noise, so choose another node"
-        elif not (dp := _section(privacy, "dp")) or dp.get("unit", "row") != "row":
+        elif not dp or dp.get("unit", "row") != "row":
             remedy = "train with `privacy: {dp: {epsilon: …}}`, per row"
         elif not (runs_learner or data.get("local")):
             remedy = "set data.local: true, because a partition lets one row move others"
@@ -255,7 +261,7 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
                 "a central evaluation has no noise, so place it on another node, "
                 "or set `evaluation: {where: federated}`"
             )
-        return None if remedy is None else f"data set {name} has a privacy budget ({CONFIG_HINT}); {remedy}"
+        return None if remedy is None else f"data set {budgeted_dataset} has a privacy budget ({CONFIG_HINT}); {remedy}"
 
     def _chain_refusal(self, node: str, desired: DesiredJob) -> str | None:
         """Return why inference requests may not follow the chains of a split model, or None if they may.
@@ -266,7 +272,7 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         """
         if desired.deployment is None or self.rows == RowPolicies():
             return None
-        local_terms = self.to_terms(True)
+        local_terms = self.to_terms(may_see_samples=True)
         sharing_nodes = {
             peer.task: SharingNode(peer.node, peer.site, local_terms if peer.node == node else RowTerms())
             for peer in desired.placement.tasks
@@ -307,9 +313,8 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         site_by_node = dict(_node_sites(desired))
 
         def sharing_node(name: str) -> SharingNode:
-            return SharingNode(
-                name, site_by_node.get(name, ""), local_policy.to_terms(True) if name == node else RowTerms()
-            )
+            terms = local_policy.to_terms(may_see_samples=True) if name == node else RowTerms()
+            return SharingNode(name, site_by_node.get(name, ""), terms)
 
         data_nodes = dict.fromkeys(peer.node for peer in desired.placement.tasks if peer.slot >= 0)
         for receiver in _row_receivers(desired):
@@ -322,7 +327,7 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
 
     @property
     def max_bytes_per_s(self) -> float | None:
-        return None if self.max_kbit is None else 125.0 * self.max_kbit
+        return None if self.max_kbit is None else _BYTES_PER_KBIT * self.max_kbit
 
     @property
     def max_row_share(self) -> float | None:
@@ -364,9 +369,11 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
             parts.append(f"captures requests to {_format_names(self.capture.models)}")
         if self.training != TrainingPolicy():
             parts.append("training yields")
-        keys, digests = len(self.modules.keys), len(self.modules.digests)
-        trusted = [f"modules of {keys} key(s) and {digests} digest(s)"] if keys or digests else []
-        return "; ".join([*(parts or ["all jobs of the coordinator"]), *trusted])
+        if not parts:
+            parts.append("all jobs of the coordinator")
+        if self.modules.keys or self.modules.digests:
+            parts.append(f"modules of {len(self.modules.keys)} key(s) and {len(self.modules.digests)} digest(s)")
+        return "; ".join(parts)
 
 
 def is_private(job: DesiredJob, budgets: Collection[str]) -> bool:
@@ -388,7 +395,8 @@ def with_needed_files(desired: DesiredJob, node: str) -> DesiredJob:
 
     The policy must already have accepted the job.
     """
-    projects, roles = job_projects(desired.spec).values(), roles_on(desired, node)
+    projects = job_projects(desired.spec).values()
+    roles = roles_on(desired, node)
     # A file stays if any code needs it, because a Learner and a Strategy may share an archive.
     needed = {file for code in projects if code.is_needed_by(roles) for file in code.files}
     unneeded = {file for code in projects for file in code.files} - needed
@@ -403,11 +411,12 @@ def _describe_allow_lists(policy: RowPolicy) -> list[str]:
         ("rows_from", policy.rows_from),
         ("activations_to", getattr(policy, "activations_to", None)),
     )
-    return [
-        f"{name} {_format_names((*(f'site {site}' for site in allow_list.sites), *allow_list.nodes))}"
-        for name, allow_list in allow_lists
-        if allow_list is not None
-    ]
+    descriptions = []
+    for name, allow_list in allow_lists:
+        if allow_list is not None:
+            sites = [f"site {site}" for site in allow_list.sites]
+            descriptions.append(f"{name} {_format_names((*sites, *allow_list.nodes))}")
+    return descriptions
 
 
 def _row_receivers(desired: DesiredJob) -> tuple[str, ...]:
@@ -416,9 +425,9 @@ def _row_receivers(desired: DesiredJob) -> tuple[str, ...]:
     These are the nodes of the tasks that have no training data of their own (no slot), and the holders of those tasks'
     checkpoint replicas, which the placement calls `buddies`.
     """
-    table = desired.placement
-    slotless_tasks = {peer.task: peer.node for peer in table.tasks if peer.slot < 0}
-    replica_holders = [holder for task, holder in table.buddies.items() if task in slotless_tasks]
+    placement = desired.placement
+    slotless_tasks = {peer.task: peer.node for peer in placement.tasks if peer.slot < 0}
+    replica_holders = [holder for task, holder in placement.buddies.items() if task in slotless_tasks]
     return tuple(dict.fromkeys([*slotless_tasks.values(), *replica_holders]))
 
 

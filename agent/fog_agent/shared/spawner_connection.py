@@ -52,7 +52,8 @@ class ForkedProcess:
         If the spawner has died, the result is -SIGKILL, because its workers die with it.
         """
         try:
-            return self._read_reply()[1]
+            _, exit_code = self._read_reply()
+            return exit_code
         except OSError:
             return -signal.SIGKILL
         finally:

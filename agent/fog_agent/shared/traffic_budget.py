@@ -39,8 +39,11 @@ class MonthLimits(Struct, frozen=True, forbid_unknown_fields=True):
 
     def next_reset_date(self, date: Date) -> Date:
         """Return the first day of the billing month that follows the one containing `date`."""
-        year, month = divmod(12 * date.year + date.month - (date.day < self.first_day), 12)
-        return Date(year, month + 1, self.first_day)
+        if date.day < self.first_day:
+            return Date(date.year, date.month, self.first_day)
+        if date.month == 12:
+            return Date(date.year + 1, 1, self.first_day)
+        return Date(date.year, date.month + 1, self.first_day)
 
 
 class Traffic(Struct, frozen=True):
@@ -72,18 +75,18 @@ class TrafficCounter:
         A board without a real-time clock boots with an old date. A jump backwards therefore resets no count, and
         neither does the later jump that corrects it.
         """
-        traffic, next_reset_date = self.traffic, self._limits.next_reset_date
+        traffic = self.traffic
+        date_before_jump = traffic.date_before_clock_jump
+        next_reset_date = self._limits.next_reset_date
         same_month = next_reset_date(today) == next_reset_date(traffic.day)
         if today < traffic.day:
-            self.traffic = replace(
-                traffic, day=today, date_before_clock_jump=traffic.date_before_clock_jump if same_month else traffic.day
-            )
-        elif traffic.date_before_clock_jump is not None and next_reset_date(today) == next_reset_date(
-            traffic.date_before_clock_jump
-        ):
-            self.traffic = Traffic(
-                today, traffic.day_bytes if today == traffic.date_before_clock_jump else 0, traffic.month_bytes
-            )
+            if not same_month:
+                date_before_jump = traffic.day
+            self.traffic = replace(traffic, day=today, date_before_clock_jump=date_before_jump)
+        elif date_before_jump is not None and next_reset_date(today) == next_reset_date(date_before_jump):
+            # The clock has been corrected, and is back in the month that it had left.
+            day_bytes = traffic.day_bytes if today == date_before_jump else 0
+            self.traffic = Traffic(today, day_bytes, traffic.month_bytes)
         elif today > traffic.day:
             self.traffic = replace(traffic, day=today, day_bytes=0) if same_month else Traffic(today)
 

@@ -25,6 +25,7 @@ starting with every sample.
 """
 MIN_LATENCY_SAMPLES: Final = 5
 """The smallest number of requests over which a mean latency is taken."""
+_MINUTES_PER_DAY: Final = 1440
 _TIME_PATTERN: Final = r"(([01]?[0-9]|2[0-3]):[0-5][0-9]|24:00)"
 Hours = Annotated[
     str,
@@ -58,10 +59,13 @@ class TrainingPolicy(Struct, frozen=True, forbid_unknown_fields=True):
     def is_within_hours(self, minute_of_day: int) -> bool:
         """Return whether training is allowed at this minute after midnight. A range may span midnight."""
         boundaries = [60 * int(hour) + int(minutes) for hour, minutes in re.findall(r"(\d+):(\d+)", self.hours)]
-        return not boundaries or any(
-            (minute_of_day - start) % 1440 < ((end - start) % 1440 or 1440)
-            for start, end in zip(boundaries[::2], boundaries[1::2], strict=True)
-        )
+        if not boundaries:
+            return True
+        for start, end in zip(boundaries[::2], boundaries[1::2], strict=True):
+            duration = (end - start) % _MINUTES_PER_DAY or _MINUTES_PER_DAY  # equal times mean the whole day
+            if (minute_of_day - start) % _MINUTES_PER_DAY < duration:
+                return True
+        return False
 
 
 class TrainingThrottler:
@@ -69,7 +73,8 @@ class TrainingThrottler:
 
     def __init__(self, policy: TrainingPolicy) -> None:
         self._policy = policy
-        self._too_hot = self._battery_low = False
+        self._too_hot = False
+        self._battery_low = False
         self._high_latency_until = -math.inf
         self._last_request_totals: dict[str, tuple[float, float]] = {}
         """For each job, the number of requests and their total seconds when the last mean was taken."""
@@ -84,12 +89,13 @@ class TrainingThrottler:
             return
         request_count = sum(state.counters.get(name, 0.0) for name in BUCKET_COUNTERS["compute"])
         total_s = sum(state.counters.get(name, 0.0) for name in SECONDS_COUNTERS.values())
-        last_totals = self._last_request_totals.get(state.job, (0.0, 0.0))
-        # The counters of a restarted worker begin at 0 again.
-        previous_count, previous_s = last_totals if last_totals[0] <= request_count else (0.0, 0.0)
+        previous_count, previous_s = self._last_request_totals.get(state.job, (0.0, 0.0))
+        if previous_count > request_count:  # the counters of a restarted worker begin at 0 again
+            previous_count = previous_s = 0.0
         if request_count - previous_count >= MIN_LATENCY_SAMPLES:
             self._last_request_totals[state.job] = request_count, total_s
-            if 1000 * (total_s - previous_s) / (request_count - previous_count) > self._policy.max_serving_ms:
+            mean_latency_ms = 1000 * (total_s - previous_s) / (request_count - previous_count)
+            if mean_latency_ms > self._policy.max_serving_ms:
                 self._high_latency_until = now + LATENCY_COOLDOWN_S
 
     def decide_throttle(self, now: float, minute_of_day: int, gauges: Mapping[str, float]) -> Throttle:

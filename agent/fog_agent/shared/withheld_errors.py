@@ -38,27 +38,28 @@ def record(state_dir: Path, job: str, error: str) -> None:
 
     On a full disk the error is lost. Only one process at a time may write for a job.
     """
-    folder, new_error = state_dir / FOLDER, WithheldError(job, time.time(), printable(error))
+    folder = state_dir / FOLDER
+    new_error = WithheldError(job, time.time(), printable(error))
     with contextlib.suppress(OSError):
         folder.mkdir(mode=0o700, exist_ok=True)
         file = folder / f"{job}.json"
-        earlier = [each for each in _read(file) if each.error != new_error.error]
+        earlier = [stored for stored in _read(file) if stored.error != new_error.error]
         file.write_bytes(msgspec.json.encode([*earlier, new_error][-MAX_PER_JOB:]))
-        for old_file in sorted(folder.iterdir(), key=lambda each: each.stat().st_mtime_ns)[:-MAX_JOBS]:
+        for old_file in sorted(folder.iterdir(), key=lambda path: path.stat().st_mtime_ns)[:-MAX_JOBS]:
             old_file.unlink()
 
 
 def read_withheld_errors(state_dir: Path) -> list[WithheldError]:
     """Return the stored errors, newest first. Raises ConfigError if this user may not read them."""
     try:
-        found = [each for file in (state_dir / FOLDER).iterdir() for each in _read(file)]
+        found = [stored for file in (state_dir / FOLDER).iterdir() for stored in _read(file)]
     except (FileNotFoundError, NotADirectoryError):
         return []
     except OSError as error:
         raise ConfigError(
             f"{state_dir / FOLDER} cannot be read: {error.strerror}; run this as root, or as the agent's user"
         ) from None
-    return sorted(found, key=lambda each: -each.at)
+    return sorted(found, key=lambda stored: -stored.at)
 
 
 def _read(file: Path) -> list[WithheldError]:

@@ -53,7 +53,8 @@ def open_initial_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) 
     """
     # A job may ship a module with a model's code for each model group, a set of nodes that train the same architecture.
     for group, module in pinned_modules(desired.spec).items():
-        if not (reason := setup.modules.refusal(module)):  # a task with this model may come later
+        reason = setup.modules.refusal(module)
+        if not reason:  # trust it even if no task here uses it yet, because one may come later
             trust_module(module, FolderFileStore.in_state_dir(Path(setup.state_dir)).path(module.file.digest))
         elif group in model_groups_on(desired.placement.tasks, setup.node):
             raise Refused(reason)
@@ -71,7 +72,7 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
     On a normal node `setup.backend` is "torch". Tests set it to a stand-in that only imitates the computations.
     """
     # A slot is one numbered part of the job's training data.
-    slots = slots_of(desired, setup.node)
+    local_slots, slot_count = slots_of(desired, setup.node)
     files = FolderFileStore.in_state_dir(Path(setup.state_dir))
     base_weight_paths = {
         reference: str(files.path(file.digest)) for reference, file in pinned_base_files(job.model).items()
@@ -86,56 +87,49 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
     if is_pretrained(job.model) and setup.backend == "torch":
         options["feature_cache"] = Path(setup.state_dir) / "features.sqlite"
     # A retraining job starts from a served model, its parent, and trains on requests that the node has captured.
-    parent_weight_paths = (
-        {job.retrain.model: str(files.path(job.retrain.source.digest))} if job.retrain and job.retrain.source else {}
-    )
+    parent_weight_paths = {}
+    if job.retrain and job.retrain.source:
+        parent_weight_paths[job.retrain.model] = str(files.path(job.retrain.source.digest))
     if job.retrain and setup.backend == "torch":
         from fog_agent.worker.monitor.training_snapshot import training_snapshot_path
         from fog_learning.training.captured import CAPTURED_DATASET_NAME
 
-        if slots[0] and captured_rows_conflict(job) is None:
-            options["paths"] = setup.datasets | {
-                CAPTURED_DATASET_NAME: str(training_snapshot_path(setup, job.retrain.name))
-            }
+        if local_slots and captured_rows_conflict(job) is None:
+            snapshot_path = training_snapshot_path(setup, job.retrain.name)
+            options["paths"] = setup.datasets | {CAPTURED_DATASET_NAME: str(snapshot_path)}
         if not job.learner:
             options["inherited"] = desired.inputs  # the description of the parent model's inputs and outputs
     if desired.torch_free:
         # Huge pages in the heap would make unused memory resident.
         os.environ.setdefault("NUMPY_MADVISE_HUGEPAGE", "0")
     if method_of(job).serves:
+        name = "onnx" if setup.backend == "torch" else "standin_sessions"
         return open_backend(
-            "onnx" if setup.backend == "torch" else "standin_sessions",
-            job,
-            *slots,
-            providers=setup.providers,
-            memory_bytes=setup.memory_bytes,
+            name, job, local_slots, slot_count, providers=setup.providers, memory_bytes=setup.memory_bytes
         )
     if method_of(job).gives_exports:  # the job converts a model to ONNX
         options |= _learner_options(setup, job, desired)
-        return open_backend("exports", job, *slots, **options | {"weights": options["weights"] | base_weight_paths})
+        options["weights"] = options["weights"] | base_weight_paths
+        return open_backend("exports", job, local_slots, slot_count, **options)
     if job.learner is not UNSET and setup.backend == "torch":  # the job trains with a Learner, the user's own code
         roles = roles_on(desired, setup.node)
         options["on_unfit"] = _exit_as_unfit
         if not roles.isdisjoint(method_of(job).learner_roles(job)):
             options |= _learner_options(setup, job, desired)
         elif job.learner.shipped is not None or job.learner.weight_files:
-            options |= {
-                "allow_models": (),
-                "on_unfit": lambda reason: _exit_as_unfit(
-                    "it needs the Learner's files, so a new worker starts with them"
-                ),
-            }
+            # No task here runs the Learner, so the node has not fetched its files.
+            options |= {"allow_models": (), "on_unfit": _exit_for_learner_files}
         options["weights"] |= parent_weight_paths
         options |= {"try_export": True, "memory_bytes": setup.memory_bytes}
-        # `trial` asks for a dry run, which is needed only before the job has begun and its `inputs` are known.
-        return open_backend("learner", job, *slots, roles=roles, trial=desired.inputs is None, **options)
+        needs_dry_run = desired.inputs is None  # the model's inputs are known once the job has begun
+        return open_backend("learner", job, local_slots, slot_count, roles=roles, trial=needs_dry_run, **options)
     if desired.torch_free and setup.backend == "torch" and find_spec("numpy") is not None:
         from fog_learning.training.backends.numpy import PlainBackend
 
-        numpy_backend = PlainBackend(job, *slots, on_unfit=_exit_as_unfit, **options)
+        numpy_backend = PlainBackend(job, local_slots, slot_count, on_unfit=_exit_as_unfit, **options)
         if numpy_backend.knows_model or find_spec("torch") is None:
             return numpy_backend
-    return open_backend(setup.backend, job, *slots, **options)
+    return open_backend(setup.backend, job, local_slots, slot_count, **options)
 
 
 def _learner_options(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> dict[str, Any]:
@@ -174,23 +168,16 @@ def _with_strategy(backend: Backend, setup: WorkerSetup, job: JobFile, desired: 
         return backend
     from fog_learning.training.backends.strategy import StrategyProcess, with_strategy
 
-    slots = slots_of(desired, setup.node)[1]
+    _, slot_count = slots_of(desired, setup.node)
     if method_of(job).root not in roles_on(desired, setup.node):
-        return with_strategy(
-            backend,
-            job,
-            slots,
-            None,
-            on_unfit=lambda: _exit_as_unfit("it needs the job's strategy, so a new worker starts with it"),
-        )
+        return with_strategy(backend, job, slot_count, None, on_unfit=_exit_for_strategy)
     project = job_strategy_files(desired.spec).shipped
     try:
         folder = None if project is None else _unpack_project(setup, project, "strategy")
     except Refused as error:
         raise Refused(f"{STRATEGY_NOT_ALLOWED}: {error}") from None
-    return with_strategy(
-        backend, job, slots, StrategyProcess(job, folder, setup.allow_models), dry_run=desired.inputs is None
-    )
+    strategy_process = StrategyProcess(job, folder, setup.allow_models)
+    return with_strategy(backend, job, slot_count, strategy_process, dry_run=desired.inputs is None)
 
 
 def _unpack_project(setup: WorkerSetup, project: ShippedProject, name: str) -> Path:
@@ -214,9 +201,8 @@ def with_providers(state: WorkerState, backend: Backend) -> WorkerState:
     def with_provider_state(task: TaskState) -> TaskState:
         if task.serving is None or not task.serving.loaded_versions:
             return task
-        return replace(
-            task, serving=replace(task.serving, provider=providers.state(task.serving.active_version), memory=memory)
-        )
+        provider = providers.state(task.serving.active_version)
+        return replace(task, serving=replace(task.serving, provider=provider, memory=memory))
 
     return replace(state, tasks=tuple(map(with_provider_state, state.tasks)))
 
@@ -227,9 +213,19 @@ def _peak_rss_bytes() -> int:
     `getrusage` is not used because it would include the peak of the parent process.
     """
     try:
-        return int(Path("/proc/self/status").read_bytes().partition(b"VmHWM:")[2].split()[0]) * 1024
+        _, _, after_key = Path("/proc/self/status").read_bytes().partition(b"VmHWM:")
+        peak_kib = int(after_key.split()[0])
+        return peak_kib * 1024
     except (OSError, IndexError):
         return 0
+
+
+def _exit_for_learner_files(reason: str) -> None:
+    _exit_as_unfit("it needs the Learner's files, so a new worker starts with them")
+
+
+def _exit_for_strategy() -> None:
+    _exit_as_unfit("it needs the job's strategy, so a new worker starts with it")
 
 
 def _exit_as_unfit(reason: str) -> None:

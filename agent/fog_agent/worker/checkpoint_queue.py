@@ -39,16 +39,21 @@ class CheckpointQueue:
         """Whether a replica was waiting when the last local checkpoint finished, so that it is now its turn."""
 
     def add(self, persist: Persist) -> None:
-        (self._replicas if persist.replica else self._local).append(persist)
+        self._queue_for(persist).append(persist)
 
     def start_next(self, is_needed: Callable[[Persist], bool]) -> Persist | None:
         """Return the checkpoint to write now, or None if a write is in progress or nothing may be written.
 
         Checkpoints for which `is_needed` returns False are dropped.
         """
-        while (self._local or self._replicas) and self._writing is None and (queue := self._pick_queue()):
-            if is_needed(persist := queue.pop(0)):
-                self._writing, self._replica_goes_next = persist, False
+        while (self._local or self._replicas) and self._writing is None:
+            queue = self._pick_queue()
+            if not queue:
+                break
+            persist = queue.pop(0)
+            if is_needed(persist):
+                self._writing = persist
+                self._replica_goes_next = False
                 return persist
             if self._refused_was_replica:  # the dropped one may be that replica, so its error no longer holds
                 self.disk_error = None
@@ -60,6 +65,9 @@ class CheckpointQueue:
         """Remove and return the waiting checkpoints of local tasks, for a worker that is shutting down."""
         local, self._local = self._local, []
         return local
+
+    def _queue_for(self, persist: Persist) -> list[Persist]:
+        return self._replicas if persist.replica else self._local
 
     def _pick_queue(self) -> list[Persist]:
         disk_accepts_writes = self.retry_at is None
@@ -75,7 +83,8 @@ class CheckpointQueue:
         """Record that the current write has ended, either on disk or with an error that no retry can fix."""
         assert self._writing is not None
         if self._writing.replica or not self._refused_was_replica:
-            self.disk_error, self._failing_since = None, None
+            self.disk_error = None
+            self._failing_since = None
         self._replica_goes_next = bool(self._replicas) and not self._writing.replica
         self._writing = None
 
@@ -83,7 +92,7 @@ class CheckpointQueue:
         """Put the current checkpoint back at the front of its queue. `reason` is the text of the OSError."""
         assert self._writing is not None
         self._refused_was_replica = self._writing.replica
-        (self._replicas if self._refused_was_replica else self._local).insert(0, self._writing)
+        self._queue_for(self._writing).insert(0, self._writing)
         self._writing = None
         self.disk_error = reason
         self.retry_at = now + RETRY_S

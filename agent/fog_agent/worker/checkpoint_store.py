@@ -188,10 +188,12 @@ class CheckpointStore:
                 log.warning("checkpoint unreadable, set aside path=%s", path)
                 path.replace(f"{path}.damaged")
             elif self._has_blobs(record):
-                records.append((record.label, path.suffix == ".save", path, record))
+                is_local = path.suffix == ".save"
+                records.append((record.label, is_local, path, record))
             else:
                 path.unlink(missing_ok=True)
         checkpoint_index = CheckpointIndex()
+        # They are added by label, and a replica before a local checkpoint with the same label.
         for _, is_local, path, record in sorted(records, key=lambda item: item[:2]):
             checkpoint_index.add(record, replica=not is_local)
             self._digests_by_record[record.task, path.name] = record.digests()
@@ -235,9 +237,9 @@ class CheckpointStore:
         }
         try:
             if replica:
-                self._check_free_space(
-                    sum(len(each) for each in missing_blobs.values() if not isinstance(each.obj, MappedFile))
-                )
+                # A memory-mapped blob is on the disk already.
+                new_bytes = sum(len(data) for data in missing_blobs.values() if not isinstance(data.obj, MappedFile))
+                self._check_free_space(new_bytes)
             for digest, data in missing_blobs.items():
                 if isinstance(data.obj, MappedFile):  # the mapped file itself may be linked under this name
                     self._mapped_blobs.add(digest)
@@ -257,7 +259,8 @@ class CheckpointStore:
         # The job's root (its aggregating task) may roll all tasks back to about `root_safe_label`, so those stay too.
         kept_labels = labels_to_keep(labels.values(), record.label, record.root_safe_label)
         for name, label in labels.items():
-            if name != record_name and (label not in kept_labels or label == record.label):
+            is_superseded = label not in kept_labels or label == record.label
+            if name != record_name and is_superseded:
                 record_folder.recycle(name)
                 self._digests_by_record.pop((record.task, name), None)
         self._remove_unreferenced_blobs()
@@ -306,7 +309,8 @@ def measure_checkpoint_seconds(folder: Path) -> float | None:
     with suppress(OSError), TemporaryDirectory(dir=folder) as scratch:
         store = CheckpointStore(scratch, "trial")
         for label in range(6):
-            record = CheckpointRecord("trial", "trial", label, 0.0, b"", b"", b"", (Blob(f"{label:064x}", 1),))
+            one_byte_blob = Blob(f"{label:064x}", 1)
+            record = CheckpointRecord("trial", "trial", label, 0.0, b"", b"", b"", (one_byte_blob,))
             started_at = time.perf_counter()
             store.write(record, False, lambda _: memoryview(b"0"))
             times.append(time.perf_counter() - started_at)

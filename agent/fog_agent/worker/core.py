@@ -62,6 +62,8 @@ from fog_learning.privacy.secrets import NodeSecrets
 
 if TYPE_CHECKING:
     from fog_agent.worker.devices.gateway import DeviceGateway
+    from fog_common.wire.data.inputs import ExampleSummary
+    from fog_learning.core.backend import Backend
 
 
 def standalone_desired_job(desired: DesiredJob, node: str, incarnation: int) -> DesiredJob:
@@ -207,7 +209,8 @@ class WorkerCore:
         host_due_at = self.host.next_timer() if self.host is not None else None
         if host_due_at is not None and host_due_at < next_at:
             next_at = host_due_at
-        return next_at if self._checkpoint_queue.retry_at is None else min(next_at, self._checkpoint_queue.retry_at)
+        retry_at = self._checkpoint_queue.retry_at
+        return next_at if retry_at is None else min(next_at, retry_at)
 
     @property
     def problems(self) -> tuple[str, ...]:
@@ -232,11 +235,10 @@ class WorkerCore:
     def _has_training_task(self) -> bool:
         """Whether a task here holds a slot (a part of the training data), and the job uses no registered model."""
         job = self.desired
-        return (
-            job is not None
-            and "registry" not in job.spec.get("model", {})
-            and bool(hosting.slots_of(job, self.setup.node)[0])
-        )
+        if job is None or "registry" in job.spec.get("model", {}):
+            return False
+        local_slots, _ = hosting.slots_of(job, self.setup.node)
+        return bool(local_slots)
 
     def is_training(self, compute: Compute) -> bool:
         """Whether this op runs training steps. Any thread may call this."""
@@ -250,8 +252,9 @@ class WorkerCore:
         follows the cipher in its `grant`, the message with the job's key, which was chosen for all its nodes.
         """
         assert self.desired is not None
-        job, grant = self.desired, self.desired.grant
-        has_aes = has_aes if grant is None else grant.cipher == "aes-gcm"
+        job = self.desired
+        if job.grant is not None:
+            has_aes = job.grant.cipher == "aes-gcm"
         return NodeSecrets(
             f"{job.job}@{job.submitted_at:.3f}", random, self._verifier.keys, has_aes, self.setup.max_row_share
         )
@@ -264,7 +267,8 @@ class WorkerCore:
             self.phase = PHASE_TRANSITIONS.get((self.phase, "doubted"), self.phase)
             self._report_is_urgent = True
             return
-        self.desired = desired = self._verifier.unseal_inputs(desired)
+        desired = self._verifier.unseal_inputs(desired)
+        self.desired = desired
         self.metrics.roles |= {peer.task: peer.role for peer in desired.placement.tasks if peer.node == self.setup.node}
         self._is_placed = any(
             peer.node == self.setup.node and peer.incarnation == self.setup.incarnation
@@ -326,7 +330,8 @@ class WorkerCore:
 
     def on_throttle(self, reason: str | None) -> None:
         """Record why training is being slowed down or paused. `reason` is None when it runs at full speed."""
-        self._throttle_reason, self._report_is_urgent = reason, True
+        self._throttle_reason = reason
+        self._report_is_urgent = True
 
     def on_congested(self) -> None:
         """Count a PublishReply that the shell dropped because its connection is congested."""
@@ -348,17 +353,18 @@ class WorkerCore:
         self.metrics.pending_ops -= 1
         if not self._has_progressed:
             round_number = self._opened_host.rounds().get(compute.task, 0)
-            if self._first_op_rounds.setdefault(compute.task, round_number) != round_number:
-                self._has_progressed = self._report_is_urgent = True
+            first_round = self._first_op_rounds.setdefault(compute.task, round_number)
+            if round_number != first_round:
+                self._has_progressed = True
+                self._report_is_urgent = True
         if EPSILON_SPENT in metrics and compute.op == "train":
             self._epsilon_spent = metrics[EPSILON_SPENT]
             self._report_is_urgent = True
         self._take_warnings()
         op = self._ops_by_name.get(compute.op)
         self.metrics.record_op(compute, op, seconds, metrics)
-        self._opened_host.on_op_completed(
-            now, compute, outputs, hosting.disclosable_metrics(metrics, op, self.setup), seconds
-        )
+        disclosable_metrics = hosting.disclosable_metrics(metrics, op, self.setup)
+        self._opened_host.on_op_completed(now, compute, outputs, disclosable_metrics, seconds)
 
     def on_op_failed(self, now: float, compute: Compute, reason: str) -> None:
         """Pass an op's error to the host, without the details that may not leave the node."""
@@ -374,8 +380,10 @@ class WorkerCore:
         """Record that a checkpoint is durable. Writing it took `seconds`."""
         self._checkpoint_queue.on_write_ended()
         self.metrics.record_checkpoint(persist.record, seconds)
-        if not (persist.replica or persist.is_rewrite or self._has_progressed):
-            self._has_progressed = self._report_is_urgent = True
+        is_new_work = not (persist.replica or persist.is_rewrite)  # a rollback rewrites an earlier checkpoint
+        if is_new_work and not self._has_progressed:
+            self._has_progressed = True
+            self._report_is_urgent = True
         self._opened_host.on_persisted(now, persist.record, persist.replica)
 
     def on_checkpoint_write_failed(self, now: float, reason: str) -> None:
@@ -386,21 +394,19 @@ class WorkerCore:
     def on_checkpoint_invalid(self, now: float, persist: Persist, reason: str) -> None:
         """Give up on a checkpoint that is faulty in itself. `reason` is a message for the user."""
         self._checkpoint_queue.on_write_ended()
-        self._effects.append(
-            LogMessage(
-                f"checkpoint cannot be written task={persist.record.task} label={persist.record.label} why={reason}",
-                warning=True,
-            )
-        )
+        text = f"checkpoint cannot be written task={persist.record.task} label={persist.record.label} why={reason}"
+        self._effects.append(LogMessage(text, warning=True))
         self._opened_host.on_unwritable(now, persist.record, persist.replica, reason)
 
     def on_timer(self, now: float) -> None:
         """Do the work that is due by `now`. It is safe to call this at any time."""
         self._checkpoint_queue.on_timer(now)
         host = self.host
-        if host is not None and (due_at := host.next_timer()) is not None and now >= due_at:
-            host.on_timer(now)
-            self._collect_host_effects()
+        if host is not None:
+            due_at = host.next_timer()
+            if due_at is not None and now >= due_at:
+                host.on_timer(now)
+                self._collect_host_effects()
         if now >= self._next_report_at():
             self._send_report(now)
 
@@ -432,7 +438,8 @@ class WorkerCore:
                 self._opened_host.on_disconnected(now)
 
     def _on_connected(self, now: float, max_payload: int) -> None:
-        host, self._max_payload = self._opened_host, max_payload
+        host = self._opened_host
+        self._max_payload = max_payload
         self._apply_payload_limits(host)
         host.on_connected(now)
         self._broker_error = None
@@ -456,9 +463,8 @@ class WorkerCore:
             elif self._gateway is not None and route.kind == self._gateway.feedback_kind:
                 self._gateway.on_feedback(route.sender, payload, retained)
             else:
-                self._effects += hosting.dropped_frame_warnings(
-                    self._opened_host, route.sender, self._opened_host.on_frame(now, route, payload)
-                )
+                drop_reason = self._opened_host.on_frame(now, route, payload)
+                self._effects += hosting.dropped_frame_warnings(self._opened_host, route.sender, drop_reason)
         except Exception as error:  # no incoming frame may crash the worker
             self._record_internal_error(f"a frame of {route.sender}", error)
 
@@ -472,7 +478,8 @@ class WorkerCore:
     def _redact_error(self, error: str) -> str:
         """Return the form of an error that may leave the node, and record the full text locally if it differs."""
         assert self.desired is not None
-        if (text := self._error_filter.redact(error, self.desired, self._verifier.keys)) != error:
+        text = self._error_filter.redact(error, self.desired, self._verifier.keys)
+        if text != error:
             self._effects.append(RecordWithheldError(str(error)))
         return text
 
@@ -489,8 +496,11 @@ class WorkerCore:
                 is_withheld = (
                     is_private(self.desired, self.setup.privacy_budgets) and as_problem(text).public == WITHHELD_TEXT
                 )
-                self._warnings[text] = None if is_withheld else self._redact_error(text)
-                self._report_is_urgent |= not is_withheld
+                if is_withheld:
+                    self._warnings[text] = None
+                else:
+                    self._warnings[text] = self._redact_error(text)
+                    self._report_is_urgent = True
 
     def _transition(self, event: str) -> None:
         self.phase = PHASE_TRANSITIONS[self.phase, event]
@@ -562,7 +572,8 @@ class WorkerCore:
             self._effects.append(LogException(f"error {self._internal_error_count} of this worker, in {where}", error))
 
     def _subscribe_broadcasts(self, host: Host, broadcasts: tuple[tuple[str, str], ...]) -> None:
-        fleet, address = self.setup.fleet, host.me
+        fleet = self.setup.fleet
+        address = host.me
         filters = tuple(
             filter_
             for role, sender in broadcasts
@@ -583,12 +594,14 @@ class WorkerCore:
     def _send_report(self, now: float) -> None:
         self._report_at = now + REPORT_INTERVAL_S
         self._urgent_report_at = now + MIN_REPORT_INTERVAL_S
-        urgent, self._report_is_urgent = self._report_is_urgent, False
-        host, prepared = self.host, self._prepared
+        urgent = self._report_is_urgent
+        self._report_is_urgent = False
+        host = self.host
+        prepared = self._prepared
         backend = prepared.backend if prepared else None
         classes = backend.classes if backend else None
         if classes is not None and self._is_placed:
-            classes = replace(classes, notes=())
+            classes = replace(classes, notes=())  # remarks on how the data was read are sent only until a task runs
         counters, gauges = self.metrics.report(host, self._gateway.counters if self._gateway else {})
         waited_s, retry_s = self._checkpoint_queue.retry_status(now)
         state = WorkerState(
@@ -608,11 +621,7 @@ class WorkerCore:
             waited_s=waited_s,
             retry_s=retry_s,
             classes=classes,
-            examples=self._verifier.seal_examples(
-                hosting.disclosable_examples(backend.examples, self.setup, self.desired)
-            )
-            if backend and not self._is_placed
-            else None,
+            examples=self._examples_to_report(backend),
             blocks=backend.blocks if backend else (),  # the top-level layers of a custom model
             weights_digest=backend.weights if backend else "",
             layout=backend.layout if backend else "",  # a digest of the tensors' names, types and shapes
@@ -625,3 +634,9 @@ class WorkerCore:
             warnings=tuple(filter(None, self._warnings.values())) or UNSET,
         )
         self._effects.append(StateReport(state, urgent))
+
+    def _examples_to_report(self, backend: Backend | None) -> ExampleSummary | None:
+        """Return the summary of the node's training data, which is reported only until a task is placed here."""
+        if not backend or self._is_placed:
+            return None
+        return self._verifier.seal_examples(hosting.disclosable_examples(backend.examples, self.setup, self.desired))

@@ -48,14 +48,17 @@ class UsageCounter:
         `round_number` is None if there is no task. It is 0 if the tasks know no round yet, and their usage then counts
         towards the round after `closed_rounds`.
         """
-        if round_number is None or (round_number or closed_rounds + 1) == self._round:
+        if round_number is None:
+            return
+        new_round = round_number or closed_rounds + 1
+        if new_round == self._round:
             return
         joules = self._joules()
         if self._round:
             self._snapshots.append(self._snapshot(joules))
         else:
             self._preparing_j = joules.compute
-        self._round = round_number or closed_rounds + 1
+        self._round = new_round
 
     def on_sent(self, size_bytes: int) -> None:
         self._sent_bytes += size_bytes
@@ -70,7 +73,8 @@ class UsageCounter:
             return Usage(preparing_j=joules.compute)
         snapshots = (*self._snapshots, self._snapshot(joules))
         first_index = self._reported_count
-        self._snapshots, self._reported_count = [], first_index + len(self._snapshots)
+        self._reported_count += len(self._snapshots)
+        self._snapshots = []
         return Usage(snapshots, first_index, self._preparing_j, joules.work - self._preparing_j).keep_newest(MAX_ITEMS)
 
     def _snapshot(self, joules: EnergyBreakdown) -> UsageSnapshot:
@@ -119,10 +123,8 @@ class WorkerMetrics:
         """
         previous_blobs = self._last_checkpoint_blobs.get(record.task, ())
         self._last_checkpoint_blobs[record.task] = record.digests()
-        self.add(
-            CHECKPOINT_BYTES_COUNTER,
-            len(record.machine) + sum(blob.size for blob in record.blobs if blob.digest not in previous_blobs),
-        )
+        new_blob_bytes = sum(blob.size for blob in record.blobs if blob.digest not in previous_blobs)
+        self.add(CHECKPOINT_BYTES_COUNTER, len(record.machine) + new_blob_bytes)
         self.add("save_seconds", seconds)
         self.add("saves", 1)
 
@@ -139,7 +141,8 @@ class WorkerMetrics:
         if (role := self.roles.get(compute.task)) is not None:
             self.add(f"role_{role}_seconds", seconds)
         reported_steps = {"steps": metrics["steps"]} if metrics and "steps" in metrics else {}
-        if op is not None and (steps := op.steps({**compute.params, **reported_steps})) > 0:
+        steps = 0 if op is None else op.steps({**compute.params, **reported_steps})
+        if steps > 0:
             self._step_s = seconds / steps
 
     def report(

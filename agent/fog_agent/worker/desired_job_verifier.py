@@ -45,7 +45,8 @@ class DesiredJobVerifier:
 
     def __init__(self, setup: WorkerSetup, read_keys: ReadKeys | None) -> None:
         """`read_keys` is None on a node without an identity, that is, without private keys and a certificate."""
-        self._setup, self._read_keys = setup, read_keys
+        self._setup = setup
+        self._read_keys = read_keys
         self.sealer: Sealer | None = None
         """Encrypts and decrypts the job's frames. It is None if the job is not sealed."""
         self.challenge = ""
@@ -57,8 +58,9 @@ class DesiredJobVerifier:
         """The wrapped key and the cipher that the sealer uses now."""
         self.keys: IdentityKeys | None = None
         """The node's keys, if the job is sealed."""
-        self._terms_and_digest: tuple[tuple[object, ...], bytes] = ((), b"")
-        """The fields of the last desired job that its signature covers, and their digest."""
+        self._signed_fields: tuple[object, ...] = ()
+        """The fields of the last desired job that its signature covers."""
+        self._signed_fields_digest = b""
         self._unsealed_inputs_cache: tuple[Inputs | None, Inputs | None] = (None, None)
         """The description of the model's inputs as it was received, and the same with its vocabulary decrypted.
 
@@ -87,11 +89,13 @@ class DesiredJobVerifier:
         except FogError as error:
             self.problems = (f"a table of the job is refused: {error}" if isinstance(error, WireError) else str(error),)
             return False
-        self._accepted, self.problems = desired, ()
+        self._accepted = desired
+        self.problems = ()
         return True
 
     def _verify_and_install_key(self, now: float, desired: DesiredJob, grant: KeyGrant) -> None:
-        setup, previous = self._setup, self._accepted
+        setup = self._setup
+        previous = self._accepted
         if self._read_keys is None:
             raise ConfigError(
                 "the job is sealed, and this node has no `identity`; "
@@ -102,9 +106,11 @@ class DesiredJobVerifier:
         is_new_key = (grant.wrapped, grant.cipher) != self._installed_key
         # Read the keys again for a new job key, because the node may have a new certificate by now.
         keys = self._read_keys() if is_new_key or self.keys is None else self.keys
-        if (fields := signed_fields(desired)) != self._terms_and_digest[0]:
-            self._terms_and_digest = (fields, fields_digest(fields))
-        check_grant(keys, self._terms_and_digest[1], desired, grant)
+        fields = signed_fields(desired)
+        if fields != self._signed_fields:
+            self._signed_fields_digest = fields_digest(fields)
+            self._signed_fields = fields
+        check_grant(keys, self._signed_fields_digest, desired, grant)
         key = job_key(keys.primitives, keys.unwrap(grant.wrapped, JOB_KEY_CONTEXT)) if is_new_key else None
         if self.sealer is None:
             self.sealer = Sealer(keys.primitives, setup.node, f"{topics.BULK}~{setup.job}", setup.incarnation)
@@ -114,7 +120,8 @@ class DesiredJobVerifier:
             self.sealer.set_key(key, grant.cipher, now + OLD_KEY_GRACE_S)
             self._installed_key = (grant.wrapped, grant.cipher)
         inputs = desired.inputs
-        if inputs is not None and inputs.vocabulary is not UNSET and inputs != self._unsealed_inputs_cache[0]:
+        cached_inputs, _ = self._unsealed_inputs_cache
+        if inputs is not None and inputs.vocabulary is not UNSET and inputs != cached_inputs:
             vocabulary_key = keys.unwrap(grant.vocabulary_key or b"", VOCABULARY_KEY_CONTEXT)
             self._unsealed_inputs_cache = (inputs, open_input_vocabulary(keys.primitives, vocabulary_key, inputs))
         self.keys = keys
@@ -131,14 +138,16 @@ class DesiredJobVerifier:
 
         In a sealed job, the words of its text columns are encrypted so that only the coordinator can read them.
         """
-        desired, keys = self._accepted, self.keys
+        desired = self._accepted
+        keys = self.keys
         if examples is None or desired is None or desired.grant is None or keys is None:
             return examples
         if all(column.kind != "word" for column in examples.columns or ()):
             return examples
         cache_key = (examples, desired.grant.certificate)
-        if cache_key != self._sealed_examples_cache[0]:
+        last_cache_key, sealed = self._sealed_examples_cache
+        if cache_key != last_cache_key:
             coordinator = keys.verify_certificate(desired.grant.certificate)
             sealed = seal_example_vocabulary(keys, coordinator, (desired.job, desired.submitted_at), examples)
             self._sealed_examples_cache = (cache_key, sealed)
-        return self._sealed_examples_cache[1]
+        return sealed

@@ -37,7 +37,8 @@ class ErrorFilter:
 
     def redact(self, text: str, job: DesiredJob, keys: IdentityKeys | None) -> str:
         """Return the text that may travel unencrypted. `keys` are the node's keys if the job is sealed."""
-        problem, full_text = as_problem(text), str(text)
+        problem = as_problem(text)
+        full_text = str(text)
         if is_private(job, self._privacy_budgets):
             hint = f"{RUN_CHECK_HINT}, or simulate without privacy.dp" if self._simulated else RUN_CHECK_HINT
             return full_text if problem.public == full_text else f"{problem.public}; {hint}"
@@ -54,10 +55,7 @@ class ErrorFilter:
         # The reference is a random number that makes the summary unique, so the coordinator can look up its full text.
         summary = f"{one_line}; {RUN_CHECK_HINT}{new_reference(keys)}"
         self._full_text_by_summary = dict([*self._full_text_by_summary.items(), (summary, full_text)][-MAX_ERRORS:])
-        self.sealed_envelope = seal_error_details(
-            keys,
-            keys.verify_certificate(job.grant.certificate),
-            (job.job, job.submitted_at),
-            self._full_text_by_summary,
-        )
+        coordinator = keys.verify_certificate(job.grant.certificate)
+        job_identity = (job.job, job.submitted_at)
+        self.sealed_envelope = seal_error_details(keys, coordinator, job_identity, self._full_text_by_summary)
         return summary

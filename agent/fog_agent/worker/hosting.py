@@ -111,7 +111,7 @@ def _cached_program(
     # A `light` role needs no torch, and a `stateful` one has replicated checkpoints. Such a role aggregates updates.
     aggregating_roles = frozenset(role.name for role in roles if role.light and role.stateful and not lockstep)
     # Whether every model that the server sends out is also part of one of its checkpoints.
-    saves_calls = "server" in aggregating_roles and not (compressed or checkpoint_every_s)
+    checkpoints_sent_models = "server" in aggregating_roles and not (compressed or checkpoint_every_s)
     if collection_policy is not None:
         messages += COLLECTION_MESSAGES
     return Program(
@@ -124,7 +124,7 @@ def _cached_program(
         collection_policy,
         checkpoint_format,
         aggregating_roles,
-        saves_calls,
+        checkpoints_sent_models,
         checkpoint_interval_s=checkpoint_every_s,
         replicate_first=replicate_first,
     )
@@ -172,14 +172,17 @@ def open_host(setup: WorkerSetup, desired: DesiredJob, prepared: PreparedJob, se
     Raises:
         ConfigError: The method rejects the job, or cannot resume from a checkpoint on disk.
     """
-    job, name = prepared.job, desired.job
+    job = prepared.job
+    name = desired.job
     method, plan = resolve_method(job)
     program = program_of(job, setup.withhold)
     prepared.checkpoint_index.convert(partial(migrate_checkpoint, job, MethodCodec(program)))
     address = Address(setup.node, setup.site, setup.tier, f"{topics.BULK}~{name}")
     blobs = BlobTable(prepared.disk)
     peer_count = max(desired.placement.slots + 1, len(desired.placement.tasks))
-    limits = TransferLimits(chunk_bytes=setup.chunk_bytes, window_chunks=max(2, min(32, 900 // peer_count)))
+    # All peers together should have at most 900 chunks in flight, because brokers drop messages once 1000 are queued.
+    window_chunks = max(2, min(32, 900 // peer_count))
+    limits = TransferLimits(chunk_bytes=setup.chunk_bytes, window_chunks=window_chunks)
     if setup.memory_bytes:  # one peer's messages may take up to half of the worker's memory
         limits = replace(limits, peer_bytes=setup.memory_bytes // 2)
         program = replace(program, max_replica_bytes=setup.memory_bytes)
@@ -247,6 +250,11 @@ def slots_of(desired: DesiredJob, node: str) -> tuple[dict[str, int], int]:
     return local_slots, slot_count
 
 
+def _local_slot_numbers(desired: DesiredJob, node: str) -> Collection[int]:
+    slot_by_task, _ = slots_of(desired, node)
+    return slot_by_task.values()
+
+
 def disclosable_examples(
     examples: ExampleSummary | None, setup: WorkerSetup, desired: DesiredJob | None
 ) -> ExampleSummary | None:
@@ -257,16 +265,15 @@ def disclosable_examples(
     """
     if examples is None:
         return None
-    local_slots = () if desired is None else slots_of(desired, setup.node)[0].values()
+    local_slots = () if desired is None else _local_slot_numbers(desired, setup.node)
     disclosed_slots = () if "class_counts" in setup.withhold else local_slots
-    example_sets = (examples, *examples.other_datasets)
-    counts = {
-        slot: each.class_counts[slot] for each in example_sets for slot in disclosed_slots if slot in each.class_counts
-    }
-    first, *others = (
-        replace(each, class_counts={}, rows={slot: each.rows[slot] for slot in local_slots if slot in each.rows})
-        for each in example_sets
-    )
+    counts = {}
+    local_summaries = []
+    for summary in (examples, *examples.other_datasets):
+        counts.update({slot: summary.class_counts[slot] for slot in disclosed_slots if slot in summary.class_counts})
+        row_counts = {slot: summary.rows[slot] for slot in local_slots if slot in summary.rows}
+        local_summaries.append(replace(summary, class_counts={}, rows=row_counts))
+    first, *others = local_summaries
     # A declaration is the digest of the classes and features that the user's training code declares for a slot.
     declarations = {slot: digest for slot, digest in (examples.declarations or {}).items() if slot in local_slots}
     return replace(first, class_counts=counts, other_datasets=tuple(others), declarations=declarations or UNSET)
@@ -277,7 +284,7 @@ def warnings_of(backend: Backend, setup: WorkerSetup, desired: DesiredJob) -> li
     warnings: dict[str, set[int]] = getattr(backend, "warnings", {})
     if not warnings or setup.backend != "simulated":
         return list(warnings)
-    local_slots = slots_of(desired, setup.node)[0].values()
+    local_slots = _local_slot_numbers(desired, setup.node)
     return [text for text, slots in warnings.items() if not slots.isdisjoint(local_slots)]
 
 
@@ -343,7 +350,7 @@ def run_op(
         if op.files:
             inputs["files"] = files
         if op.log:
-            inputs["log"] = logs and logs(compute.task)
+            inputs["log"] = None if logs is None else logs(compute.task)
         if compute.argument is not None:
             inputs["argument"] = compute.argument
         outputs, metrics = backend.run(compute.op, compute.task, inputs, op_params(host, compute))

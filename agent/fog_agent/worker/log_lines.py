@@ -48,5 +48,6 @@ class ProgressLog:
             messages += [
                 LogMessage(problem, warning=True) for problem in state.problems if problem not in self._problems
             ]
-            self._problems, self._problems_logged_at = state.problems, now
+            self._problems = state.problems
+            self._problems_logged_at = now
         return messages

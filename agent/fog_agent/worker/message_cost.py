@@ -85,12 +85,8 @@ def measure_message_seconds(
     with closing(connect(inbox.put)) as bus, ThreadPoolExecutor(1, "rally") as executor:
         bus.subscribe(*(topic + name for name in _PEER_OF))
         bus.start()
-        times = [
-            clock()
-            for _ in islice(
-                _exchange_messages(bus, topic, inbox, executor, time.monotonic() + timeout_s), PROBE_MESSAGES + 1
-            )
-        ]
+        exchanges = _exchange_messages(bus, topic, inbox, executor, time.monotonic() + timeout_s)
+        times = [clock() for _ in islice(exchanges, PROBE_MESSAGES + 1)]
     return median(after - before for before, after in pairwise(times)) if len(times) > 1 else None
 
 
@@ -98,7 +94,8 @@ def _exchange_messages(
     bus: Bus, topic: str, inbox: _Inbox, executor: ThreadPoolExecutor, deadline: float
 ) -> Iterator[None]:
     """Yield at the end of each op, until the time is up or the connection fails."""
-    hosts, count = {name: _open_probe_host(name) for name in _PEER_OF}, 0
+    hosts = {name: _open_probe_host(name) for name in _PEER_OF}
+    count = 0
     while (remaining_s := deadline - time.monotonic()) > 0:
         try:
             event = inbox.get(timeout=remaining_s)
@@ -109,10 +106,13 @@ def _exchange_messages(
             count += 1
             hosts[event.task].on_op_completed(0.0, event, {"blob": count.to_bytes(BLOB_BYTES)}, {})
         elif isinstance(event, Received):
-            if (name := event.topic.removeprefix(topic)) in hosts:  # some brokers deliver more than the filters match
-                hosts[name].on_frame(
-                    0.0, topics.Route("d2d", _PROBE_NAME, name, _PEER_OF[name], hosts[name].me.kind), event.payload
+            name = event.topic.removeprefix(topic)
+            if name in hosts:  # some brokers deliver more than the filters match
+                # The plane "d2d" (device to device) is that of messages within one local network.
+                route = topics.Route(
+                    plane="d2d", scope=_PROBE_NAME, target=name, sender=_PEER_OF[name], kind=hosts[name].me.kind
                 )
+                hosts[name].on_frame(0.0, route, event.payload)
         elif not isinstance(event, Connected) or event.refused:
             return
         for name, host in hosts.items():
@@ -137,6 +137,11 @@ def _open_probe_host(node: str) -> Host:
         endpoint=Endpoint(address, _PROBE_NAME, _PROBE_NAME, 1, blobs),
         shelf=CheckpointIndex(),
     )
-    peers = tuple(Peer(name, _PROBE_NAME, -1, name, _PROBE_NAME, "edge", incarnation=1, since=1) for name in _PEER_OF)
-    host.on_placement(0.0, DesiredJob(_PROBE_NAME, {}, Placement(_PROBE_NAME, 1, "ping", peers)))
+    # The first placement of the job, with two running tasks that hold no training data.
+    peers = tuple(
+        Peer(task=name, role=_PROBE_NAME, slot=-1, node=name, site=_PROBE_NAME, tier="edge", incarnation=1, since=1)
+        for name in _PEER_OF
+    )
+    placement = Placement(_PROBE_NAME, 1, "ping", peers)
+    host.on_placement(0.0, DesiredJob(_PROBE_NAME, {}, placement))
     return host

@@ -45,7 +45,8 @@ class OpExecutor:
         on_end: Callable[[OpSucceeded | OpErrored, InlineRunner | None], None],
     ) -> None:
         """`run` computes an op, and `on_end` receives its outcome. Both are called without the worker's lock."""
-        self._run, self._on_end = run, on_end
+        self._run = run
+        self._on_end = on_end
         self._queues: dict[bool, OpQueue] = {}
         """The queue of each thread, by the value of `Compute.concurrent`."""
         self._timed_refs: object = None
@@ -64,20 +65,21 @@ class OpExecutor:
             and compute.refs == self._timed_refs
             and 0 < _flops(compute) * self._seconds_per_flop <= inline_runner.max_op_s
         ):
-            inline_runner.call_soon(
-                partial(self._execute, compute, inline_runner if inline_runner.runs_follow_up_ops else None)
-            )
+            follow_up_runner = inline_runner if inline_runner.runs_follow_up_ops else None
+            inline_runner.call_soon(partial(self._execute, compute, follow_up_runner))
             return
         if (queue := self._queues.get(compute.concurrent)) is None:
             queue = self._queues[compute.concurrent] = OpQueue()
-            threading.Thread(
-                target=self._drain_queue, args=(queue,), name="aside" if compute.concurrent else "ops", daemon=True
-            ).start()
+            name = "aside" if compute.concurrent else "ops"
+            threading.Thread(target=self._drain_queue, args=(queue,), name=name, daemon=True).start()
         queue.put(compute)
 
     def withdraw(self, serial: int) -> Compute | None:
         """Remove and return the op with this serial number. Return None if it is not waiting in a queue."""
-        return next(filter(None, (queue.withdraw(serial) for queue in self._queues.values())), None)
+        for queue in self._queues.values():
+            if (withdrawn := queue.withdraw(serial)) is not None:
+                return withdrawn
+        return None
 
     def close(self) -> None:
         for queue in self._queues.values():

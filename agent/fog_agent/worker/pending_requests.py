@@ -28,7 +28,8 @@ class PendingRequests:
 
     def resolve(self, respond: Respond) -> None:
         """Pass the serving task's reply to the request's callback. An empty reply becomes a refusal."""
-        self._callbacks.pop(respond.request_id)(respond.message or NOT_SERVING_REFUSAL)
+        on_reply = self._callbacks.pop(respond.request_id)
+        on_reply(respond.message or NOT_SERVING_REFUSAL)
 
     def refuse_all(self) -> None:
         """Refuse all open requests, because the worker has ended."""

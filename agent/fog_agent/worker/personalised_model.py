@@ -63,23 +63,19 @@ def store_personalised_model(
 
     try:
         assert desired is not None
-        node, peer = host.me.node, host.table.peers[compute.task]
+        node = host.me.node
+        this_task = host.table.peers[compute.task]
         contents = {name: backend.encode(host.refs.value(compute.task, ref)) for name, ref in compute.refs.items()}
-        card = job_card(
-            desired.job, job, None if backend.classes is None else backend.classes.output_count, desired.inputs
-        )
+        output_count = None if backend.classes is None else backend.classes.output_count
+        card = job_card(desired.job, job, output_count, desired.inputs)
         if backend.examples is not None and backend.examples.moments is not None:
             # The mean and variance of this node's features determine how the model's inputs are normalised.
             card = replace(card, scales={node: scale_from_moments(backend.examples.moments)})
-        local_slots = {each.slot: node for each in host.table.peers.values() if each.node == node and each.slot >= 0}
-        owner = owner_names(local_slots)[peer.slot]
+        node_by_slot = {task.slot: node for task in host.table.peers.values() if task.node == node and task.slot >= 0}
+        owner = owner_names(node_by_slot)[this_task.slot]
         name = desired.job if owner == node else f"{desired.job}.{owner}"
-        write(
-            name,
-            pack_personalised_model(
-                card, node, job_for_group(job, peer.model or "").model, contents["own"], contents.get("shared")
-            ),
-        )
+        model = job_for_group(job, this_task.model or "").model  # groups of nodes may train different architectures
+        write(name, pack_personalised_model(card, node, model, contents["own"], contents.get("shared")))
     except Exception as error:
         raise OpError(
             wrap_problem("the node's personalised model cannot be stored: ", problem_of(error, reads_rows=False))

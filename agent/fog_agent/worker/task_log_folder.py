@@ -46,9 +46,8 @@ class LogFolder:
         """Drop the entries from `number` on, then add this one durably. Return False if the disk refuses."""
         try:
             folder = self._folder()
-            if superseded := [
-                entry_number for entry_number in reversed(self._list_entry_numbers()) if entry_number >= number
-            ]:
+            superseded = [stored for stored in reversed(self._list_entry_numbers()) if stored >= number]
+            if superseded:
                 for entry_number in superseded:
                     folder.remove(_entry_name(entry_number))
                 folder.sync()  # so that a power cut cannot bring back a removed entry after the new one

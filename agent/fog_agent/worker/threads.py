@@ -101,6 +101,8 @@ from fog_learning.training.throttling import TrainingThrottle
 from fog_learning.validation.job_reader import job_from
 
 if TYPE_CHECKING:
+    from concurrent.futures import Future
+
     from fog_agent.worker.http.startup import HttpFrontend
     from fog_agent.worker.monitor.monitor import Monitor
     from fog_learning.privacy.guard import PrivacyGuard
@@ -114,14 +116,15 @@ def measure_speed_gauges(
     They cover a benchmark op, scaled by the node's duty cycle and CPU quota, one message and one checkpoint. The result
     is empty if the backend does not measure its speed.
     """
-    full_speed, quota = backend.speed(), hardware_probes.cpu_quota()
+    full_speed = backend.speed()
+    quota = hardware_probes.cpu_quota()
     if full_speed is None:
         return {}
+    cpu_share = setup.duty * min(1.0, quota or 1.0)
+    probe_topic = topics.message_cost_probe(setup.fleet, setup.site, setup.node, setup.job)
     speed = replace(
-        full_speed.with_cpu_share(setup.duty * min(1.0, quota or 1.0)),
-        message_s=measure_message_seconds(
-            connect, topics.message_cost_probe(setup.fleet, setup.site, setup.node, setup.job)
-        ),
+        full_speed.with_cpu_share(cpu_share),
+        message_s=measure_message_seconds(connect, probe_topic),
         save_s=measure_checkpoint_seconds(folder),
     )
     with contextlib.suppress(OSError):
@@ -164,12 +167,8 @@ class Worker:
 
     def __init__(self, sock: socket.socket, setup: WorkerSetup) -> None:
         self._progress_log = ProgressLog()
-        self.core = WorkerCore(
-            setup,
-            time.monotonic(),
-            self._joules,
-            None if setup.identity is None else partial(_read_keys, setup.identity),
-        )
+        read_keys = None if setup.identity is None else partial(_read_keys, setup.identity)
+        self.core = WorkerCore(setup, time.monotonic(), self._joules, read_keys)
         self._sock = sock
         self._setup = setup
         self._inbox: queue.SimpleQueue[Any] = queue.SimpleQueue()
@@ -191,7 +190,7 @@ class Worker:
         self._bus: MqttBus | None = None
         self._link_stats: LinkStats | None = None
         """The last link measurement that was passed to the core."""
-        self._link_terms = LinkLimits()
+        self._link_limits = LinkLimits()
         self._probe_buses: list[MqttBus] = []
         """The connections that were used to measure the cost of a message. Their bytes are reported too."""
         self._prepared: PreparedJob | None = None
@@ -202,7 +201,7 @@ class Worker:
         self._privacy_guard: PrivacyGuard | None = None
         """Wraps the backend of a job with privacy settings, and enforces them on its ops."""
         self._ended = threading.Event()
-        self._pacer = TrainingThrottle()
+        self._throttle = TrainingThrottle()
         self.monitor: Monitor | None = None
         """In a serving job, measures drift, and stores sampled requests and their labels."""
 
@@ -218,7 +217,10 @@ class Worker:
             log.error("another worker of this job holds its folder job=%s", self._setup.job)
             return 3
         with lock:
-            while not isinstance(item := self._next_item(), DaemonGone | Stop):
+            while True:
+                item = self._next_item()
+                if isinstance(item, DaemonGone | Stop):
+                    break
                 if isinstance(item, Exception):
                     raise item
                 self.handle(item)
@@ -287,7 +289,8 @@ class Worker:
             self._pending_requests.refuse_all()
 
     def _step(self, item: Any, inline_runner: InlineRunner | None) -> None:
-        now, core = time.monotonic(), self.core
+        now = time.monotonic()
+        core = self.core
         if self._bus is not None and (link := self._bus.stats) is not self._link_stats:
             self._link_stats = link
             core.on_link(link, self._max_bytes_per_s)
@@ -299,10 +302,10 @@ class Worker:
             case Assign(desired):
                 core.on_assign(now, desired)
             case Throttle(duty, reason):
-                self._pacer.set_duty_cycle(duty)
+                self._throttle.set_duty_cycle(duty)
                 core.on_throttle(reason or None)
             case LinkLimits():
-                self._link_terms = item
+                self._link_limits = item
                 self._apply_link_limits()
             case FeedbackReply(device, reply):
                 core.on_feedback_reply(device, reply)
@@ -336,7 +339,9 @@ class Worker:
         if self._checkpoint_thread is not None:
             for persist in self.core.take_unwritten_checkpoints():
                 self._checkpoint_thread.put(persist)
-            self._checkpoint_thread.close(wait=self._prepared is not None and self._prepared.job.checkpoint_every_s > 0)
+            # With a checkpoint interval, the last checkpoint may cover many rounds, so it is worth waiting for.
+            has_checkpoint_interval = self._prepared is not None and self._prepared.job.checkpoint_every_s > 0
+            self._checkpoint_thread.close(wait=has_checkpoint_interval)
         if self._bus is not None:
             self._bus.close()
 
@@ -372,7 +377,8 @@ class Worker:
                         self._connection.unsubscribe(*filters)
                     case AssignSlots(desired):  # a slot is one numbered part of the training data
                         assert self._prepared is not None
-                        self._prepared.backend.assign(*hosting.slots_of(desired, self._setup.node), desired.inputs)
+                        local_slots, slot_count = hosting.slots_of(desired, self._setup.node)
+                        self._prepared.backend.assign(local_slots, slot_count, desired.inputs)
                     case StateReport():
                         self._send_report(effect)
                         for log_message in self._progress_log.messages_for(time.monotonic(), effect.state):
@@ -416,7 +422,8 @@ class Worker:
         Return the built parts, or the problems that the check has found.
         """
         METHODS.allow(self._setup.methods)
-        setup, job = self._setup, job_from(desired.spec, f"job {desired.job}")
+        setup = self._setup
+        job = job_from(desired.spec, f"job {desired.job}")
         backend = open_initial_backend(setup, job, desired)
         local_roles = {peer.role for peer in desired.placement.tasks if peer.node == setup.node}
         if problems := hosting.preflight(job, backend, local_roles):
@@ -453,12 +460,15 @@ class Worker:
         return self._prepared
 
     def _connect_probe_bus(self, on_event: OnEvent) -> Bus:
-        self._probe_buses.append(MqttBus(self._setup.broker, f"{self._setup.node}-{self._setup.job}-rally", on_event))
-        return self._probe_buses[-1]
+        client_id = f"{self._setup.node}-{self._setup.job}-rally"
+        bus = MqttBus(self._setup.broker, client_id, on_event)
+        self._probe_buses.append(bus)
+        return bus
 
     def _connect(self, filters: tuple[str, ...]) -> None:
         """Start the monitor, the HTTP server, the checkpoint thread and the broker connection for the new host."""
-        setup, host = self._setup, self.core.host
+        setup = self._setup
+        host = self.core.host
         assert host is not None
         self._start_monitor(host)
         if setup.http is not None:
@@ -468,7 +478,8 @@ class Worker:
             self._http.open()
         self._checkpoint_thread = CheckpointThread(self._store, host.refs.blobs.get, self.handle)
         self._checkpoint_thread.start()
-        self._bus = MqttBus(setup.broker, f"{setup.node}-{setup.job}-{setup.incarnation}", self._on_bus)
+        client_id = f"{setup.node}-{setup.job}-{setup.incarnation}"  # the incarnation rises with each restart
+        self._bus = MqttBus(setup.broker, client_id, self._on_bus)
         self._bus.subscribe(*filters)
         self._apply_link_limits()
         self._bus.start()
@@ -479,13 +490,13 @@ class Worker:
 
     @property
     def _max_bytes_per_s(self) -> float | None:
-        return None if self._is_serving else self._link_terms.max_bytes_per_s
+        return None if self._is_serving else self._link_limits.max_bytes_per_s
 
     def _apply_link_limits(self) -> None:
         if self._bus is None:
             return
         if self._is_serving:
-            self._bus.set_keepalive(self._link_terms.keepalive_s(self._setup.broker))
+            self._bus.set_keepalive(self._link_limits.keepalive_s(self._setup.broker))
         self._bus.set_rate_limit(self._max_bytes_per_s)
         self._link_stats = None  # the core gets the new cap with its next event
 
@@ -500,17 +511,17 @@ class Worker:
             )
         active_transfers = self.core.host.endpoint.transfers() if self.core.host is not None else []
         transfers = tuple(
-            TransferState(self._setup.job, each.node, each.sending, max(0, each.done_bytes), each.size_bytes)
-            for each in active_transfers
+            TransferState(self._setup.job, active.node, active.sending, max(0, active.done_bytes), active.size_bytes)
+            for active in active_transfers
         )
-        return StateReport(
-            report.state, report.urgent, replace(stats, sent_bytes=sent_bytes, received_bytes=received_bytes), transfers
-        )
+        total_stats = replace(stats, sent_bytes=sent_bytes, received_bytes=received_bytes)
+        return StateReport(report.state, report.urgent, total_stats, transfers)
 
     def _start_monitor(self, host: Host) -> None:
         """Create the monitor if the node takes requests. A helper only computes a part of the model for other nodes."""
         assert self._prepared is not None and self.core.desired is not None
-        if (deployment := self.core.desired.deployment) is None or deployment.is_helper:
+        deployment = self.core.desired.deployment
+        if deployment is None or deployment.is_helper:
             return
         from fog_agent.worker.monitor.monitor import Monitor
 
@@ -522,12 +533,13 @@ class Worker:
                     self.core.desired.deployment if self.core.desired else None,
                 )
 
-        plan: Any = plan_of(self._prepared.job)[1]
+        serving_settings: Any
+        _, serving_settings = plan_of(self._prepared.job)
         self.monitor = Monitor(
             self._setup,
             deployment.model,
-            plan.drift,
-            plan.shadow_budget,  # the share of a core for comparing two versions during a rollout
+            serving_settings.drift,
+            serving_settings.shadow_budget,  # the share of a core for comparing two versions during a rollout
             fetch_sample,
             getattr(self._prepared.backend, "sessions", {}),
         )
@@ -536,16 +548,20 @@ class Worker:
 
     def _submit_labels(self, device: str, payload: bytes) -> None:
         assert self.monitor is not None
+
+        def queue_reply(future: Future[tuple[int, bytes]]) -> None:
+            _status, reply = future.result()
+            self._inbox.put(FeedbackReply(device, reply))
+
         try:
-            self.monitor.submit_feedback(payload, device).add_done_callback(
-                lambda done: self._inbox.put(FeedbackReply(device, done.result()[1]))
-            )
+            self.monitor.submit_feedback(payload, device).add_done_callback(queue_reply)
         except HttpError as error:
             self.core.on_feedback_reply(device, encode_feedback_error(error))
 
     def _send_report(self, report: StateReport) -> None:
         """Send a report to the daemon, with the CPU seconds and the memory of this process."""
-        if (served_versions := self.served_versions).model and served_versions is not self._last_trimmed_versions:
+        served_versions = self.served_versions
+        if served_versions.model and served_versions is not self._last_trimmed_versions:
             self._last_trimmed_versions = served_versions
             threading.Thread(target=return_freed_memory, name="trim", daemon=True).start()
         if self._prepared is not None:
@@ -571,12 +587,14 @@ class Worker:
         )
 
     def _free_memory_bytes(self) -> int:
-        self._cached_rss = (0.0, -inf)
-        return min(hardware_probes.memory_bytes()[1], self._setup.memory_bytes - int(self._rss_bytes()))
+        self._cached_rss = (0.0, -inf)  # forces a fresh reading
+        _, available_bytes = hardware_probes.memory_bytes()
+        return min(available_bytes, self._setup.memory_bytes - int(self._rss_bytes()))
 
     def _rss_bytes(self) -> float:
         rss_bytes, read_at = self._cached_rss
-        if (now := time.monotonic()) >= read_at + RSS_READ_INTERVAL_S:
+        now = time.monotonic()
+        if now >= read_at + RSS_READ_INTERVAL_S:
             rss_bytes = float(child_process.resident_bytes(os.getpid()))
             self._cached_rss = (rss_bytes, now)
         return rss_bytes
@@ -604,10 +622,13 @@ class Worker:
 
     def _run_op(self, compute: Compute) -> OpSucceeded | OpErrored:
         release_spare_buffer()
-        host, prepared = self.core.host, self._prepared
+        host = self.core.host
+        prepared = self._prepared
         assert host is not None and prepared is not None
+        # If other agents run on this computer, the elapsed time would include their work, so CPU time is measured.
         clock = _op_time if self._setup.shares_machine else time.perf_counter
-        started_at, paused_before_s = clock(), self._pacer.paused_s
+        started_at = clock()
+        paused_before_s = self._throttle.paused_s
         try:
             if compute.op == KEEP_MODEL_OP:
                 outputs, metrics = store_personalised_model(
@@ -615,7 +636,7 @@ class Worker:
                 )
             else:
                 can_throttle = self.monitor is None and self.core.is_training(compute)
-                with self._pacer.activate() if can_throttle else contextlib.nullcontext():
+                with self._throttle.activate() if can_throttle else contextlib.nullcontext():
                     outputs, metrics = hosting.run_op(
                         host,
                         prepared.job,
@@ -633,9 +654,10 @@ class Worker:
             else:
                 log.exception("op failed op=%s task=%s", compute.op, compute.task)
             return OpErrored(compute, problem)
-        busy_s, duty = clock() - started_at, self._setup.duty
+        busy_s = clock() - started_at
+        duty = self._setup.duty
         if not self._setup.shares_machine:  # time spent paused by the throttle says nothing about the node's speed
-            busy_s = max(0.0, busy_s - (self._pacer.paused_s - paused_before_s))
+            busy_s = max(0.0, busy_s - (self._throttle.paused_s - paused_before_s))
         if duty < 1.0:  # the node may compute only in this fraction of the time, so rest for the remainder
             self._ended.wait(busy_s * (1.0 / duty - 1.0))
         return OpSucceeded(compute, outputs, metrics, busy_s / duty)

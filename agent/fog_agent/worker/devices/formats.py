@@ -56,7 +56,8 @@ class JsonFormat(Struct, frozen=True, gc=False):
         Raise HttpError if the request is invalid, or if its tensors need more than `limit_bytes`.
         """
         parsed = parse_request(payload, None, limit_bytes, signature)
-        if parsed.binary or any(parsed.outputs.values()):
+        wants_binary_output = parsed.binary or any(parsed.outputs.values())
+        if wants_binary_output:
             raise HttpError("bad_input", "a JSON request over MQTT has no binary outputs; send it in the binary form")
         if len(parsed.id) > MAX_ID_CHARS:  # the id stays in memory until the reply is sent
             raise HttpError(
@@ -67,7 +68,8 @@ class JsonFormat(Struct, frozen=True, gc=False):
 
     def encode_answer(self, model: str, signature: Signature, answer: InferAnswer) -> bytes:
         assert self.parsed is not None
-        return encode_answer(model, signature, self.parsed, answer)[0]
+        json_text, _binary_parts = encode_answer(model, signature, self.parsed, answer)
+        return json_text
 
     def encode_error(self, error: HttpError) -> bytes:
         return msgspec.json.encode({"id": self.id, "status": error.status, "reason": error.reason, "error": str(error)})
@@ -102,7 +104,8 @@ class BinaryFormat(Struct, frozen=True, gc=False):
                 f"the second byte must be {CODING_MODEL_DTYPE} ({spec.datatype}), "
                 f"or {CODING_UINT8} (one byte per value) if that is FP32",
             )
-        data, row_values = payload[REQUEST_HEADER.size :], prod(spec.shape[1:])
+        data = payload[REQUEST_HEADER.size :]
+        row_values = prod(spec.shape[1:])
         row_bytes = row_values * (1 if coding == CODING_UINT8 else ITEM_BYTES[spec.datatype])
         rows, leftover_bytes = divmod(len(data), row_bytes)
         if leftover_bytes or not rows:
@@ -111,21 +114,14 @@ class BinaryFormat(Struct, frozen=True, gc=False):
             )
         if rows * row_values * ITEM_BYTES[spec.datatype] > limit_bytes:
             raise HttpError("too_large", f"the samples need more than {limit_bytes} bytes; send fewer at a time")
-        tensor = InferTensor(
-            spec.name,
-            spec.datatype,
-            (rows, *spec.shape[1:]),
-            _uint8_to_float32(data) if coding == CODING_UINT8 else data,
-        )
+        if coding == CODING_UINT8:
+            data = _uint8_to_float32(data)
+        tensor = InferTensor(spec.name, spec.datatype, (rows, *spec.shape[1:]), data)
         return self, InferRequest((tensor,), str(self.id or ""), deadline_s=deadline_ms / 1000)
 
     def encode_answer(self, model: str, signature: Signature, answer: InferAnswer) -> bytes:
-        return b"".join(
-            [
-                REPLY_HEADER.pack(BINARY_MARKER, 200, self.id, answer.version),
-                *(tensor.data for tensor in answer.outputs),
-            ]
-        )
+        header = REPLY_HEADER.pack(BINARY_MARKER, 200, self.id, answer.version)
+        return b"".join([header, *(tensor.data for tensor in answer.outputs)])
 
     def encode_error(self, error: HttpError) -> bytes:
         return REPLY_HEADER.pack(BINARY_MARKER, error.status, self.id, 0) + f"{error.reason}: {error}".encode()
@@ -137,7 +133,10 @@ RequestFormat = JsonFormat | BinaryFormat
 def detect_format(payload: bytes) -> RequestFormat:
     """Return the format of a non-empty payload, valid or not, with the request's id if it can be read."""
     if payload[0] == BINARY_MARKER:
-        return BinaryFormat(REQUEST_HEADER.unpack_from(payload)[3] if len(payload) >= REQUEST_HEADER.size else 0)
+        if len(payload) < REQUEST_HEADER.size:
+            return BinaryFormat()
+        _, _, _, request_id = REQUEST_HEADER.unpack_from(payload)
+        return BinaryFormat(request_id)
     try:
         return JsonFormat(_ID_DECODER.decode(payload.removeprefix(BOM_UTF8)).id or "")
     except (msgspec.MsgspecError, RecursionError, UnicodeError):

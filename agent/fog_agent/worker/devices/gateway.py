@@ -60,9 +60,9 @@ class DeviceGateway:
         self.feedback_kind = topics.feedback_kind(model)
         """The same for feedback, in which a device sends the true labels of earlier requests."""
         self.filters = tuple(
-            each
+            topic_filter
             for kind in (self.kind, self.feedback_kind)
-            for each in topics.inbox_filters(setup.fleet, setup.site, setup.node, kind)
+            for topic_filter in topics.inbox_filters(setup.fleet, setup.site, setup.node, kind)
         )
         self.counters: dict[str, float] = {}
         """Counts the requests that never reached the task, and the answers that could not be sent."""
@@ -70,11 +70,14 @@ class DeviceGateway:
         self._model = model
         self._host = host
         self._emit = emit
-        self._devices, self._max_reply_bytes = DeviceTable(), MAX_MESSAGE_BYTES
+        self._devices = DeviceTable()
+        self._max_reply_bytes = MAX_MESSAGE_BYTES
         self._pending: dict[int, _PendingRequest] = {}
         """The open requests by request id. The task's queue limit bounds their number."""
         self._pending_per_device: Counter[str] = Counter()
-        self._last_request_id = self._unauthorised_count = self._internal_error_count = 0
+        self._last_request_id = 0
+        self._unauthorised_count = 0
+        self._internal_error_count = 0
 
     def update_devices(self, table: DeviceTable | None, payload_bytes: int) -> None:
         """Set the registered devices, and the largest payload that the brokers forward (0 if no limit is known)."""
@@ -88,11 +91,11 @@ class DeviceGateway:
         """
         if retained or not payload:
             self._increment("rejected_retained_total")
-        elif not self._devices.site_of(user):  # only a registered device has a site, the name of its local network
+            return False
+        if not self._devices.site_of(user):  # only a registered device has a site, the name of its local network
             self._record_unauthorised(user)
-        else:
-            return True
-        return False
+            return False
+        return True
 
     def on_feedback(self, user: str, payload: bytes, retained: bool) -> None:
         if self._admit_message(user, payload, retained):
@@ -105,11 +108,8 @@ class DeviceGateway:
         served_versions = self._host.served_versions
         try:
             if len(payload) > MAX_MESSAGE_BYTES:
-                remedy = (
-                    "scale the image down, or send it by HTTP"
-                    if payload.startswith(IMAGE_MAGIC_BYTES)
-                    else "send fewer samples"
-                )
+                is_image = payload.startswith(IMAGE_MAGIC_BYTES)
+                remedy = "scale the image down, or send it by HTTP" if is_image else "send fewer samples"
                 raise HttpError(
                     "too_large",
                     f"the message has {len(payload)} bytes, at most {MAX_MESSAGE_BYTES} are accepted; {remedy}",
@@ -192,7 +192,7 @@ class DeviceGateway:
             return error
         self._internal_error_count += 1
         error_type = type(error).__name__
-        if self._internal_error_count.bit_count() == 1:
+        if self._internal_error_count.bit_count() == 1:  # the 1st, 2nd, 4th, 8th and so on
             self._emit(
                 LogException(
                     f"error {self._internal_error_count} in the request of a device",

@@ -58,28 +58,26 @@ class Acceptor:
             except OSError:
                 await asyncio.sleep(ACCEPT_PAUSE_S)
                 continue
-            if self._free_connection_slot():
+            if self._make_room():
                 connection = HttpConnection(self._uvicorn_config, self._state, self._on_error)
                 self._connection_tasks[connection] = asyncio.create_task(self._run_connection(client, connection))
             else:
                 self._reject_client(client)
             await asyncio.sleep(0)  # sock_accept does not yield while connections keep coming
 
-    def _free_connection_slot(self) -> bool:
+    def _make_room(self) -> bool:
         """Make room for another connection if possible, and return whether there is room.
 
         At the limit, the client that has been idle longest is dropped, so that idle clients cannot lock others out.
         """
         if len(self._connection_tasks) < self._config.max_connections:
             return True
-        oldest = min(
-            (each for each in self._connection_tasks if each.is_waiting_for_client),
-            key=lambda each: each.waiting_since,
-            default=None,
-        )
-        if oldest is not None:
-            self._connection_tasks.pop(oldest).cancel()
-        return oldest is not None
+        idle_connections = [connection for connection in self._connection_tasks if connection.is_waiting_for_client]
+        if not idle_connections:
+            return False
+        longest_idle = min(idle_connections, key=lambda connection: connection.waiting_since)
+        self._connection_tasks.pop(longest_idle).cancel()
+        return True
 
     def _reject_client(self, client: socket.socket) -> None:
         error = HttpError(

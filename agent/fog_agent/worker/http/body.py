@@ -43,7 +43,8 @@ class RequestBody:
     """Reads the body of one request, and holds its share of the budget until `release` is called."""
 
     def __init__(self, budget: BodyBudget) -> None:
-        self._budget, self._config = budget, budget.config
+        self._budget = budget
+        self._config = budget.config
         self._limit_bytes = budget.config.max_body_bytes
         self._held_bytes = 0
         self._is_waiting_for_budget = False
@@ -63,7 +64,9 @@ class RequestBody:
         length = int(headers.get(b"content-length", b"").lstrip(b"0") or 0)
         self._check_size(length)
         inflater = zlib.decompressobj(WINDOW_BITS[encoding]) if encoding in WINDOW_BITS else None
-        body, sent_bytes, more_body = bytearray(), 0, True
+        body = bytearray()
+        sent_bytes = 0
+        more_body = True
         max_body_bytes = length if length and inflater is None else self._limit_bytes
         skips_timeout = is_complete and inflater is None and 0 < length <= SMALL_BODY_BYTES
         try:
@@ -72,7 +75,8 @@ class RequestBody:
                     message = await receive()
                     if message["type"] != "http.request":
                         raise HttpError("bad_input", "the connection ended before the body")
-                    chunk, more_body = message["body"], message["more_body"]
+                    chunk = message["body"]
+                    more_body = message["more_body"]
                     sent_bytes += len(chunk)
                     self._check_size(sent_bytes)
                     if inflater is None:
@@ -81,7 +85,8 @@ class RequestBody:
                     while inflated := inflater.decompress(chunk, INFLATE_CHUNK_BYTES):
                         await self._append_chunk(body, inflated, max_body_bytes)
                         chunk = inflater.unconsumed_tail
-                    if inflater.unused_data or not (more_body or inflater.eof):
+                    is_truncated = not (more_body or inflater.eof)
+                    if inflater.unused_data or is_truncated:
                         raise zlib.error
         except TimeoutError:
             if self._is_waiting_for_budget:
@@ -96,10 +101,9 @@ class RequestBody:
     def reserve(self, size_bytes: int) -> None:
         """Count a response against the budget. Raise HttpError if other requests leave no room for it."""
         self._add_held_bytes(size_bytes)
-        if (
-            SMALL_BODY_BYTES < self._held_bytes < self._budget.held_bytes
-            and self._budget.held_bytes > BUDGET_IN_MAX_BODIES * self._limit_bytes
-        ):
+        is_large = self._held_bytes > SMALL_BODY_BYTES
+        others_hold_memory = self._budget.held_bytes > self._held_bytes
+        if is_large and others_hold_memory and self._budget.held_bytes > BUDGET_IN_MAX_BODIES * self._limit_bytes:
             raise _budget_exhausted_error()
 
     def release(self) -> None:
@@ -129,14 +133,16 @@ class RequestBody:
         if size_bytes > SMALL_BODY_BYTES:
             budget.large_requests.setdefault(self)
             self._is_waiting_for_budget = True
-            while (
-                budget.held_bytes + max_body_bytes - len(body) > BUDGET_IN_MAX_BODIES // 2 * self._limit_bytes
-                and next(iter(budget.large_requests)) is not self
-            ):
+            remaining_bytes = max_body_bytes - len(body)
+            half_budget_bytes = BUDGET_IN_MAX_BODIES // 2 * self._limit_bytes
+            while budget.held_bytes + remaining_bytes > half_budget_bytes and not self._is_oldest_large_request():
                 await budget.freed.wait()
             self._is_waiting_for_budget = False
         self._add_held_bytes(len(chunk))
         body += chunk
+
+    def _is_oldest_large_request(self) -> bool:
+        return next(iter(self._budget.large_requests)) is self
 
     def _check_size(self, size_bytes: int) -> None:
         if size_bytes > self._limit_bytes:

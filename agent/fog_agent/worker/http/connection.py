@@ -10,7 +10,7 @@ import asyncio
 import time
 from collections.abc import Callable
 from http import HTTPStatus
-from typing import Final
+from typing import Any, Final
 
 from httptools import HttpParserUpgrade, HttpRequestParser
 from uvicorn.config import Config
@@ -48,13 +48,14 @@ def _require_attributes(class_: type, names: tuple[str, ...]) -> None:
     Instance attributes do not exist on the class, so they can be found only in the code of its methods.
     """
     members = {name: getattr(class_, name, None) for name in dir(class_)}
-    used = {name for member in members.values() if hasattr(member, "__code__") for name in member.__code__.co_names}  # type: ignore[union-attr]
+    methods: list[Any] = [member for member in members.values() if hasattr(member, "__code__")]
+    used = {name for method in methods for name in method.__code__.co_names}
     if missing := sorted(set(names) - used - members.keys()):
         raise ImportError(f"uvicorn's {class_.__name__} has no {missing[0]}")
 
 
-for _kind, _names in UVICORN_INTERNALS.items():
-    _require_attributes(_kind, _names)
+for _class, _names in UVICORN_INTERNALS.items():
+    _require_attributes(_class, _names)
 
 
 def closing_response(error: HttpError) -> bytes:
@@ -153,9 +154,8 @@ class HttpConnection(HttpToolsProtocol):
                 self.url,
                 self.parser.get_http_version().encode(),
             )
-            self._head_to_reparse = b"\r\n".join(
-                [request_line, *(b"%b: %b" % header for header in self.headers if header[0] != b"upgrade"), b"\r\n"]
-            )
+            header_lines = [b"%b: %b" % (name, value) for name, value in self.headers if name != b"upgrade"]
+            self._head_to_reparse = b"\r\n".join([request_line, *header_lines, b"\r\n"])
         else:
             super().on_headers_complete()
 

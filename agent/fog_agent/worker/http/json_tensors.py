@@ -49,10 +49,13 @@ def from_json(text: bytes, datatype: Datatype, shape: Sequence[int], null_as_nan
     if not text.startswith(b"["):
         raise ValueError("`data` must be an array")
     flat = text[1:-1] if structure.count(b"[") == 1 else text.translate(None, b"[]")
-    value_count = structure.count(b",") + bool(flat.strip())
+    value_count = structure.count(b",")
+    if flat.strip():  # the last value has no comma
+        value_count += 1
     if value_count != count:
         raise ValueError(f"`data` has {value_count} values, the shape {list(shape)} needs {count}")
-    if len(structure) != count + 1 and not _is_nested_as(structure, shape):
+    is_flat = len(structure) == count + 1  # two brackets, and a comma between each two values
+    if not is_flat and not _is_nested_as(structure, shape):
         raise ValueError(f"`data` must be flat, or nested as the shape {list(shape)}")
     code, decoder = _FORMATS[datatype]
     chunks: list[bytes] = []
@@ -60,7 +63,8 @@ def from_json(text: bytes, datatype: Datatype, shape: Sequence[int], null_as_nan
     try:
         while start < len(flat):
             end = flat.find(b",", start + CHUNK_BYTES)
-            end = len(flat) if end < 0 else end
+            if end < 0:
+                end = len(flat)
             chunk = b"[%b]" % flat[start:end]
             if null_as_nan and decoder is _FLOATS:
                 values = [nan if value is None else value for value in _FLOATS_OR_NULL.decode(chunk)]
@@ -82,16 +86,19 @@ def json_values(text: bytes, shape: Sequence[int]) -> list[Any]:
     if not text.startswith(b"["):
         raise ValueError("`data` must be an array")
     # Count the brackets and commas first, so that an oversized array is rejected before it becomes Python objects.
-    if len(_STRING.sub(b"", text).translate(None, _NON_STRUCTURAL_BYTES)) > (2 * len(shape) + 1) * count + 1000:
+    # Each value needs at most one comma, and two brackets for each axis.
+    structure_length = len(_STRING.sub(b"", text).translate(None, _NON_STRUCTURAL_BYTES))
+    if structure_length > (2 * len(shape) + 1) * count + 1000:
         raise ValueError(f"`data` has more values than the {count} that the shape {list(shape)} needs")
     try:
         values: list[Any] = msgspec.json.decode(text)
     except (msgspec.MsgspecError, RecursionError, UnicodeError):
         raise ValueError("`data` has a number that is out of range, or a string that is not UTF-8") from None
-    for length in shape[1:] if values and isinstance(values[0], list) else ():
-        if not all(isinstance(row, list) and len(row) == length for row in values):
-            raise ValueError(f"`data` must be flat, or nested as the shape {list(shape)}")
-        values = [value for row in values for value in row]
+    if values and isinstance(values[0], list):
+        for length in shape[1:]:
+            if not all(isinstance(row, list) and len(row) == length for row in values):
+                raise ValueError(f"`data` must be flat, or nested as the shape {list(shape)}")
+            values = [value for row in values for value in row]
     if len(values) != count:
         raise ValueError(f"`data` has {len(values)} values, the shape {list(shape)} needs {count}")
     return values
@@ -113,10 +120,12 @@ def to_json(tensor: InferTensor) -> msgspec.Raw:
     """Encode a tensor as a flat JSON array, with null for NaN and infinity."""
     if tensor.datatype == "BYTES":
         return msgspec.Raw(msgspec.json.encode(unpack_texts(tensor.data, prod(tensor.shape))))
-    code, chunks = _FORMATS[tensor.datatype][0], []
+    code, _ = _FORMATS[tensor.datatype]
+    chunks = []
     for start in range(0, len(tensor.data), CHUNK_BYTES):
         chunk = tensor.data[start : start + CHUNK_BYTES]
-        chunks.append(msgspec.json.encode(struct.unpack(f"<{len(chunk) // struct.calcsize(code)}{code}", chunk))[1:-1])
+        chunk_format = f"<{len(chunk) // struct.calcsize(code)}{code}"
+        chunks.append(msgspec.json.encode(struct.unpack(chunk_format, chunk))[1:-1])  # without the brackets
     return msgspec.Raw(b"[%b]" % b",".join(chunks))
 
 

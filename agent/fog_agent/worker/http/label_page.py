@@ -47,12 +47,10 @@ def label_page() -> Response:
         "frame-ancestors 'none'",
     ]
     for tag, content in re.findall(r"<(style|script)>(.*?)</\1>", text, re.DOTALL):
-        csp_rules.append(f"{tag}-src 'sha256-{base64.b64encode(hashlib.sha256(content.encode()).digest()).decode()}'")
-    return Response(
-        text,
-        headers={"content-security-policy": "; ".join([*csp_rules, "require-trusted-types-for 'script'"])},
-        media_type="text/html",
-    )
+        digest = base64.b64encode(hashlib.sha256(content.encode()).digest()).decode()
+        csp_rules.append(f"{tag}-src 'sha256-{digest}'")
+    csp_rules.append("require-trusted-types-for 'script'")
+    return Response(text, headers={"content-security-policy": "; ".join(csp_rules)}, media_type="text/html")
 
 
 def next_example(store: CaptureStore, body: bytes) -> bytes:
@@ -73,13 +71,11 @@ def next_example(store: CaptureStore, body: bytes) -> bytes:
     reply: dict[str, Any] = {"model": store.model, "rows": state.rows, "labelled": state.labelled}
     if inputs_by_key and signature is not None:
         columns = {spec.name: served_columns for spec, served_columns in column_inputs(signature)}
-        rows = {each.name: tensor_array(each)[0, ...] for each in inputs_by_key[keys[0]]}
-        inputs = [
-            _render_declared_media(row, signature.declared_input)
-            if signature.declared_input
-            else _render_input(row, columns.get(name, ()))
-            for name, row in rows.items()
-        ]
+        row_by_input = {tensor.name: tensor_array(tensor)[0, ...] for tensor in inputs_by_key[keys[0]]}
+        if signature.declared_input:
+            inputs = [_render_declared_media(row, signature.declared_input) for row in row_by_input.values()]
+        else:
+            inputs = [_render_input(row, columns.get(name, ())) for name, row in row_by_input.items()]
         reply |= {"key": keys[0], "classes": signature.classes, "inputs": inputs}
     return msgspec.json.encode(reply)
 
@@ -91,21 +87,22 @@ def _render_declared_media(row: np.ndarray[Any, Any], declared: DeclaredImage | 
     """
     if isinstance(declared, DeclaredImage):
         return _render_input(unscaled_pixels(row, declared).round().clip(0, 255).astype(np.uint8), ())
-    with wave.open(file := BytesIO(), "wb") as writer:
-        writer.setparams((1, 2, declared.rate, 0, "NONE", ""))
-        writer.writeframes(
-            (row.astype(float) * (32768 / -declared.scale[0])).round().clip(-32768, 32767).astype("<i2").tobytes()
-        )
+    file = BytesIO()
+    with wave.open(file, "wb") as writer:
+        writer.setparams((1, 2, declared.rate, 0, "NONE", ""))  # one channel of uncompressed 16-bit samples
+        lowest_value, _ = declared.scale
+        samples = row.astype(float) * (32768 / -lowest_value)
+        writer.writeframes(samples.round().clip(-32768, 32767).astype("<i2").tobytes())
     return {"wav": file.getvalue()}
 
 
 def _render_input(row: np.ndarray[Any, Any], columns: Sequence[ServedColumn]) -> dict[str, Any]:
     """Render an image as RGB bytes, a window of a time series as curves, and anything else as named values."""
-    if row.dtype != object and row.ndim == 3 and {1, 3} & {row.shape[0], row.shape[2]}:
-        pixels = np.nan_to_num(
-            (np.moveaxis(row, 0, 2) if row.shape[0] in (1, 3) else row).astype(float), posinf=0, neginf=0
-        )
-        if row.dtype != np.uint8 or pixels.max() <= 16:
+    is_image = row.dtype != object and row.ndim == 3 and (row.shape[0] in (1, 3) or row.shape[2] in (1, 3))
+    if is_image:
+        channels_last = np.moveaxis(row, 0, 2) if row.shape[0] in (1, 3) else row
+        pixels = np.nan_to_num(channels_last.astype(float), posinf=0, neginf=0)
+        if row.dtype != np.uint8 or pixels.max() <= 16:  # bytes this small would look black, so stretch them too
             pixels = (pixels - pixels.min()) * 255 / (np.ptp(pixels) or 1)
         return {
             "height": pixels.shape[0],

@@ -14,7 +14,7 @@ import re
 import struct
 from base64 import b64decode
 from codecs import BOM_UTF8
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain
 from math import prod
 from typing import Annotated, Final, NamedTuple
@@ -64,7 +64,8 @@ def join_columns(
     never quotes a value.
     """
     first_name = columns[0].name
-    rows, *cell_shape = shape = _checked_column_shape(spec, first_name, request_columns[first_name].shape)
+    shape = _checked_column_shape(spec, first_name, request_columns[first_name].shape)
+    rows, *cell_shape = shape  # a cell is the part of one column that belongs to one row
     for column in columns:
         if _checked_column_shape(spec, column.name, request_columns[column.name].shape) != shape:
             raise ValueError(
@@ -72,22 +73,18 @@ def join_columns(
                 f"but {first_name!r} has {list(request_columns[first_name].shape)}"
             )
     values_per_cell = prod(cell_shape)
-    values = [convert_cells(request_columns[column.name].values, column) for column in columns]
-    chunks = (
-        zip(*values, strict=True)
-        if values_per_cell == 1
-        else (
-            each[offset : offset + values_per_cell]
+    values_by_column = [convert_cells(request_columns[column.name].values, column) for column in columns]
+    row_major_chunks: Iterable[Sequence[float | str]]
+    if values_per_cell == 1:
+        row_major_chunks = zip(*values_by_column, strict=True)
+    else:
+        row_major_chunks = (
+            column_values[offset : offset + values_per_cell]
             for offset in range(0, rows * values_per_cell, values_per_cell)
-            for each in values
+            for column_values in values_by_column
         )
-    )
-    return InferTensor(
-        spec.name,
-        spec.datatype,
-        (rows, len(columns), *cell_shape),
-        _pack_values(spec, list(chain.from_iterable(chunks))),
-    )
+    data = _pack_values(spec, list(chain.from_iterable(row_major_chunks)))
+    return InferTensor(spec.name, spec.datatype, (rows, len(columns), *cell_shape), data)
 
 
 def _checked_column_shape(spec: TensorSpec, name: str, request_shape: tuple[int, ...]) -> tuple[int, ...]:
@@ -109,7 +106,8 @@ def _pack_values(spec: TensorSpec, values: list[float | str]) -> bytes:
     if not spec.datatype.startswith("FP"):
         values = [int(value) if float(value).is_integer() else value for value in values]
     try:
-        return struct.pack(f"<{len(values)}{'B' if spec.datatype == 'BOOL' else struct_code(spec.datatype)}", *values)
+        code = "B" if spec.datatype == "BOOL" else struct_code(spec.datatype)
+        return struct.pack(f"<{len(values)}{code}", *values)
     except (struct.error, OverflowError):
         raise ValueError(f"a column has a value that {spec.datatype}, which the model takes, cannot hold") from None
 
@@ -213,12 +211,12 @@ def parse_request(
     ):
         if _JSON_LIST.fullmatch(body):
             raise _bad_input_error(
-                'the body is a JSON list; send {"inputs": [{"name": "input", "datatype": "BYTES", "shape": [N], "data": THAT_LIST}]}'
+                "the body is a JSON list; "
+                'send {"inputs": [{"name": "input", "datatype": "BYTES", "shape": [N], "data": THAT_LIST}]}'
             )
-        return ParsedRequest((media_tensor(body, signature),), "", {}, {}, False, 0.0)
-    if json_length is not None and not (
-        json_length.isdigit() and len(json_length) < 20 and 0 < int(json_length) <= len(body)
-    ):
+        media = media_tensor(body, signature)
+        return ParsedRequest((media,), id="", parameters={}, outputs={}, binary=False, deadline_s=0.0)
+    if json_length is not None and not _is_valid_length(json_length, len(body)):
         raise _bad_input_error(
             f"{JSON_LENGTH_HEADER} must be the length of the JSON with which the body of {len(body)} bytes begins"
         )
@@ -241,11 +239,12 @@ def parse_request(
                     f"the shapes of the inputs need more than {limit_bytes} bytes; send fewer samples at a time",
                 )
             data = None
-            if (declared_bytes := _binary_data_size(request_input, size, len(body) - offset)) is not None:
+            declared_bytes = _binary_data_size(request_input, size, len(body) - offset)
+            if declared_bytes is not None:
                 data = body[offset : offset + declared_bytes]
-                offset = offset + declared_bytes
+                offset += declared_bytes
             elif datatype == "BYTES" and signature is not None and signature.takes_files:
-                data = _from_base64(_json_data(request_input, datatype, shape, False), prod(shape))
+                data = _from_base64(_json_data(request_input, datatype, shape, allows_missing=False), prod(shape))
             if signature is not None and request_input.name in column_names:
                 total_cells += prod(shape)
                 if total_cells > MAX_COLUMN_VALUES:
@@ -253,17 +252,13 @@ def parse_request(
                         "too_large",
                         f"columns by name may have {MAX_COLUMN_VALUES} values; send fewer samples at a time",
                     )
-                values = (
-                    json_values(bytes(request_input.data), shape)
-                    if data is None
-                    else binary_values(data, datatype, prod(shape))
-                )
+                values: Sequence[object]
+                if data is None:
+                    values = json_values(bytes(request_input.data), shape)
+                else:
+                    values = binary_values(data, datatype, prod(shape))
                 columns[request_input.name] = RequestColumn(shape, values)
-            elif (
-                signature is None
-                or not column_names
-                or any(spec.name == request_input.name for spec in signature.inputs[len(column_inputs(signature)) :])
-            ):
+            elif signature is None or not column_names or _is_input_without_columns(request_input.name, signature):
                 allows_missing = signature is not None and bool(signature.columns)
                 if data is None:
                     data = _json_data(request_input, datatype, shape, allows_missing)
@@ -280,8 +275,10 @@ def parse_request(
     if offset < len(body):
         raise _bad_input_error(f"the body has {len(body) - offset} bytes more than the binary_data_size of its inputs")
     parameters = request.parameters or {}
-    if not isinstance(binary := parameters.get("binary_data_output", False), bool):
+    binary = parameters.get("binary_data_output", False)
+    if not isinstance(binary, bool):
         raise _bad_input_error("parameter binary_data_output must be true or false")
+    # `timeout` is in microseconds.
     deadline_s = (
         _non_negative_parameter(parameters, "deadline_s") or _non_negative_parameter(parameters, "timeout") / 1e6
     )
@@ -296,17 +293,26 @@ def parse_request(
     )
 
 
+def _is_valid_length(header_value: bytes, body_bytes: int) -> bool:
+    return header_value.isdigit() and len(header_value) < 20 and 0 < int(header_value) <= body_bytes
+
+
+def _is_input_without_columns(name: str, signature: Signature) -> bool:
+    """Whether the model has an input of this name after those that consist of named columns."""
+    other_inputs = signature.inputs[len(column_inputs(signature)) :]
+    return any(spec.name == name for spec in other_inputs)
+
+
 def media_tensor(content: bytes, signature: Signature) -> InferTensor:
     """Return the input tensor for a body that is just one file or text. Raise HttpError if the model cannot take it."""
     is_file = content.startswith(IMAGE_MAGIC_BYTES) or (
         content.startswith(FILE_MAGIC_BYTES) and content[8:12] == b"WAVE"
     )
     if not signature.takes_files and (is_file or not signature.text):
-        takes = (
-            "text"
-            if signature.text
-            else f"numbers, since it was not trained on image files and declares none; {HOW_TO_DECLARE}"
-        )
+        if signature.text:
+            takes = "text"
+        else:
+            takes = f"numbers, since it was not trained on image files and declares none; {HOW_TO_DECLARE}"
         raise _bad_input_error(f"the request is a file, but the model takes {takes}")
     return InferTensor(signature.inputs[0].name, "BYTES", (1,), pack_bytes([content.removeprefix(BOM_UTF8)]))
 
@@ -370,11 +376,10 @@ def _decode_request(text: bytes) -> _Request:
     except msgspec.DecodeError as error:
         if b"NaN" in text or b"Infinity" in text:
             raise _bad_input_error("JSON has no NaN or infinity; a model that takes them needs binary data") from None
-        hint = (
-            f"; binary data needs the header {JSON_LENGTH_HEADER}"
-            if b"binary_data_size" in text
-            else "; `fogctl infer` sends files"
-        )
+        if b"binary_data_size" in text:
+            hint = f"; binary data needs the header {JSON_LENGTH_HEADER}"
+        else:
+            hint = "; `fogctl infer` sends files"
         raise _bad_input_error(
             f"the body is not JSON ({str(error).removeprefix('JSON is malformed: ')}){hint}"
         ) from None
@@ -400,7 +405,9 @@ def _binary_data_size(request_input: _Input, size_bytes: int, remaining_bytes: i
     if the declared size does not fit them.
     """
     declared_bytes = request_input.parameters.binary_data_size if request_input.parameters else None
-    if (declared_bytes is None) == (request_input.data in _NO_DATA):
+    has_binary_data = declared_bytes is not None
+    has_json_data = request_input.data not in _NO_DATA
+    if has_binary_data == has_json_data:
         raise ValueError("expected either `data` or the parameter binary_data_size")
     if declared_bytes is None:
         return None

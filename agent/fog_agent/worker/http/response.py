@@ -27,11 +27,9 @@ COLUMN_ORDER_PARAMETER: Final = "column_order"
 
 
 def model_metadata(served_versions: ServedVersions, signature: Signature) -> dict[str, Any]:
-    class_outputs = (
-        [{"name": CLASS_OUTPUT, "datatype": "BYTES", "shape": signature.outputs[0].shape[:1]}]
-        if _has_class_output(signature)
-        else []
-    )
+    class_outputs = []
+    if _has_class_output(signature):
+        class_outputs.append({"name": CLASS_OUTPUT, "datatype": "BYTES", "shape": signature.outputs[0].shape[:1]})
     parameters = {
         "classes": signature.classes,
         "features": signature.features,
@@ -57,9 +55,7 @@ def needed_outputs(request: ParsedRequest, signature: Signature) -> tuple[str, .
     Raise HttpError if an FP16 output is requested as JSON.
     """
     for spec in signature.outputs:
-        if spec.datatype == "FP16" and not (
-            request.outputs.get(spec.name, True) if request.outputs else request.binary
-        ):
+        if spec.datatype == "FP16" and _is_requested_as_json(request, spec.name):
             raise HttpError(
                 "bad_input",
                 f"output {spec.name!r} is FP16, which comes as binary data only; set the parameter binary_data_output",
@@ -67,7 +63,8 @@ def needed_outputs(request: ParsedRequest, signature: Signature) -> tuple[str, .
     if CLASS_OUTPUT in request.outputs and _has_class_output(signature):
         # `signature.label` is set if the model outputs each row's class itself. Otherwise the best score decides.
         source = signature.label.output if signature.label else signature.outputs[0].name
-        return tuple({source if name == CLASS_OUTPUT else name: None for name in request.outputs})
+        names = [source if name == CLASS_OUTPUT else name for name in request.outputs]
+        return tuple(dict.fromkeys(names))
     return tuple(request.outputs)
 
 
@@ -86,7 +83,8 @@ def encode_answer(
     requested_outputs = request.outputs or dict.fromkeys(
         [*tensors, CLASS_OUTPUT] if _has_class_output(signature) else tensors, request.binary
     )
-    outputs, binary_parts = [], []
+    outputs = []
+    binary_parts = []
     for name, binary in requested_outputs.items():
         data: Any
         if (tensor := tensors.get(name)) is not None:
@@ -94,9 +92,8 @@ def encode_answer(
             data = tensor.data if binary else to_json(tensor)
         else:  # the extra output CLASS_OUTPUT
             if label := signature.label:
-                class_names = label.class_names(
-                    msgspec.json.decode(msgspec.json.encode(to_json(tensors[label.output]))), signature.classes
-                )
+                label_values = msgspec.json.decode(msgspec.json.encode(to_json(tensors[label.output])))
+                class_names = label.class_names(label_values, signature.classes)
             else:
                 class_names = [signature.classes[column] for column in argmax(tensors[signature.outputs[0].name])]
             output = {"name": name, "datatype": "BYTES", "shape": [len(class_names)]}
@@ -118,6 +115,12 @@ def encode_answer(
     elif request.parameters:
         response["parameters"] = request.parameters
     return msgspec.json.encode(response), binary_parts
+
+
+def _is_requested_as_json(request: ParsedRequest, output_name: str) -> bool:
+    if not request.outputs:
+        return not request.binary
+    return output_name in request.outputs and not request.outputs[output_name]
 
 
 def _has_class_output(signature: Signature) -> bool:

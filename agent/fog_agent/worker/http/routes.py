@@ -110,9 +110,8 @@ class InferenceApp:
             headers = dict(scope["headers"])
             self._check_access(endpoint, scope["method"], headers)
             if endpoint == "infer":
-                response, task_s = await self._infer(
-                    path_params, headers, body, receive, BODY_COMPLETE_KEY in scope.get("state", ())
-                )
+                is_complete = BODY_COMPLETE_KEY in scope.get("state", ())
+                response, task_s = await self._infer(path_params, headers, body, receive, is_complete)
             elif endpoint == "label_page":
                 response = label_page()
             elif endpoint in POST_ENDPOINTS:
@@ -122,9 +121,8 @@ class InferenceApp:
         except Exception as error:
             http_error = error if isinstance(error, HttpError) else self._log_internal_error(error)
             # "Not ready" is a normal answer to a readiness probe, so it is not counted as an error there.
-            if endpoint == "infer" or (
-                http_error.reason != "not_ready" and endpoint not in (*POST_ENDPOINTS, *LABEL_PAGE_ENDPOINTS)
-            ):
+            is_metadata_request = endpoint not in (*POST_ENDPOINTS, *LABEL_PAGE_ENDPOINTS)
+            if endpoint == "infer" or (is_metadata_request and http_error.reason != "not_ready"):
                 self.count_error(http_error.reason)
             response = _error_response(http_error)
             del http_error  # its traceback holds the body
@@ -186,7 +184,8 @@ class InferenceApp:
             case "live":
                 content = {"live": True}
             case "model":
-                content = model_metadata(served_versions, _resolve_version(served_versions, path_params)[1])
+                _, signature = _resolve_version(served_versions, path_params)
+                content = model_metadata(served_versions, signature)
             case _:
                 _resolve_version(served_versions, path_params)
                 content = {"name": served_versions.model, "ready": True} if path_params else {"ready": True}
@@ -205,14 +204,14 @@ class InferenceApp:
         Return the response and the seconds that the task spent queueing and computing. The seconds are None if the task
         refused the request, in which case it has also counted it.
         """
-        takes_images = _resolve_version(self._worker.served_versions, path_params)[1].image
+        _, signature = _resolve_version(self._worker.served_versions, path_params)
+        takes_images = signature.image
         content_type = headers.get(b"content-type", b"").partition(b";")[0].strip().lower()
         if content_type not in MEDIA_TYPES and not (takes_images and content_type.startswith(b"image/")):
-            hint = (
-                "send an image as the whole body: curl --data-binary @FILE"
-                if takes_images
-                else "`fogctl infer` sends files"
-            )
+            if takes_images:
+                hint = "send an image as the whole body: curl --data-binary @FILE"
+            else:
+                hint = "`fogctl infer` sends files"
             raise HttpError(
                 "unsupported", f"Content-Type: expected application/json or application/octet-stream; {hint}"
             )
@@ -228,9 +227,11 @@ class InferenceApp:
         )
         if isinstance(reply, InferRefusal):
             return _error_response(HttpError(reply.reason, reply.detail)), None
-        signature = served_versions.signatures.get(reply.version) or self._worker.served_versions.signatures.get(
-            reply.version, signature
-        )
+        # The version that answered may have been loaded only while the request was waiting.
+        if reply.version in served_versions.signatures:
+            signature = served_versions.signatures[reply.version]
+        else:
+            signature = self._worker.served_versions.signatures.get(reply.version, signature)
         text, binary_parts = encode_answer(served_versions.model, signature, parsed, reply, _argmax_rows)
         if binary_parts:
             response = Response(
@@ -257,12 +258,13 @@ class InferenceApp:
 
     def _submit(self, request: InferRequest) -> asyncio.Future[InferReply]:
         """Hand a request to the worker, and return a future for its reply, which may come from any thread."""
-        loop, thread = asyncio.get_running_loop(), threading.get_ident()
+        loop = asyncio.get_running_loop()
+        loop_thread = threading.get_ident()
         future: asyncio.Future[InferReply] = loop.create_future()
 
         def on_reply(reply: InferReply) -> None:
             self._replies.append((future, reply))
-            if threading.get_ident() == thread:
+            if threading.get_ident() == loop_thread:
                 self._deliver_replies()
             elif not self._wakeup_scheduled:  # the replies of a batch share one wake-up
                 self._wakeup_scheduled = True

@@ -15,7 +15,7 @@ from fog_agent.worker.http.access import disabled_reason
 from fog_agent.worker.http.worker_interface import InferenceWorker
 from fog_common.errors import ConfigError
 from fog_common.telemetry.inference_counters import ALWAYS_REPORTED_COUNTERS
-from fog_common.wire.control.messages import WorkerState
+from fog_common.wire.control.messages import TaskState, WorkerState
 from fog_common.wire.text import printable
 
 if TYPE_CHECKING:
@@ -28,7 +28,8 @@ class HttpFrontend:
     """Holds a worker's HTTP server, or the reason why it has none, and adds either to the worker's reports."""
 
     def __init__(self, worker: InferenceWorker, config: HttpConfig) -> None:
-        self._worker, self._config = worker, config
+        self._worker = worker
+        self._config = config
         self._server: HttpServer | None = None
         self._counters: dict[str, float] = {}
         self._no_server_reason = disabled_reason(config)
@@ -48,7 +49,8 @@ class HttpFrontend:
             app = InferenceApp(self._worker, self._config)
             self._server = HttpServer(app, self._config, app.count_error)
         except (ConfigError, ImportError) as error:
-            if (reason := printable(str(error), 900)) != self._no_server_reason:
+            reason = printable(str(error), 900)
+            if reason != self._no_server_reason:
                 log.warning("no HTTP: %s", reason)
             self._no_server_reason = reason
             return
@@ -61,12 +63,13 @@ class HttpFrontend:
     def add_to_report(self, state: WorkerState, metrics: bool) -> WorkerState:
         """Return the report with the server's URL and counters. Without `metrics`, only request counts are added."""
         url = self._server.url if self._server is not None else ""
-        tasks = tuple(
-            replace(task, serving=replace(task.serving, url=url, no_url_reason=self._no_server_reason or ""))
-            if task.serving
-            else task
-            for task in state.tasks
-        )
+
+        def with_url(task: TaskState) -> TaskState:
+            if not task.serving:
+                return task
+            return replace(task, serving=replace(task.serving, url=url, no_url_reason=self._no_server_reason or ""))
+
+        tasks = tuple(map(with_url, state.tasks))
         merged_counters = {
             name: state.counters.get(name, 0.0) + value
             for name, value in self._counters.copy().items()
@@ -77,4 +80,5 @@ class HttpFrontend:
     def close(self) -> None:
         if self._server is not None:
             self._server.close()
-        self._server, self._should_start = None, False
+        self._server = None
+        self._should_start = False

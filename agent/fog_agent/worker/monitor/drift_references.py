@@ -56,10 +56,8 @@ class DriftMonitor:
         try:
             content = file.read_bytes()
             check_format(str(file), msgspec.json.decode(content, type=dict).get("format"), DRIFT_FORMAT)
-            self._detectors = {
-                version: self._new_detector(each)
-                for version, each in msgspec.json.decode(content, type=_DriftFile).records.items()
-            }
+            records = msgspec.json.decode(content, type=_DriftFile).records
+            self._detectors = {version: self._new_detector(record) for version, record in records.items()}
         except FileNotFoundError:
             pass
         except (OSError, msgspec.MsgspecError, UnicodeError) as error:
@@ -71,11 +69,13 @@ class DriftMonitor:
 
     def add(self, now: float, version: int, rows: AnsweredRows) -> None:
         """Feed a random sample of the rows to the version's detector, and save all detectors if a window is full."""
-        if not (count := self._take_row_quota(now, rows)):
+        count = self._take_row_quota(now, rows)
+        if not count:
             return
         if version not in self._detectors:
             self._detectors = dict([*self._detectors.items(), (version, self._new_detector())][-MAX_KEPT_VERSIONS:])
-        started_at, closed_windows = time.thread_time(), []
+        started_at = time.thread_time()
+        closed_windows = []
         for request, row_indices in rows.by_request(self._rng.sample(range(len(rows)), count)):
             closed_windows += self._detectors[version].add(
                 features_of(
@@ -87,7 +87,7 @@ class DriftMonitor:
             self._token_bucket.rate_per_s = 1 / max(self._settings.every_s, cpu_s_per_row / MAX_CPU_SHARE)
         if closed_windows:
             with contextlib.suppress(OSError):  # the next window tries again
-                records = {version_number: each.record for version_number, each in self._detectors.items()}
+                records = {version_number: detector.record for version_number, detector in self._detectors.items()}
                 write_durably(self._file, msgspec.json.encode(_DriftFile(DRIFT_FORMAT, records)))
 
     def _take_row_quota(self, now: float, rows: AnsweredRows) -> int:
@@ -96,11 +96,14 @@ class DriftMonitor:
         The allowance that builds up during a pause may be spent on a request with many rows, such as an hour's
         readings. It may not be spent on a burst of requests, such as the first ones after a night.
         """
-        if not (every_s := self._settings.every_s):
+        every_s = self._settings.every_s  # one row is sampled in this many seconds, or every row if it is 0
+        if not every_s:
             return len(rows)
-        self._token_bucket = self._token_bucket or TokenBucket(1 / every_s, self._settings.window_rows)
+        if self._token_bucket is None:
+            self._token_bucket = TokenBucket(1 / every_s, self._settings.window_rows)
         granted = self._token_bucket.take(now, self._settings.window_rows)
-        return min(granted, len(rows), self.requests_per_tick * math.ceil(len(rows) / len(rows.requests)))
+        rows_per_request = math.ceil(len(rows) / len(rows.requests))
+        return min(granted, len(rows), self.requests_per_tick * rows_per_request)
 
     def _new_detector(self, record: DriftRecord | None = None) -> DriftDetector:
         return DriftDetector(self._settings.window_rows, self._settings.reference_windows, record)

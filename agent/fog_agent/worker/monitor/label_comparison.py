@@ -37,7 +37,8 @@ class LabelComparison:
 
         All predictions are scored against the rows' current labels. Errors of the store are passed on.
         """
-        if (started_at := time.monotonic()) < self._paused_until:
+        started_at = time.monotonic()
+        if started_at < self._paused_until:
             return
         labels = {row.key: row.label for row in self._store.rows("held_out", MAX_COMPARED_ROWS)}
         self._predictions = {key: pair for key, pair in self._predictions.items() if key in labels}
@@ -52,18 +53,17 @@ class LabelComparison:
             for key, (old_class, new_class) in self._predictions.items()
         )
         self.counts = LabelCounts(
-            correct_counts.total(),
-            correct_counts[True, True],
-            correct_counts[True, False],
-            correct_counts[False, True],
-            len(labels) - correct_counts.total(),
+            rows=correct_counts.total(),
+            both=correct_counts[True, True],
+            only_old=correct_counts[True, False],
+            only_new=correct_counts[False, True],
+            pending=len(labels) - correct_counts.total(),
         )
 
 
 def _predict_class(session: ModelSession, stored: InferTensors) -> str | None:
     """Return the predicted class of a stored row, or None if the model fails, which counts as a wrong answer."""
     with contextlib.suppress(Exception):
-        return predicted_classes(
-            session.signature, session.run(session.make_feed(to_model_inputs(stored, session.signature)))
-        )[0]
+        outputs = session.run(session.make_feed(to_model_inputs(stored, session.signature)))
+        return predicted_classes(session.signature, outputs)[0]
     return None

@@ -92,7 +92,9 @@ class Monitor:
             except FormatError as error:
                 log.warning("drift is not measured: %s", error)
         self._comparison: LabelComparison | None = None
-        self._capture_state, self._counted_version = CaptureState(), -1
+        self._capture_state = CaptureState()
+        self._counted_version = -1
+        """The model version whose accuracy `_capture_state` holds, or -1 before the first tick."""
         self._capture_problem: str | None = None
         self._work_queue: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._error_log_throttle = LogThrottle()
@@ -125,7 +127,8 @@ class Monitor:
         store = self.require_store()
         if self._work_queue.qsize() >= MAX_PENDING_FEEDBACK:
             raise HttpError("queue_full", "too many labels wait; send them again, several in one list")
-        feedback, future = parse_feedback(body), Future[tuple[int, bytes]]()
+        feedback = parse_feedback(body)
+        future = Future[tuple[int, bytes]]()
         future.set_running_or_notify_cancel()
         self._work_queue.put(lambda: future.set_result(self._store_labels(store, feedback, sender)))
         return future
@@ -149,11 +152,10 @@ class Monitor:
         if self.store is None:
             return MonitorState(drift, None, LabelCounts())
         withheld = "rating" in self._setup.withhold
-        capture = (
-            replace(self._capture_state, judged=0, accuracy=None)
-            if withheld or self._counted_version != serving.active_version
-            else self._capture_state
-        )
+        if withheld or self._counted_version != serving.active_version:
+            capture = replace(self._capture_state, judged=0, accuracy=None)
+        else:
+            capture = self._capture_state
         label_counts = comparison.counts if comparison is not None and comparison.attempt == serving.attempt else None
         return MonitorState(
             drift, capture if self._counted_version >= 0 else None, LabelCounts() if withheld else label_counts
@@ -185,7 +187,8 @@ class Monitor:
                 next_tick_at = time.monotonic() + TICK_S
                 self._run_logging_errors(self.tick)
             with contextlib.suppress(queue.Empty):
-                if (work := self._work_queue.get(timeout=max(0.0, next_tick_at - time.monotonic()))) is None:
+                work = self._work_queue.get(timeout=max(0.0, next_tick_at - time.monotonic()))
+                if work is None:
                     return
                 self._run_logging_errors(work)
 
@@ -225,8 +228,8 @@ class Monitor:
         self, store: CaptureStore, now: float, rows: AnsweredRows, used_ids: Iterable[tuple[str, str]]
     ) -> None:
         ids: dict[str, list[str]] = {}
-        for device, id in used_ids:
-            ids.setdefault(device, []).append(id)
+        for device, request_id in used_ids:
+            ids.setdefault(device, []).append(request_id)
         try:
             if ids:  # new requests have reused these ids, so a label with one of them no longer means an older row
                 store.release_ids(ids)
@@ -249,9 +252,7 @@ class Monitor:
     def _compare_versions(self, store: CaptureStore, deployment: Deployment) -> None:
         if self._comparison is None or self._comparison.attempt != deployment.attempt:
             self._comparison = LabelComparison(deployment.attempt, store, self._time_share)
-        old_session, new_session = (
-            self._sessions.get(release.version) if release else None
-            for release in (deployment.active, deployment.standby)
-        )
+        old_session = self._sessions.get(deployment.active.version)
+        new_session = self._sessions.get(deployment.standby.version) if deployment.standby else None
         if old_session is not None and new_session is not None:
             self._comparison.advance(old_session, new_session)

@@ -49,7 +49,8 @@ class TokenBucket:
         return min(self._capacity, self._tokens + (now - self._updated_at) * self.rate_per_s)
 
     def take(self, now: float, requested: int) -> int:
-        self._tokens, self._updated_at = self.available(now), now
+        self._tokens = self.available(now)
+        self._updated_at = now
         granted = min(requested, int(self._tokens))
         self._tokens -= granted
         return granted
@@ -59,33 +60,33 @@ class AnsweredRows:
     """The rows of several requests that one model version has answered, numbered consecutively from 0."""
 
     def __init__(self, requests: Sequence[AnsweredRequest], signature: Signature) -> None:
-        self.requests, self.signature = requests, signature
-        self._row_offsets = [0, *accumulate([each.outputs[0].shape[0] for each in requests])]
+        self.requests = requests
+        self.signature = signature
+        self._row_offsets = [0, *accumulate([request.outputs[0].shape[0] for request in requests])]
 
     def __len__(self) -> int:
         return self._row_offsets[-1]
 
     def by_request(self, chosen_rows: Iterable[int]) -> Iterator[tuple[AnsweredRequest, list[int]]]:
         """Yield each request that contains some of these rows, in order, with the rows' indices within it."""
-        for request_index, row_numbers in itertools.groupby(
-            sorted(chosen_rows), lambda row_number: bisect_right(self._row_offsets, row_number) - 1
-        ):
-            yield (
-                self.requests[request_index],
-                [row_number - self._row_offsets[request_index] for row_number in row_numbers],
-            )
+        for request_index, row_numbers in itertools.groupby(sorted(chosen_rows), self._request_index_of):
+            first_row = self._row_offsets[request_index]
+            yield self.requests[request_index], [row_number - first_row for row_number in row_numbers]
+
+    def _request_index_of(self, row_number: int) -> int:
+        return bisect_right(self._row_offsets, row_number) - 1
 
     def confidences(self) -> Array:
         """Return the highest class probability of each row. The model must be a classifier."""
         first = self.requests[0].outputs[0]
-        scores = replace(
-            first, shape=(len(self), *first.shape[1:]), data=b"".join([each.outputs[0].data for each in self.requests])
-        )
+        data = b"".join([request.outputs[0].data for request in self.requests])
+        scores = replace(first, shape=(len(self), *first.shape[1:]), data=data)
         return np.asarray(np.nan_to_num(class_probabilities(tensor_array(scores), self.signature.probabilities).max(1)))
 
     def inputs(self, request: AnsweredRequest, row_indices: list[int]) -> dict[str, Array]:
         """Return some rows of a request, by input name. Media files are decoded for the model, and texts are not."""
-        signature, first = self.signature, request.inputs[0]
+        signature = self.signature
+        first = request.inputs[0]
         if not is_media(request.inputs, signature):
             return {tensor.name: tensor_array(tensor)[row_indices] for tensor in request.inputs}
         files = unpack_bytes(first.data, first.shape[0])
@@ -114,7 +115,8 @@ class CaptureSampler:
         return EXTRA_CANDIDATE_REQUESTS + 2 * int(self._token_bucket.available(when))
 
     def choose(self, now: float, rows: AnsweredRows) -> list[tuple[CapturedRow, InferTensors]]:
-        if not (count := self._token_bucket.take(now, len(rows))):
+        count = self._token_bucket.take(now, len(rows))
+        if not count:
             return []
         self._chosen_count += count
         # The parity of the running total decides which half gets the odd row.
@@ -152,9 +154,9 @@ class CaptureSampler:
 def predicted_classes(signature: Signature, outputs: Sequence[Array]) -> list[str]:
     """Return the class that a client is told for each row."""
     if label := signature.label:  # the model outputs the class itself, which need not be the one with the best score
-        return label.class_names(
-            outputs[[spec.name for spec in signature.outputs].index(label.output)].ravel().tolist(), signature.classes
-        )
+        output_names = [spec.name for spec in signature.outputs]
+        label_values = outputs[output_names.index(label.output)].ravel().tolist()
+        return label.class_names(label_values, signature.classes)
     return [signature.classes[column] for column in outputs[0].argmax(1)]
 
 
@@ -173,8 +175,8 @@ def to_model_inputs(stored: InferTensors, signature: Signature) -> InferTensors:
     """Convert a stored row back to the datatypes that the model takes."""
     pairs = zip(signature.inputs, stored, strict=True)
     return tuple(
-        array_tensor(spec, tensor_array(each).astype(DTYPES[spec.datatype])) if each.datatype == "UINT8" else each
-        for spec, each in pairs
+        array_tensor(spec, tensor_array(tensor).astype(DTYPES[spec.datatype])) if tensor.datatype == "UINT8" else tensor
+        for spec, tensor in pairs
     )
 
 

@@ -38,12 +38,11 @@ def training_snapshot_path(setup: WorkerSetup, model: str) -> Path:
     if allowed and file.exists():
         return file
     signature = store.signature() if allowed else None
-    cutoff = time.time() - 86_400 * max(setup.capture.max_days - MIN_REMAINING_DAYS, 0.9 * setup.capture.max_days)
-    rows = (
-        [row for row in reversed(store.rows("training")) if row.label in signature.classes and row.at > cutoff]
-        if signature
-        else []
-    )
+    max_age_days = max(setup.capture.max_days - MIN_REMAINING_DAYS, 0.9 * setup.capture.max_days)
+    cutoff = time.time() - 86_400 * max_age_days
+    rows = []
+    if signature:
+        rows = [row for row in reversed(store.rows("training")) if row.label in signature.classes and row.at > cutoff]
     inputs_by_key = store.inputs(row.key for row in rows) if rows else {}
     if signature and signature.text:  # leave out rows that a client sent as token ids instead of text
         inputs_by_key = {key: inputs for key, inputs in inputs_by_key.items() if inputs[0].datatype == "BYTES"}
@@ -52,12 +51,12 @@ def training_snapshot_path(setup: WorkerSetup, model: str) -> Path:
     inputs = [
         np.concatenate([tensor_array(inputs_by_key[row.key][index]) for row in rows]) for index in range(len(specs))
     ]
-    y = [signature.classes.index(row.label) for row in rows] if signature else []
+    class_indices = [signature.classes.index(row.label) for row in rows] if signature else []
     temporary = file.with_name(f"{file.name}.new")
     try:
         temporary.touch(0o600)
         with temporary.open("wb") as stream:
-            write_captured(stream, inputs, [DTYPES[spec.datatype] for spec in specs], y)
+            write_captured(stream, inputs, [DTYPES[spec.datatype] for spec in specs], class_indices)
             stream.flush()
             os.fsync(stream.fileno())
         # The file gets the age of its oldest row, so that it expires with that row.
