@@ -1,7 +1,7 @@
-"""An LTE cell in virtual time, with the movement of its nodes and the resource blocks that they share.
+"""A simulated LTE cell, with the movement of its nodes and the radio resource blocks that they share.
 
-    cell = Cell(CellModel(), seed=0)                                            # one per simulation
-    Stage(…, links=lambda task: (WIRED if task.tier == "cloud" else cell.terminal(task.name), None))
+A simulation has one `Cell`, and a `Terminal` for each node in it. Time is virtual, and is kept by the `Kernel`, the
+simulator's event queue. A frame is one message on the link, and a flow is one node's stream of frames.
 
 The blocks are shared by proportional fairness, which maximises the sum of the logarithms of the nodes' mean rates. For
 r blocks of rate c each, log(r c) = log r + log c. So the best shares do not depend on c, and are equal among the nodes
@@ -28,8 +28,8 @@ class Band:
     """The resource blocks of one direction, modelled as a processor-sharing queue.
 
     The n flows that have frames to send share the blocks equally at all times. A frame that would take s seconds with
-    all blocks ends once its flow has received s seconds of service. Every active flow receives service at the rate 1 /
-    n, so a single counter, `_service_s`, tracks them all. No frame's end has to be recomputed when a flow starts or
+    all blocks ends once its flow has received s seconds of service. Every active flow receives service at the rate
+    1/n, so a single counter, `_service_s`, tracks them all. No frame's end has to be recomputed when a flow starts or
     stops.
     """
 
@@ -93,6 +93,7 @@ class BlockAllowance(Struct):
 
     remaining_bytes: int = field(name="left")
     bytes_s: float
+    """The rate in bytes per second."""
     carried_bytes: int = field(default=0, name="carried")
 
     def take(self, size: int) -> int:
@@ -113,7 +114,7 @@ class Cell:
         self.down = Band()
 
     def terminal(self, name: str, track: Track | None = None) -> Terminal:
-        """Create a node in the cell. Without a track, its positions are drawn from the seed and its name."""
+        """Create a node in the cell. Without a track (a recorded path), its moves depend on the seed and its name."""
         return Terminal(self, name, track)
 
 

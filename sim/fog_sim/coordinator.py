@@ -1,6 +1,9 @@
-"""The coordinator's process in virtual time.
+"""The coordinator's process in the simulator, which runs in virtual time on the event queue `world.kernel`.
 
-It runs the real core and message exchange. The journal is kept in memory, as the rows that SQLite would hold.
+It drives the two parts of the real coordinator that do no I/O. The `Core` holds all state and makes the decisions, and
+the `Exchange` translates between it and MQTT messages. They return effects, which are requests such as "send this" or
+"store that", and this class carries those out on the simulated network and disk. The journal, the database from which
+the core recovers after a restart, is kept in memory as the rows that SQLite would hold.
 """
 
 from __future__ import annotations
@@ -61,7 +64,7 @@ class CoordinatorWorld(Protocol):
 
 
 class SimCoordinator:
-    """Feeds bus events, timers and requests to the real coordinator core, and carries out its effects.
+    """Feeds MQTT events, timers and requests to the real coordinator core, and carries out its effects.
 
     `rows`, `results`, `kept_models` and `files` stand for the disk, and survive `kill`. Each `boot` builds a new core
     from them, as a real restart does.
@@ -73,10 +76,13 @@ class SimCoordinator:
         self.world = world
         self.rules, self._credentials = rules, credentials
         self.port = Port(WIRED)
+        """The network interface."""
         self.rows: dict[str, dict[tuple[str | int, ...], bytes]] = {}
+        """The journal, by table and key."""
         self.results: dict[str, bytes] = {}
+        """The final weights of each job."""
         self.kept_models: dict[str, dict[int, bytes]] = {}
-        """The kept models of earlier rounds, by job and round."""
+        """The intermediate models that a job was asked to keep, by job and round."""
         self.files = MemoryFileStore()
         self.replies: dict[str, Reply] = {}
         self.alive = False
@@ -106,7 +112,7 @@ class SimCoordinator:
             self.connection.kill()
 
     def request(self, command: str, **arguments: Any) -> Reply:
-        """Handle an operator's request at once, bypassing the network. The body is the JSON that fogctl prints."""
+        """Handle a user's request at once, bypassing the network. The body is the JSON that the CLI prints."""
         reply = self.reply(command, arguments)
         return Reply(
             reply.id, reply_to_json(reply.body) if reply.body is not None else {}, reply.exit_code, reply.error
@@ -120,9 +126,9 @@ class SimCoordinator:
     def add_model(
         self, name: str, content: bytes = STANDIN_PREFIX, signature: Signature = STANDIN_SIGNATURE, **fields: Any
     ) -> ModelVersion:
-        """Put a version into the registry without checking it, with `content` as its float32 export.
+        """Put a version into the model registry without checking it, with `content` as its float32 ONNX export.
 
-        `fields` sets further fields of the ModelVersion.
+        The default content is a marker that stands in for a real model. `fields` sets further fields of the version.
         """
         assert self.core is not None
         file = self.files.put(content)
@@ -132,18 +138,20 @@ class SimCoordinator:
         return version
 
     def add_export(self, name: str, export: Export, contents: Iterable[bytes], **fields: Any) -> ModelVersion:
-        """Add a version whose export is split into blocks. `contents` has all its files, with the full model first."""
+        """Add a version whose export is cut into groups of layers. `contents` has all files, the full model first."""
         full_model, *others = contents
         for content in others:
             self.files.put(content)
         return self.add_model(name, full_model, exports={"float32": export}, **fields)
 
     def _run_check(self, boots: int, check: CheckModel) -> None:
-        if self.alive and self.core is not None and boots == self._boots:  # the child dies with its parent
+        # A real check runs in a child process, so it does not survive a restart of the coordinator.
+        if self.alive and self.core is not None and boots == self._boots:
             self.core.registrar.on_checked(self.world.kernel.now, run_check(check, self.files))
             self._perform_effects()
 
     def reply(self, command: str, arguments: dict[str, Any]) -> Reply:
+        """Handle a request at once, and return the reply with its typed body."""
         assert self.core is not None
         self._request_count += 1
         session = f"s{self._request_count}"
@@ -199,15 +207,16 @@ class SimCoordinator:
                         self.core.files.erase(now, effect)
                     case AcknowledgeResult():
                         exchange.on_accepted(effect)
-                    case ShareResult(job, round=round_number):
+                    case ShareResult(job, round=round_number):  # make a result available for download
                         self.files.put(self.kept_models[job][round_number] if round_number else self.results[job])
                     case ResultRefused(job, node, reason):
                         self.world.trace("refused", node, f"result of {job}: {reason}")
-                    case DesiredTooLarge(node, unsent_reason):
+                    case DesiredTooLarge(node, unsent_reason):  # the list of what the node should run is too large
                         self.world.trace("unsent", node, unsent_reason)
         self._wakeup.set(exchange.next_timer() if self.alive else None)
 
     def _write_rows(self, rows: tuple[JournalRow, ...]) -> None:
+        """Apply rows to the journal. A row without a body deletes all rows whose key starts with its key."""
         for row in rows:
             table = self.rows.setdefault(row.table, {})
             if row.body is None:

@@ -1,6 +1,11 @@
 """Estimates the FLOPs of ops, from which the simulator derives their durations, and opens the backends that run them.
 
-The ops really compute their values. Only their time is modelled.
+An op is a named tensor computation such as `train`, and a backend holds the model and the data on which ops run. The
+ops really compute their values. Only their time is modelled.
+
+A job runs as tasks, such as a server and its trainers. A data task has a slot, one node's numbered part of the training
+data, and `roster_size` is the number of slots. A job trains either a model that its file describes, whose FLOPs can be
+calculated, or a Learner, the user's own training code, which is timed in a dry run.
 """
 
 from __future__ import annotations
@@ -29,10 +34,11 @@ HOST_FLOPS: Final = 50e9
 
 
 class NodeRoundCost(Struct, frozen=True):
-    """The work and traffic of one data node in one round, as placement estimates them."""
+    """The work and traffic of one node with data in one round, as the coordinator estimates them to place tasks."""
 
     flops: float
     ops: float
+    """The number of ops, each of which has a fixed overhead."""
     up_bytes: float
     down_bytes: float
 
@@ -41,7 +47,9 @@ class OpCosts(Struct, frozen=True):
     """The cost model of one job's ops."""
 
     method: Method
+    """The learning algorithm, such as fedavg, with the list of its ops."""
     workload: Workload
+    """The sizes that the FLOPs depend on, such as the parameter count and the FLOPs of one batch."""
     spec: ModelSpec | None = None
     """The model, or None for a job without tensors."""
     group_workloads: dict[str, Workload] = {}
@@ -64,6 +72,7 @@ class OpCosts(Struct, frozen=True):
         if self.spec is None or method.demands is None:
             size = workload.parameters * (8 if self.spec is None else value_bytes(job))
             return NodeRoundCost(TRAINING_STEP_COST * workload.batch, 1, size, size)
+        # The cycle is one round as a list of phases, each the work of one role. The root role is the server.
         cycle = method.demands(job, plan_of(job)[1], self.spec, workload.slots, workload.test_examples)[0].cycle
         node_phases = [phase for phase in cycle if phase.role != method.root]
         down_bytes = sum(phase.bytes for phase in cycle if phase.role == method.root)
@@ -135,12 +144,12 @@ def torch_backend(
         roster_size: The number of slots in the whole job.
         allow_models: The modules and factories that `model.import` may name.
         weights: Weight files by name, like an agent's `weights:` section.
-        inherited: The inputs of the version that `retrain.model` names.
-        try_export: Whether a Learner's preflight includes a dry run of its export.
+        inherited: The input shape, scaling and classes of the model that the job retrains (`retrain.model`).
+        try_export: Whether a Learner's preflight, its check before the job starts, also tries the export to ONNX.
     """
     if method_of(job).serves:
         backend, costs = open_backend("onnx", job, slots, roster_size, simulated=True), nominal_costs(job, 0)
-    elif method_of(job).gives_exports:
+    elif method_of(job).gives_exports:  # the job converts a model to ONNX
         backend, costs = (
             open_backend("exports", job, slots, roster_size, allow_models=allow_models),
             nominal_costs(job, 0),
@@ -190,19 +199,20 @@ def _learner_backend(
     backend = LearnerBackend(
         job, slots, roster_size, weights=weights, allow_models=allow_models, project=project, try_export=try_export
     )
-    if backend.preflight() or backend.examples is None:
+    if backend.preflight() or backend.examples is None:  # the preflight returns the problems that it found
         return backend, nominal_costs(job, 0)
     rows, flops = (
         backend.examples.rows or {0: 1},
         {op: seconds * HOST_FLOPS for op, seconds in backend.dry_run_seconds.items()},
     )
     dry_run_rows = next((rows[slot] for slot in sorted(rows) if rows[slot]), 1)
-    flops["train"] = flops.get("train", 0.0) / dry_run_rows  # no time if the dry run lacked a strategy's extras
+    # `train` was not timed if it needs extra inputs from the job's aggregation strategy, which a dry run lacks.
+    flops["train"] = flops.get("train", 0.0) / dry_run_rows
     return backend, replace(nominal_costs(job, backend.shared.size_bytes // 4), measured_flops=flops, rows=rows)
 
 
 def standin_backend(job: JobFile, slots: dict[str, int], roster_size: int, **options: Any) -> tuple[Backend, OpCosts]:
-    """Open a backend that computes on exact integers, for fault schedules. `options` go to StandinBackend."""
+    """Open a backend that computes on exact integers, for fault tests. `options` go to StandinBackend."""
     if method_of(job).serves:
         return open_backend("standin_sessions", job, slots, roster_size), nominal_costs(job, 0)
     from fog_sim.standins.integers import StandinBackend

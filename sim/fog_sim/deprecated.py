@@ -1,4 +1,7 @@
-"""Objects that exist only for programs that import them by their old names (`fog_common.compat.aliases`)."""
+"""Parts of the simulator's former API, kept only for programs that still import them by their old names.
+
+`fog_common.compat.aliases` maps those names to this module.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,13 @@
-"""Runs the state machines and ops of one job by direct calls, without hosts or a network.
+"""Runs one training job in a single thread by direct calls, without worker processes or a network.
+
+A job consists of tasks, such as a server and its trainers. Each is described by a `Peer` and implemented by a state
+machine, which takes an event and returns commands. One command is to run an op, a named tensor computation that the
+backend performs. Machines hold tensors only as refs, which are either handles (names of a task's values) or blobs
+(immutable bytes named by their digest). The job ends with its root, the task that closes the rounds.
 
 All events and ops go through a single FIFO queue. Messages are passed as objects. Only a tensor that is sent is copied,
-once, because its sender may change it later. Job time stands still until all tasks are waiting, and then jumps to the
-next timer. Nothing can be lost, so no checkpoints are kept.
+once, because its sender may change it later. The job's clock stands still until all tasks are waiting, and then jumps
+to the next timer. Nothing can be lost, so no checkpoints are kept.
 """
 
 from __future__ import annotations
@@ -62,7 +67,7 @@ class DirectTasks:
 
     Args:
         job: The job.
-        backend: A backend that has the data of all slots.
+        backend: A backend that has all slots, the numbered parts of the training data.
         peers: All tasks of the job.
         root: The id of the root task.
         row_permissions: Which nodes may share training rows with each other.
@@ -94,10 +99,13 @@ class DirectTasks:
         self.machines = {peer.task: self._method.build(job, plan, peer) for peer in peers}
         self.refs = RefStore(backend, BlobTable(), "local")
         self.logs: dict[str, MemoryLog] = defaultdict(MemoryLog)
+        """Each task's local storage, which some ops write to."""
         self._guards: dict[str, OpRunner] = {}
+        """By task, the wrapper around the backend that enforces the job's privacy settings, if it has any."""
         if job.privacy.is_enabled:
             from fog_learning.privacy.guard import PrivacyGuard
 
+            # A task without data has a negative slot.
             slots = sum(peer.slot >= 0 for peer in peers)
             for peer in peers:
                 secrets = NodeSecrets(job.name, Random(f"{job.seed}/{peer.node}/{peer.incarnation}").randbytes)
@@ -136,10 +144,11 @@ class DirectTasks:
         try:
             op_spec = self._op_specs.get(run.op) or self._method.op(run.op)
             inputs = {name: refs.value(task, ref) for name, ref in run.refs.items()}
-            if op_spec.rows:
+            if op_spec.rows:  # the op moves training examples between nodes
                 inputs["may_move"] = self._row_permissions
             if op_spec.log:
                 inputs["log"] = self.logs[task]
+            # An op on a message takes and returns a plain object, which is not stored as a ref.
             if has_argument := isinstance(run, RunOpOnMessage) and run.argument is not None:
                 inputs["argument"] = run.argument
             outputs, metrics = self._guards.get(task, self._backend).run(
@@ -195,6 +204,7 @@ class DirectTasks:
                     )
 
     def _snapshot_refs(self, task: str, message: Any, once: bool = False) -> Any:
+        """Return the message with its tensors frozen as blobs. With `once`, they are not hashed or stored."""
         return map_refs(message, partial(self.refs.blob, task, once=once))
 
     def _fire_next_timer(self) -> tuple[str, Event]:

@@ -1,4 +1,9 @@
-"""The simulated disk of a node, which survives its processes and a power loss."""
+"""The disk of a simulated node, which survives the node's processes and a power loss.
+
+It mainly holds the checkpoints of tasks, the parts of a job that run on this node, and replicas of other nodes'
+checkpoints. A checkpoint is a small record, labelled with its round or step, that lists blobs. A blob is immutable
+bytes, such as model weights, named by their digest.
+"""
 
 from __future__ import annotations
 
@@ -17,19 +22,23 @@ from fog_common.wire.control.retained_jobs import JobEnd
 class SimDisk:
     """The contents of one node's disk, mostly keyed by job.
 
-    While `full` is set, writes of checkpoints, files, assignments and log entries fail.
+    While `full` is set, writes of checkpoints, files, placement tables and log entries fail.
     """
 
     def __init__(self) -> None:
         self.incarnations: dict[str, int] = {}
+        """The number of each job's latest worker process, which rises with every restart."""
         self.submitted_at: dict[str, float] = {}
         self.tables: dict[str, DesiredJob] = {}
+        """Each job's settings and placement table (which task runs on which node), as the coordinator sent them."""
         self.job_ends: tuple[JobEnd, ...] = ()
         self.blobs: dict[str, dict[str, memoryview]] = {}
         self.records: dict[str, list[tuple[CheckpointRecord, bool]]] = {}
+        """Each job's checkpoints, as (record, whether it is a replica)."""
         self.logs: dict[str, dict[str, MemoryLog]] = {}
-        """The task logs, by job and task."""
+        """The local storage that tasks write to apart from checkpoints, by job and task."""
         self.ledgers = MemoryLedgerStore()
+        """The differential-privacy budget that has been spent."""
         self.files = MemoryFileStore()
         self.models: dict[str, bytes] = {}
         """For each job, the file of the personalised model that stays on this node."""

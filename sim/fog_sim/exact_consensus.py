@@ -1,7 +1,8 @@
-"""Makes the consensus error exact in the simulator.
+"""Makes the simulator report the exact consensus error, which is how far nodes' models are from their common mean.
 
-On a real fleet, peers estimate how far their models differ from small sketches of them. Here the sketches are sent as
-usual, but the error is computed from the full values that they summarise.
+Nodes that average with their neighbours normally estimate it with two ops (named tensor computations). `sketch` reduces
+a node's model to a small random projection, and `spread` computes the error from all nodes' sketches. Here the sketches
+are sent as usual, but the error is computed from the full values that they summarise.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from fog_learning.core.backend import OpResult
 from fog_learning.training.backends.torch import TorchBackend
 
 MEASURED_BYTES: Final = 1 << 28
-"""The memory limit for values that are kept after measuring, since a root restored from a checkpoint measures again."""
+"""The memory limit for values that are kept after measuring, since a server that restarts measures them again."""
 
 
 class ExactBackend(TorchBackend):
@@ -27,7 +28,7 @@ class ExactBackend(TorchBackend):
         self._unmeasured: dict[bytes, Any] = {}
         """The full value behind each sketch whose error has not been measured yet, keyed by the sketch's digest.
 
-        Members with equal values share an entry. A consensus that restarts leaves its values here.
+        Nodes with equal values share an entry. If their averaging is restarted, its values are left behind here.
         """
         self._measured: dict[bytes, Any] = {}
         """The values whose error has been measured, with the oldest first."""
@@ -45,6 +46,7 @@ class ExactBackend(TorchBackend):
             case "sketch":
                 outputs, metrics = super().run(op, task, inputs, params)
                 if not metrics["exact"]:
+                    # A sketch of unlimited size is the value itself.
                     full_value = super().run(op, task, inputs, {**params, "size": sys.maxsize})[0]["sketch"]
                     self._unmeasured[self._sketch_digest(outputs["sketch"])] = full_value
                 return outputs, metrics
@@ -62,6 +64,7 @@ class ExactBackend(TorchBackend):
                 "raise fog_sim.exact_consensus.MEASURED_BYTES"
             )
         self._measured[digest] = full_value
+        # Keep at least one value for each node with data (`roster_size`).
         max_values = max(self.roster_size, MEASURED_BYTES // max(1, full_value["sketch"].nbytes))
         while len(self._measured) > max_values:
             del self._measured[next(iter(self._measured))]

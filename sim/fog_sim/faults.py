@@ -1,8 +1,11 @@
-"""Schedules of faults as data, run by the simulator and by the live runner (`make chaos`).
+"""Schedules of faults to inject into a running job, either in the simulator or on real processes (`make chaos`).
 
-faults:
-  - {at: 4.0, kind: kill_worker, node: node-2}
-  - {at: 9.5, kind: freeze, node: node-1, seconds: 20}
+Each node runs an agent daemon, which starts a worker process for each job and talks to the coordinator through an MQTT
+broker. A site is a group of nodes on one local network. A schedule is drawn at random, or read from a file like this:
+
+    faults:
+      - {at: 4.0, kind: kill_worker, node: node-2}
+      - {at: 9.5, kind: freeze, node: node-1, seconds: 20}
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ FaultKind = Literal[
     "kill_agent",  # kill -9 of the daemon (its workers end with it); started again after `seconds`
     "power_loss",  # all processes of the node end at once, without notice to the broker; back after `seconds`
     "lose_disk",  # as power_loss, and the node comes back with an empty disk; in the simulator only
-    "stop",  # SIGTERM: the node's tasks are handed over cleanly; started again after `seconds`
+    "stop",  # SIGTERM: the node's work is handed over cleanly; started again after `seconds`
     "leave",  # SIGTERM, for good
     "join",  # a new edge node of the site `home` starts
     "freeze",  # SIGSTOP for `seconds`
@@ -29,15 +32,15 @@ FaultKind = Literal[
     "black_hole",  # the node's link is dead for `seconds`, and neither end sees it
     "half_open",  # the broker has lost the node's connections, which the node does not see for `seconds`
     "reset",  # the node's connections are reset, once
-    "slow",  # SLOW_LATENCY_S and SLOW_RATE_BYTES_S for `seconds`
-    "drain",  # fogctl node drain; undone after `seconds`
+    "slow",  # the node's link has SLOW_LATENCY_S and SLOW_RATE_BYTES_S for `seconds`
+    "drain",  # the coordinator is told to move all work off the node; undone after `seconds`
     "disk_full",  # checkpoints fail, and in the simulator so do file fetches, for `seconds`
-    "cut_site",  # the site `node` has no way to the cloud for `seconds`; needs links with `d2d`
-    "clock_ahead",  # the wall clock of the node ("": of the coordinator) is CLOCK_SKEW_S ahead for `seconds`
+    "cut_site",  # the site named by `node`, which needs its own broker, is cut off from the cloud for `seconds`
+    "clock_ahead",  # the node's wall clock (without a node, the coordinator's) is CLOCK_SKEW_S ahead for `seconds`
     "clock_behind",  # the same clock is CLOCK_SKEW_S behind; neither has an effect in the simulator
     "kill_coordinator",  # started again after `seconds`
     "restart_broker",  # away for `seconds`
-    "pause",  # fogctl job pause; resumed after `seconds`
+    "pause",  # the job is paused, and resumed after `seconds`
 ]
 NODE_FAULTS: Final[tuple[FaultKind, ...]] = (
     "kill_worker",

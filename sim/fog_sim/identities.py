@@ -1,7 +1,7 @@
-"""Fake identities for a simulated fleet. They provide no security.
+"""Fake certificates and keys for the nodes and the coordinator of a simulation. They provide no security.
 
-Frames are encrypted with the real ciphers. Certificates, signatures and random bytes are stand-ins of about the real
-sizes, and are deterministic so that a run can be repeated.
+They let the simulator run jobs with end-to-end encryption. Messages are encrypted with the real ciphers. Certificates,
+signatures and random bytes are stand-ins of about the real sizes, and are deterministic so that a run can be repeated.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from fog_common.wire.types import CipherName
 CERTIFICATE_BYTES: Final = 480
 SIGNATURE_BYTES: Final = 71
 WRAPPING_BYTES: Final = 49
+"""The bytes that wrapping a secret (encrypting it for one recipient) adds to it."""
 
 
 class SeededPrimitives:

@@ -1,7 +1,11 @@
-"""Network interfaces in virtual time, with their queues, byte counts and radio energy.
+"""The network interfaces of simulated nodes, with their queues, byte counts and radio energy.
+
+Time is virtual, and is kept by the `Kernel`, the simulator's event queue. A node has either a link of its own
+(`LinkModel`), or is a `Terminal` in an LTE cell, whose resource blocks (the `Band`) it shares with other nodes. The
+base station can also grant it one dedicated block for a number of bytes, its allowance.
 
 A radio's tail is the time for which it stays in a high-power state after a transfer. A promotion is its switch from
-idle to that state.
+idle to that state. Names that end in `_j` are joules, and those in `bytes_s` are bytes per second.
 """
 
 from __future__ import annotations
@@ -49,8 +53,9 @@ class NetworkInterface:
     ) -> None:
         """Send `size` bytes, and run `on_arrival` when the last one reaches the other end.
 
-        The energy is added to `energy_account`, which belongs to the sending process. With `is_task_data`, the bytes
-        use the node's dedicated block as far as its allowance goes, and later frames wait behind them.
+        The energy is added to `energy_account`, which belongs to the sending process. With `is_task_data`, which marks
+        a job's traffic as opposed to control messages, the bytes use the node's dedicated block as far as its allowance
+        goes, and later frames wait behind them.
         """
         shared_bytes, block_s = size, 0.0
         if is_task_data and self.allowance is not None:
@@ -79,7 +84,7 @@ class NetworkInterface:
     def transmit_analog(
         self, kernel: Kernel, seconds: float, radiated_j: float, energy_account: EnergyBreakdown
     ) -> None:
-        """Count the joules of an analog transmission, which has no bytes."""
+        """Count the joules of an analogue transmission for over-the-air aggregation, which has no bytes."""
         joules = radiated_j + self.radio.send_joules(0, seconds)
         self.transfer_j += joules
         energy_account.send += joules
@@ -121,7 +126,8 @@ class NetworkInterface:
 class Port(NetworkInterface):
     """A node's uplink interface, which all its connections share.
 
-    If `local` is given, the node has a second interface that leads to the broker of its site.
+    If `local` is given, the node has a second interface that leads to the MQTT broker of its site (its local
+    network).
     """
 
     def __init__(self, link: LinkModel | Terminal, local: LinkModel | None = None, site: str = "") -> None:
@@ -129,6 +135,7 @@ class Port(NetworkInterface):
         self.local = NetworkInterface(local) if local is not None else None
         self.site = site if local is not None else ""
         self.is_cut = False
+        """Whether an injected fault has taken the link down."""
         self.black_hole_until = 0.0
         """Time until which frames are held back without notice to either end."""
 

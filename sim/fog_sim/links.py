@@ -1,7 +1,12 @@
-"""The models of links, cells and nodes that make up a `--links` file, and their presets.
+"""The simulator's models of network links, radio cells and node hardware, and their presets.
 
-The built-in values are defaults, which a user can replace with measured ones. Every result is labelled as simulated.
-eNB is LTE's name for the base station.
+They make up the file that a user passes to `fogctl sim --links`, and their docstrings are its reference. The built-in
+values are defaults, which a user can replace with measured ones.
+
+Nodes talk through an MQTT broker. A site is a group of nodes on one local network, `d2d` (device to device) is the link
+within it, and a tier is a class of node, from a small `thing` to the `cloud`. An op is one tensor computation, such as
+a round's local training. SINR is the signal to interference and noise ratio. The suffixes are units: `_bytes_s` bytes
+per second, `_m_s` metres per second, `_j` joules and `_w` watts.
 """
 
 from __future__ import annotations
@@ -63,7 +68,7 @@ Interference = Annotated[float, Meta(ge=0, le=1)]
 
 
 class SchedulerModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The eNB gives each round's updates a resource block each."""
+    """In each round, the base station chooses the nodes that send an update, and gives each one resource block."""
 
     by: BlockRule = "joint"
     """How nodes and blocks are chosen. `joint` chooses both so that as few examples as possible are expected to miss
@@ -94,6 +99,7 @@ class SchedulerModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
             )
 
     def interference(self, mean_w: float) -> tuple[float, ...]:
+        """Return the interference on each block, by default evenly spaced around `mean_w`."""
         return self.interference_w or tuple(mean_w * (2 * block + 1) / self.blocks for block in range(self.blocks))
 
 
@@ -107,7 +113,7 @@ class AirModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
 
 class CellModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """An LTE cell: nodes in a disc around the eNB, where the broker is. See `fogctl docs wireless` for the formula."""
+    """An LTE cell: nodes in a disc around a base station with the broker. `fogctl docs wireless` has the formula."""
 
     radius_m: Annotated[float, Meta(gt=0, le=100_000)] = 500.0
     """The radius of the cell, in metres. The nodes start at uniformly random positions in it."""
@@ -175,6 +181,7 @@ class CellModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
         )
 
     def _bytes_s(self, dbm: float, interference_w: float, distance_m: float) -> float:
+        """Return the Shannon rate on all blocks, for a transmit power of `dbm` on each."""
         noise_w = dbm_to_watts(self.noise_dbm_hz) * self.bandwidth_hz / self.blocks
         sinr = dbm_to_watts(dbm) * max(distance_m, 1.0) ** -self.path_loss / (interference_w + noise_w)
         inside = self.expectation == "inside"
@@ -301,8 +308,8 @@ class Fleet(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
 _WIFI = LinkModel(up_bytes_s=3e6, down_bytes_s=4e6, latency_s=0.004, radio="wifi")
 _LTE = LinkModel(up_bytes_s=LTE.send_bytes_s, down_bytes_s=LTE.receive_bytes_s, latency_s=0.04, radio="lte")
 LAN = LinkModel(up_bytes_s=100e6, down_bytes_s=100e6, latency_s=0.0003)
+# docs/how-to/simulate.md gives the sources of these figures.
 PRESETS: dict[str, Fleet] = {
-    # sources of the figures: docs/how-to/simulate.md
     "lan": Fleet(link=LAN),
     "wifi": Fleet(link=_WIFI, spread=0.3),
     "lte": Fleet(link=_LTE, spread=0.4),
@@ -338,4 +345,4 @@ def fleet(name: str) -> Fleet:
     raise ConfigError(f"links {name!r}: neither a preset ({', '.join(PRESETS)}) nor a file")
 
 
-keep_old_names(__name__)
+keep_old_names(__name__)  # deprecated names of this module can still be imported

@@ -1,7 +1,12 @@
-"""Runs a training job in one process, as fast as its ops compute (docs/how-to/simulate.md).
+"""Runs a federated training job in one process, as fast as it can be computed (docs/how-to/simulate.md).
 
-A simulated fleet takes the job up to its start, so placement, preflight and input scaling are the same as in the
-simulator. From there `DirectTasks` runs it, without hosts, frames, links or costs.
+A simulated fleet takes the job up to its start, so the placement of its tasks (the server, the trainers and so on), the
+checks of its data and the input scaling are the same as in the simulator. From there `DirectTasks` calls the tasks'
+state machines directly, without a network or modelled time.
+
+The backend holds the model and the data, and runs the ops, which are named tensor computations. A slot is one node's
+numbered part of the training data, and a job's roster lists the node of each slot. The root is the task that closes
+rounds and produces the result. Tasks hold tensors as refs, one kind of which is a blob, bytes named by their digest.
 """
 
 from __future__ import annotations
@@ -54,10 +59,10 @@ class LocalRun(Struct, frozen=True):
     own: dict[int, Any]
     """The personalised model of each slot, including those that would stay on their nodes.
 
-    Each is either a full model or only the blocks that replace those of `weights`.
+    Each is either a full model or only the layers that replace those of `weights`.
     """
     logs: Mapping[str, TaskLog]
-    """The log of each task."""
+    """What each task wrote to its local storage."""
     backend: Backend
 
 
@@ -79,7 +84,7 @@ def run_local(
         on_round: Called with the number of closed rounds and the total number of rounds.
 
     Raises:
-        ConfigError: The job cannot start, does not train, or has budgets.
+        ConfigError: The job cannot start, does not train, or has budgets (limits on time, bytes or energy).
         JobFailed: The job failed, or its tasks are deadlocked.
     """
     return run_on(fleet_for(job, nodes, backend), job, on_round)
@@ -186,6 +191,7 @@ def _start_job(world: Simulation, job: JobFile) -> Job:
 
 
 def _personalised_model(job: JobFile, tasks: DirectTasks, peer: Peer, root: str, finish: Finish) -> Ref | None:
+    """Return a task's personalised model, or None if the job collects none. An op may have to build it first."""
     if (collection_policy := personalised_model_terms(job)) is None:
         return None
     global_model = (
@@ -198,4 +204,5 @@ def _personalised_model(job: JobFile, tasks: DirectTasks, peer: Peer, root: str,
         return model
     if isinstance(outcome := tasks.compute(peer.task, model), OpFailed):
         raise JobFailed(f"{job.name}: the personalised model of {peer.task} cannot be built: {outcome.why}")
+    # Ops call a personalised model "own".
     return outcome.refs.get("own") or outcome.refs.get("weights")

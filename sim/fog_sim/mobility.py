@@ -1,4 +1,9 @@
-"""Which simulated nodes are in range of each other, and for how long they expect to stay so."""
+"""Works out which moving nodes of a simulation are in radio range of each other, and for how long they will be.
+
+Nodes in range exchange messages (frames) over a direct link, and all others go through their uplinks to the broker. A
+node moves as a `Terminal` of the simulated LTE cell, or along a `Track` from a recorded trace. Positions and velocities
+are complex numbers, in metres and metres per second.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +20,9 @@ from fog_sim.links import LinkModel, MobilityModel
 from fog_sim.position_traces import Track, load_tracks
 
 FOREVER_S: Final = 86_400.0
+"""The contact time of nodes that do not move apart, and the upper limit for all others."""
 SENSING_INTERVAL_S: Final = 0.1
-"""The maximum age, in seconds, of a task's knowledge of which nodes are in range."""
+"""The maximum age, in seconds, of a worker's knowledge of which nodes are in range."""
 
 
 def contact_duration_s(offset: complex, relative_velocity: complex, range_m: float) -> float:
@@ -74,7 +80,7 @@ class Mobility:
         }
 
     def links(self, name: str, now: float) -> dict[str, Link]:
-        """Return the links that the node announces."""
+        """Return the links that the node reports to the coordinator, which should last until its next report."""
         radios = self._radios
         return {
             other: Link(

@@ -1,6 +1,9 @@
-"""Simulates the child process in which the coordinator checks and exports a model.
+"""Simulates the child process in which the coordinator checks a model file and exports it to ONNX.
 
-The real export code runs in this process. A file from a stand-in backend gets a stand-in export.
+The real export code runs in this process. Tests often use stand-ins, files that hold no real tensors, and those get a
+placeholder export. A check may come with a model card, which describes the architecture, and with `claimed_export`, an
+export that a node has made and that only needs verifying. The verdict is "sound" (valid), "broken", or "unknown" if
+this machine could not do the check.
 """
 
 from __future__ import annotations
@@ -44,10 +47,11 @@ def _export_or_verify(check: CheckModel, store: FileStore, content: bytes) -> Ch
 
     if check.claimed_export is not None:
         return CheckOutcome(check, "sound", verify_node_export(check.claimed_export, store, content, check.card))
+    # The result of a training job carries its card inside the file.
     card = read_card("the file", content)[0] if check.card is None and is_result(content) else None
     try:
         files = export_source(content, check.card)
-    except Refused:
+    except Refused:  # valid, but not exportable here
         return CheckOutcome(check, "sound", None, card)
     for file in files.contents.values():
         store.put(file)

@@ -1,11 +1,13 @@
-"""MQTT brokers and connections in virtual time, with rates, latency, loss, outages and restarts.
+"""The simulator's MQTT brokers and connections, with rates, latency, loss, outages and restarts.
 
-Topics, filters and payloads are the real ones. Without site brokers, every message passes through its sender's uplink,
-the single broker, and each receiver's downlink.
+Time is virtual, and is kept by the `Kernel`, the simulator's event queue. A `Port` is a node's network interface, and a
+frame is one MQTT message. Topics, filters and payloads are the real ones. A message to one node has the topic
+`fog/v1/{fleet}/{plane}/{site}/{receiver}/{sender}/{kind}`, where a site is a group of nodes on one local network.
 
-A node with a `local` interface is at a site that has its own broker. Messages within the site (`d2d` and the site's
-broadcasts) use only local interfaces. A message that leaves the site takes the node's own uplink or, if the site has a
-bridge, the local interface and then the bridge, which it crosses once.
+Without site brokers, every message passes through its sender's uplink, the single broker in the cloud, and each
+receiver's downlink. A node with a `local` interface is at a site that has its own broker. Messages within the site use
+only local interfaces. A message that leaves the site takes the node's own uplink or, if the site has a bridge (a link
+between its broker and the cloud's), the local interface and then the bridge, which it crosses once.
 """
 
 from __future__ import annotations
@@ -69,7 +71,9 @@ class Packet(Struct, frozen=True, gc=False):
     size_bytes: int
     """The size on a link, including the topic and the header."""
     plane: str
-    """The topic level that gives the kind of traffic: d2d, to, cast (broadcast), node or ctl."""
+    """The topic level that gives the kind of traffic: `d2d` within a site, `to` across sites, `cast` for broadcasts,
+    `node` for nodes' online status and `ctl` for users' requests.
+    """
     stays_in_site: bool = field(name="stays")
     """The message does not leave the sender's site."""
 
@@ -98,7 +102,7 @@ class Carrier(Protocol):
 
 
 class Connection:
-    """One client's connection to the simulated broker. It is the simulator's implementation of `Bus`.
+    """One client's connection to the simulated broker. It takes the place of the real MQTT client (`Bus`).
 
     `open` means that the client wants to be connected, and `online` means that the broker has it connected. A
     connection that is open but not online reconnects by itself. Each time it comes online a new session begins, and
@@ -181,7 +185,7 @@ class SimBroker:
         self.retained: dict[int, dict[str, bytes]] = {}
         """The retained payloads, by the number of slashes in the topic and then by topic.
 
-        The grouping avoids comparing each inbox filter with every node's presence topic.
+        The grouping avoids comparing each subscription with every node's status topic.
         """
         self.mobility: Mobility | None = None
         """If this is set, sites have no brokers, and the local interfaces carry frames between nodes in range."""
@@ -239,8 +243,9 @@ class SimBroker:
                     self._deliver(connection, packet)
 
     def publish(self, sender: Connection, topic: str, payload: bytes, qos: int, retain: bool) -> None:
-        """Send a message through the sender's link, one or two brokers, and each subscriber's link, in order per
-        connection.
+        """Send a message through the sender's link, one or two brokers, and each subscriber's link.
+
+        The messages of one connection stay in order.
         """
         port, packet = sender.port, _make_packet(topic, payload)
         if self.mobility is not None:
@@ -412,6 +417,7 @@ class SimBroker:
                 self.kernel.after(KEEPALIVE_S, lambda c=connection, s=session: self.expire(c, s))  # type: ignore[misc]
 
     def expire(self, connection: Connection, session: int) -> None:
+        """Drop a connection whose keepalive has run out, unless it has reconnected since that session."""
         if connection.online and connection.session == session:
             self.drop(connection, "keepalive", with_will=True)
 

@@ -1,6 +1,9 @@
-"""A node in virtual time, which runs the real AgentCore and the real cores of its workers.
+"""A node of the simulator, which runs the real logic of the agent and of its workers in virtual time.
 
-Processes, the disk and the duration of ops are modelled, but the ops really compute their values.
+The agent is the node's daemon, and starts one worker process for each job. Its logic is `AgentCore`, which does no I/O
+but returns effects, requests such as "publish this" or "start a worker". Processes, the disk and the duration of ops
+(named tensor computations) are modelled, but the ops really compute their values. `world.kernel` is the simulator's
+clock and event queue.
 """
 
 from __future__ import annotations
@@ -49,7 +52,7 @@ TODAY: Final = Date(2000, 1, 1)
 class SimNode:
     """One machine with its agent and workers.
 
-    The node feeds bus events and timers to the agent's core, and carries out the effects that the core returns. It is
+    The node feeds MQTT events and timers to the agent's core, and carries out the effects that the core returns. It is
     in one of three states:
 
     - Down: nothing runs. `boot` builds a new core from what is on `disk`, so the agent recovers as after a real
@@ -74,12 +77,16 @@ class SimNode:
         self.world = world
         self.name = name
         self.profile = profile
+        """The hardware and links that the node reports to the coordinator."""
         self.model = model
+        """The simulated speed of the hardware."""
         self.board = resolve_board(model.board, profile.tier, model.idle_w, model.core_w)
+        """The idle and busy power of the hardware."""
         self.port = port
+        """The network interface."""
         self.disk = SimDisk()
         self.on_table: Callable[[Placement], None] = lambda table: None
-        """Called with every placement table that a worker of this node receives."""
+        """Called with every placement table (which part of a job runs where) that a worker here receives."""
         self.workers: dict[str, SimWorker] = {}
         self.alive = False
         self.frozen_until = 0.0
@@ -88,6 +95,7 @@ class SimNode:
         self.battery: float | None = None
         """The charge that the agent reports, from 0 to 1. The simulation does not drain it."""
         self.slowness = 1.0
+        """The factor by which computations take longer than `model` says."""
         self.op_joules = 0.0
         self.chunk_bytes = chunk_bytes
         self.keys: IdentityKeys | None = None
@@ -96,11 +104,13 @@ class SimNode:
         self.connection: Connection | None = None
         self._boots = 0
         self._boot_baseline = (0.0, 0.0)
-        """The time, and the radios' tail energy in joules, when the agent started."""
+        """The time and the radios' tail energy in joules when the agent started. The tail is the time that a radio
+        stays powered after a transfer.
+        """
         self._agent_joules = EnergyBreakdown()
         """Joules of the agent's messages."""
         self._worker_joules: dict[tuple[str, int], EnergyBreakdown] = {}
-        """The last reported energy of each worker since the agent started, by job and incarnation."""
+        """The last reported energy of each worker since the agent started, by job and incarnation (restart count)."""
         self._exchange: AgentMessaging | None = None
         self._vanished: list[Connection] = []
         """Connections that were lost in a power cut, and that the broker may still consider open."""
@@ -123,7 +133,7 @@ class SimNode:
         )
 
     def declare_links(self, links: dict[str, Link]) -> None:
-        """Announce these direct links, if they are new."""
+        """Tell the coordinator of these direct links to other nodes, if they have changed."""
         if links != self.profile.links:
             self.profile = replace(self.profile, links=links)
             self.when_awake(None, self._announce)
@@ -268,7 +278,7 @@ class SimNode:
         kernel = self.world.kernel
         kernel.at(kernel.now + seconds, partial(self.when_awake, worker, action))
 
-    # -- daemon ----------------------------------------------------------------------------
+    # -- agent -----------------------------------------------------------------------------
 
     def _on_bus_event(self, event: BusEvent) -> None:
         if self._exchange is not None:
@@ -359,7 +369,7 @@ class SimNode:
                     for table in (self.disk.blobs, self.disk.records, self.disk.logs, self.disk.submitted_at):
                         table.pop(job, None)
                     self.disk.incarnations = dict(core.incarnations)
-                case agent_effects.UnsealChunks(digest) if self.keys is not None:
+                case agent_effects.UnsealChunks(digest) if self.keys is not None:  # decrypt a partly downloaded file
                     core.on_unsealed(
                         digest, open_spool(self.disk.files, digest, ChunkOpener(self.keys)), self.world.kernel.now
                     )

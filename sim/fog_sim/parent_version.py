@@ -1,6 +1,7 @@
-"""The model version from which a simulated retraining job starts.
+"""The trained model from which a simulated retraining job starts.
 
-A simulated fleet has an empty registry, so a local file stands in for that version.
+The job's key `retrain.model` names it as `NAME:N`, version N in the coordinator's model registry. A simulation starts
+with an empty registry, so a local file stands in for that version.
 """
 
 from __future__ import annotations
@@ -21,14 +22,17 @@ from fog_sim.coordinator import SimCoordinator
 
 
 class ParentVersion(Struct, frozen=True):
+    """A weights file, with the model card in it that describes the architecture and the inputs."""
+
     name: str
     file: Path
     card: ModelCard
 
     @classmethod
     def find(cls, reference: str) -> ParentVersion:
-        """Read $FOGLEARN_DATA/NAME.safetensors for `NAME:N`. Raises ConfigError if it is missing, or is not the result
-        of a job.
+        """Read $FOGLEARN_DATA/NAME.safetensors for `NAME:N`.
+
+        Raises ConfigError if it is missing, or is not the result of a job.
         """
         name = local_name(reference)
         if (file := next((path for path in candidate_paths(name, {}, os.environ) if path.is_file()), None)) is None:
@@ -41,11 +45,12 @@ class ParentVersion(Struct, frozen=True):
 
     @property
     def weight_files(self) -> dict[str, str]:
-        """The file by its name, in the form of an agent's `weights:` section."""
+        """The file by its name, in the form in which a node's configuration lists its local weight files."""
         return {self.name: str(self.file)}
 
     @property
     def inputs(self) -> Inputs | None:
+        """The model's input shape, scaling and classes, without the digest of its frozen weights."""
         return None if self.card.inputs is None else replace(self.card.inputs, frozen=UNSET)
 
     def register(self, coordinator: SimCoordinator) -> None:

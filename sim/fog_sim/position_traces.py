@@ -48,6 +48,7 @@ def load_tracks(path: Path) -> dict[str, Track]:
 
     Raises ConfigError with the file and the line of a mistake.
     """
+    # Blank out comments and Excel's "sep=" line, so that line numbers stay right.
     text = re.sub(r"(?m)^(#|sep=)[^\r\n]*", "", _read_text(path)).replace("\N{MINUS SIGN}", "-")
     separator = max(",;\t", key=text.lstrip().partition("\n")[0].count)
     reader = csv.reader(io.StringIO(text, newline=""), delimiter=separator, skipinitialspace=True, strict=True)

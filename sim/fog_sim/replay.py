@@ -1,6 +1,11 @@
-"""Recomputes the model of an asynchronous job in one process, from the order of updates in its history.
+"""Recomputes the model of an asynchronous federated job in one process, from the order of updates in its history.
 
-See docs/methods/async.md.
+In such a job, each node trains at its own pace on its slot, its numbered part of the data. The server buffers the
+changes that arrive and applies each full buffer as one round, which gives a new model version. Only a star, where all
+nodes report to one server, can be replayed. See docs/methods/async.md.
+
+The backend runs the same ops (named tensor computations) as in the job. In their inputs and outputs, "own" is the state
+that a node keeps between trainings, and `numbers` are an op's scalar parameters.
 """
 
 from __future__ import annotations
@@ -29,12 +34,13 @@ def replay(job: JobFile, backend: Backend, orders: Sequence[Sequence[Sequence[in
 
     Args:
         job: The job.
-        backend: A backend that has the rows of all slots.
-        orders: The `RoundRecord.order` of each round, starting with round 1.
+        backend: A backend that has the data of all slots.
+        orders: The `RoundRecord.order` of each round, starting with round 1. It lists the updates in order of arrival,
+            as (slot, the number of that node's local training, the model version from which it trained).
 
     Raises:
-        ConfigError: The job is a tree or uses compression, or a node's local state (a Learner's state or a personalised
-            head) includes a training that no round counted.
+        ConfigError: The job is a tree or uses compression, or a node's local state (that of the user's own
+            training code, or its personalised layers) includes a training that no round counted.
     """
     if job.compression is not None:
         raise ConfigError(
@@ -49,7 +55,8 @@ def replay(job: JobFile, backend: Backend, orders: Sequence[Sequence[Sequence[in
     assert job.rounds is not None
     trainer = method.build(job, plan, Peer("trainer", "trainer", 0, "", "", ""))
     assert isinstance(trainer, BufferTrainer)
-    # Ditto does not count as stateful, because its shared model does not depend on the personalised ones.
+    # `plan` holds the method's settings, and `plan.layers` the personalised layers. Ditto, which trains a separate
+    # personalised model, does not count as stateful, because its shared model does not depend on that one.
     ops, stateful = (
         trainer.ops or FEDAVG_OPS,
         bool(job.learner or plan.layers),
@@ -58,7 +65,7 @@ def replay(job: JobFile, backend: Backend, orders: Sequence[Sequence[Sequence[in
     models = {0: backend.run("init", "", {}, ops.numbers)[0]["weights"]}
     states: dict[int, tuple[int, Any]] = {}  # slot -> (its last local round, its state after it)
     strategy = ServerStrategy.for_job(job, plan)
-    values: dict[Ref, Any] = {}
+    values: dict[Ref, Any] = {}  # the tensors behind the handles by which the server's ops name them
 
     def run_op(run: RunOp) -> dict[str, Ref]:
         outputs = backend.run(run.op, "", {name: values[ref] for name, ref in run.refs.items()}, run.numbers)[0]

@@ -1,11 +1,13 @@
 """Derives the nodes of a simulated fleet from a file (`fogctl sim --topology FILE`) or from a job's `topology`.
 
-A topology file looks like this:
+Each node has a site (its local network) and a tier, its class of hardware: `thing`, `edge`, `fog` or `cloud`, from the
+smallest up. A job's `topology` is its aggregation tree, whose leaves hold the data and whose inner nodes each combine
+the updates of a cluster of children. A topology file looks like this:
 
-groups:                                   # names: thing-001 …, edge-01 …, fog-1 …
-  - {tier: thing, sites: 50, per_site: 9}     # site-1 … site-50
-  - {tier: edge, sites: 50}                   # one at each of the same sites
-  - {tier: fog, sites: [hub-1, hub-2]}
+    groups:                                     # names: thing-001 …, edge-01 …, fog-1 …
+      - {tier: thing, sites: 50, per_site: 9}   # site-1 … site-50
+      - {tier: edge, sites: 50}                 # one at each of the same sites
+      - {tier: fog, sites: [hub-1, hub-2]}
 """
 
 from __future__ import annotations
@@ -97,12 +99,14 @@ def _name_nodes(tier: str, sites: list[str]) -> list[NodeSpec]:
 
 
 def _from_layers(layers: list[Layer], leaf_tier: str, nodes: int) -> list[NodeSpec]:
+    """Return `nodes` leaves, with one site for each cluster of them, and the inner nodes of each layer of the tree."""
     size = layers[0].size or DEFAULT_CLUSTER_SIZE
     cluster_count = -(-nodes // size)
     sites: dict[str, list[str]] = {leaf_tier: [f"site-{1 + index * cluster_count // nodes}" for index in range(nodes)]}
     for layer_index, layer in enumerate(layers):
         if layer_index:
             cluster_count = -(-cluster_count // (layer.size or DEFAULT_CLUSTER_SIZE))
+        # `on` is the tier of the nodes that lead the clusters. With "member", a child leads, so no node is added.
         if layer.on != "member":
             layer_sites = [
                 f"site-{k}" if not layer_index else f"{layer.on}-site-{k}" for k in range(1, cluster_count + 1)

@@ -1,6 +1,13 @@
-"""A worker process in virtual time, which runs the real WorkerCore.
+"""A worker of the simulator, the process that runs one job's tasks (such as a trainer or the server) on one node.
 
-The process, the disk and the duration of ops are modelled, but the ops really compute their values.
+It runs the real `WorkerCore` in virtual time. That core does no I/O but returns effects, requests such as "publish
+this" or "run this op", and its `host` runs the tasks' state machines. An op is a named tensor computation, which a
+backend performs on the model and the data. The process, the disk and the duration of ops are modelled, but the ops
+really compute their values.
+
+The coordinator's assignment (`DesiredJob`) holds the job file and the placement table, which says where each task runs
+and which slot, or numbered part of the training data, it has. If nodes are in a radio cell, the base `station` may
+schedule their updates, or sum them over the `air` as analogue signals.
 """
 
 from __future__ import annotations
@@ -59,7 +66,7 @@ if TYPE_CHECKING:
     from fog_learning.privacy.guard import PrivacyGuard
 
 WORKER_START_S: Final = 0.5
-"""Virtual seconds from the start of a process to its preflight, on a node of slowness 1."""
+"""Virtual seconds from the start of a process to its preflight (the check of data and code) at normal node speed."""
 MAX_SLOTS_WITH_EVENT_LOG: Final = 64
 """In jobs with more slots than this, hosts keep no debugging log of recent events, because it takes much memory."""
 OUTSIDE_CELL_REASON: Final = (
@@ -136,6 +143,7 @@ class WorkerNode(Protocol):
     port: Port
     disk: SimDisk
     slowness: float
+    """The factor by which computations take longer than `model` says."""
     op_joules: float
     chunk_bytes: int
     keys: IdentityKeys | None
@@ -164,7 +172,7 @@ class SimWorker:
        after its modelled write time.
     4. Ended. Its scheduled actions are dropped, so an op or a checkpoint that was under way is lost as in a real crash.
 
-    An ended worker is never reused. The agent starts a new one with a higher incarnation.
+    An ended worker is never reused. The agent starts a new one with a higher `incarnation` number.
     """
 
     def __init__(self, node: WorkerNode, job: str, incarnation: int) -> None:
@@ -197,11 +205,13 @@ class SimWorker:
         """Whether the start-up delay is over, so that assignments go straight to the core."""
         self._shared: SharedBackend | None = None
         self._guard: PrivacyGuard | None = None
+        """A wrapper around the backend that enforces the job's privacy settings, if it has any."""
         self._ops: deque[Compute] = deque()
         self._busy = [False, False]
         """Whether an ordinary op and a concurrent op are running, indexed by `Compute.concurrent`."""
         self._pending_requests = PendingRequests()
         self._last_sensed: object = None
+        """The sensing interval, view and rounds for which the tasks were last told who is in range."""
         self._wakeup = Wakeup(world.kernel, partial(node.when_awake, self, self._on_timer))
         self._wakeup.set(self.core.next_timer())
 
@@ -264,7 +274,7 @@ class SimWorker:
         self._perform_effects()
 
     def _report_contacts(self) -> None:
-        """Tell the tasks of a node that moves who is in range, before they act."""
+        """If nodes move, tell the tasks which other nodes are in radio range, before they act."""
         mobility, host, port = self.node.world.broker.mobility, self.core.host, self.node.port
         if mobility is None or host is None or self._shared is None or not self._shared.costs.method.contacts:
             return
@@ -337,6 +347,7 @@ class SimWorker:
         except FogError as error:
             self.core.on_prepare_failed(now, (problem_of(error, reads_rows=False),))
             return
+        # If the shared backend's problems come from one slot, only the node that has this slot fails.
         failing_slot = getattr(shared.backend, "unfit_slot", None)
         if shared.problems and (
             failing_slot is None or failing_slot in hosting.slots_of(desired, node.name)[0].values()
@@ -409,7 +420,7 @@ class SimWorker:
         air = station and station.air
         air_ops = air and air.ops(shared.backend, shared.costs.method, node.name, self.joules)
         try:
-            if compute.op == KEEP_MODEL_OP:
+            if compute.op == KEEP_MODEL_OP:  # save the node's personalised model to its disk
                 outputs, metrics = store_personalised_model(
                     host, shared.job, shared.backend, self.core.desired, compute, node.disk.models.__setitem__
                 )
@@ -428,7 +439,7 @@ class SimWorker:
             return
         if station is not None:
             station.record_work(compute.task, host.rounds().get(compute.task, 0), seconds, seconds * node.board.core_w)
-            if compute.op == GRANT_OP:
+            if compute.op == GRANT_OP:  # the server asks which nodes may send in this round
                 metrics, extra_wait_s = station.run_grant_op(compute.params, host.table.peers, shared.job, shared.costs)
         done = partial(self._op_done, compute, outputs, metrics, seconds)
         if air and air_ops and air_ops.pending_transmission:
@@ -452,6 +463,7 @@ class SimWorker:
         if node.disk.full:
             self.core.on_checkpoint_write_failed(self._now, DISK_FULL_ERROR)
             return
+        # A checkpoint consists of tensors (blobs) and the encoded state machine.
         size = sum(blob.size for blob in record.blobs) + len(record.machine)
         seconds = node.model.save_s + size / node.model.disk_bytes_s
         node.schedule(seconds, self, lambda: self._on_checkpoint_written(persist, seconds))

@@ -1,6 +1,8 @@
-"""A complete fleet in virtual time.
+"""The top level of the simulator, which runs a whole fleet (a coordinator and its nodes) in virtual time.
 
-The coordinator, the agents and the workers run their real cores. Machines and links are modelled.
+The coordinator, each node's agent and each job's workers run their real logic, their `core`. Machines and links are
+modelled. A node has a tier, its class of hardware, and a site, its local network, within which the `d2d` (device to
+device) link is used. A backend holds a job's model and data, and runs its ops, the named tensor computations.
 """
 
 from __future__ import annotations
@@ -59,7 +61,7 @@ NODELESS_FAULTS: Final = {
 """The kinds of faults that do not need an existing node as their target."""
 EVENTS_PER_PROGRESS: Final = 64
 START_S: Final = 3.0
-"""The seconds that nodes with dedicated links get to come online and measure them."""
+"""The seconds that nodes get to come online and measure their links. Nodes that share a cell may need longer."""
 
 
 class Simulation:
@@ -102,9 +104,9 @@ class Simulation:
             trace: Receives the event log as JSON lines.
             heartbeat_s: The agents' heartbeat interval.
             tiers: Returns the tier and the site for a node's index, if `nodes` is a number.
-            rules: The coordinator's rules.
-            sealed: Whether all members get identities (fog_sim.identities), so that jobs are encrypted. The CPU time of
-                the encryption is not modelled.
+            rules: The coordinator's timeouts and policies.
+            sealed: Whether the nodes and the coordinator get (fake) keys, so that jobs are encrypted end to end. The
+                CPU time of the encryption is not modelled.
         """
         self.kernel = Kernel()
         self.fleet = "sim"
@@ -121,11 +123,13 @@ class Simulation:
         self._backend = backend
         self._shared_backends: dict[str, SharedBackend] = {}
         self._specs: dict[str, tuple[dict[str, Any], float]] = {}
+        """The job file and submission time for which each shared backend was opened."""
         self._sealed = sealed
         self.coordinator = SimCoordinator(self, rules, Credentials(self._keys(COORDINATOR, "coordinator")))
         rng = random.Random(f"fleet-{seed}")
         self.nodes: dict[str, SimNode] = {}
         self.station = BaseStation.of(self._cell, self.kernel, self.nodes)
+        """The base station, or None unless the cell schedules the nodes' updates or sums them over the air."""
         self._limits = AgentLimits(heartbeat_s=heartbeat_s, probe_bytes=16 * 1024)
         self._chunk_bytes = chunk_bytes
         cloud = Profile(
@@ -216,7 +220,7 @@ class Simulation:
     # -- for nodes -------------------------------------------------------------------------
 
     def prepare_backend(self, desired: DesiredJob) -> SharedBackend:
-        # Reopen the backend if the job has changed, as when placement chooses another cut point for the model.
+        # Reopen the backend if the job has changed, as when the coordinator splits the model at another layer.
         if self._specs.get(desired.job) != (
             desired.spec,
             desired.submitted_at,
@@ -359,7 +363,7 @@ class Simulation:
         self.nodes[name].boot()
 
     def _drain(self, node: str, seconds: float, undo: bool = False) -> None:
-        """Drain a node as soon as the coordinator is alive, and undo it `seconds` later."""
+        """Move all work off a node as soon as the coordinator is alive, and allow work again `seconds` later."""
         if not self.coordinator.alive:
             self.kernel.after(1.0, lambda: self._drain(node, seconds, undo))
             return
@@ -378,11 +382,11 @@ class Simulation:
             self.kernel.after(seconds, lambda: self._pause(seconds, undo=True))
 
     def status(self, job: str) -> dict[str, Any]:
-        """Return the job's status as the JSON that fogctl prints."""
+        """Return the job's status as the JSON that the command-line client prints."""
         return reply_to_json(self.coordinator.ask(ReadJob(job)))
 
     def radio_report(self, job: str) -> RadioReport | None:
-        """Return the radio metrics of the job's closed rounds, or None if the cell has no link mode."""
+        """Return the radio metrics of the job's closed rounds, or None if there is no base `station`."""
         if self.station is None:
             return None
         assert self.coordinator.core is not None
@@ -425,7 +429,8 @@ class Simulation:
     def _round_progress(self, job: str) -> tuple[int, int] | None:
         """Return the number of closed rounds and the total, or None if the coordinator does not know the job.
 
-        This reads the root's state directly, because the coordinator learns of a closed round only later.
+        This reads the state of the root (the task that closes rounds, such as the server) directly, because the
+        coordinator learns of a closed round only later.
         """
         entry = self.coordinator.core.job_table.get(job) if self.coordinator.core is not None else None
         if entry is None:

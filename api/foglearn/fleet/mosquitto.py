@@ -1,4 +1,13 @@
-"""Generates and parses the text of mosquitto's configuration, password file and access list for a networked fleet."""
+"""Generates and parses the configuration, password file and access list of the MQTT broker mosquitto.
+
+The setup command `fogctl broker init` uses it for a fleet, which is a coordinator and its nodes on several machines.
+Besides those, the broker's users are operators (people who manage the fleet with the command-line client fogctl) and
+devices (clients that only send inference requests). A site, the nodes on one local network, can have a broker of its
+own that is bridged to the central one in the cloud.
+
+Topics start with `fog/v1/{fleet}/{level}`. The level is `d2d` (device to device) within a site, `to` across sites,
+`cast` for broadcasts, `node` for presence (whether a node is online) and `ctl` for operators' requests.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +46,7 @@ persistent_client_expiration 1h
 max_inflight_messages 100
 """
 CRL_FILE: Final = "revoked.crl"
+"""The certificate revocation list."""
 PLAIN_PORT: Final = 1883
 TLS_PORT: Final = 8883
 STATE_FOLDER: Final = "mosquitto"
@@ -57,8 +67,9 @@ class Listeners(NamedTuple):
     certificates: int = 0
     """The TLS port on which a client's certificate determines its user name."""
     passwords: int = 0
-    """The TLS port with password login, for devices and for nodes that are enrolling."""
+    """The TLS port with password login, for devices and for nodes that are enrolling (have no certificate yet)."""
     plain: int = 0
+    """The port without TLS."""
 
     @classmethod
     def from_conf(cls, conf: str) -> Self:
@@ -138,6 +149,7 @@ def reachable_address(host: str) -> str:
         return host
     if not wildcard:
         return host
+    # Both addresses are reserved for documentation, so only the default route leads to them.
     family, target = (socket.AF_INET6, "2001:db8::1") if ":" in host else (socket.AF_INET, "192.0.2.1")
     with socket.socket(family, socket.SOCK_DGRAM) as probe:
         try:
@@ -229,7 +241,7 @@ restart_timeout {"1 30" if folder else "1"}
 
 
 def bridge_user(site: str) -> str:
-    """Return the user name of a site's bridge. It is deliberately not a valid id, so no node can have this name."""
+    """Return the user name of a site's bridge. It is deliberately not a valid node id, so no node can have this name."""
     return f"bridge_{site}"
 
 
@@ -251,8 +263,9 @@ def bridge_acl(fleet: str, site: str, sites: Sequence[str]) -> str:
 def access_list(fleet: str, operators: Sequence[str], devices: Sequence[str] = ()) -> str:
     """Return the text of the broker's access list.
 
-    A user may publish only under its own name and read only its own inbox. Any user that the list does not name is a
-    node, and may also read broadcasts. Devices have no access to broadcasts, presence or the coordinator.
+    A user may publish only under its own name and read only its own inbox, the topics addressed to it. Any user that
+    the list does not name is a node, and may also read broadcasts. Devices have no access to broadcasts, presence or
+    the coordinator. mosquitto replaces `%u` with the user name.
     """
     outbound_topics = [
         topic.filter(fleet=fleet, sender="%u") for topic in (topics.D2D, topics.CROSS_SITE, topics.BROADCAST)

@@ -1,4 +1,9 @@
-"""Writes the files of a RabbitMQ 4 cluster for a fleet, with one folder for each node of the cluster."""
+"""Writes the files of a RabbitMQ 4 cluster that serves as the MQTT broker of a fleet (a coordinator and its nodes).
+
+The setup command `fogctl broker init --rabbitmq` calls it to get one folder for each machine of the cluster. Clients
+log in with a certificate, or with a password if they are devices (clients that only send inference requests) or new
+nodes that have yet to enrol for a certificate.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +25,7 @@ from foglearn.fleet.identities import Identities
 from foglearn.fleet.mosquitto import Listeners, parse_listen_address
 
 ETC: Final = "/etc/rabbitmq"
-"""Where a node's folder belongs on its machine."""
+"""Where the folder of a RabbitMQ node belongs on its machine."""
 COOKIE_FILE: Final = "erlang.cookie"
 
 
@@ -68,7 +73,11 @@ def write_node_folders(
     admin: RabbitMQConfig,
     aliases: Sequence[str],
 ) -> None:
-    """Write one folder for each host. `aliases` are extra names for the certificate that all hosts share."""
+    """Write one folder for each host.
+
+    `identities` is the fleet's certificate authority, and `admin` is the coordinator's login to RabbitMQ's management
+    API. `aliases` are extra host names for the certificate that all hosts share.
+    """
     keys = identities.issue("broker", "broker", list(dict.fromkeys([*hosts, *aliases, *identities.hosts_of("broker")])))
     cookie = next(
         (file.read_text() for file in identities.folder.glob(f"rabbitmq-*/{COOKIE_FILE}")), secrets.token_hex(24)
@@ -191,5 +200,5 @@ CTL_ERL_ARGS="{arguments}"
 
 
 def _erlang_node_name(host: str) -> str:
-    """Return a node name whose part before the @ is unique too, so that nodes can share a machine's port mapper."""
+    """Return an Erlang node name whose part before the @ is unique too, so that nodes can share a machine's epmd."""
     return f"fog-{host.replace('.', '-')}@{host}"

@@ -1,7 +1,9 @@
-"""Implements `fogctl broker init --install`.
+"""Implements `fogctl broker init --install`, which makes this machine the central server of a fleet of nodes.
 
-It installs the broker, the coordinator and the cloud agent as systemd services that use the files in /etc/foglearn, and
-sets up fogctl for the calling user.
+It installs the MQTT broker, the coordinator and the cloud agent (the agent that lets this machine work as a node too)
+as systemd services that use the files in /etc/foglearn. It also sets up fogctl, the command-line client, so that the
+calling user can manage the fleet as its operator. The `plan_*` functions used here return the files to write, by path,
+without writing them.
 """
 
 from __future__ import annotations
@@ -42,7 +44,7 @@ def check_machine(folder: Path) -> None:
     if not MOSQUITTO.exists():
         raise ConfigError(f"--install: {MOSQUITTO} does not exist; apt install mosquitto")
     for unit in (coordinator.UNIT, agent.UNIT):
-        unit.plan_unit_file(ROOT)
+        unit.plan_unit_file(ROOT)  # raises if systemd is too old
     if (profile := apparmor.find_profile()) is not None:
         profile.check(_apparmor_rules())
 
@@ -50,13 +52,14 @@ def check_machine(folder: Path) -> None:
 def start_services(cloud_file: Path) -> list[str]:
     """Install and restart the three services, and return messages for the user.
 
-    `cloud_file` becomes the agent's configuration, unless this machine already has one.
+    `cloud_file`, the generated configuration of the cloud agent, is used unless this machine has an agent.yaml already.
     """
-    FOLDER.chmod(0o755)  # mosquitto's user enters it, whatever the umask.
+    FOLDER.chmod(0o755)  # mosquitto's user must be able to enter it, whatever the umask.
     agent_file = FOLDER / "agent.yaml"
     if not agent_file.exists():
-        agent_file.unlink(missing_ok=True)
-        agent_file.symlink_to(cloud_file.name)  # A later run changes the file under its first name.
+        agent_file.unlink(missing_ok=True)  # It may be a dangling link.
+        # Link instead of copying, because a later `fogctl broker init` rewrites `cloud_file`.
+        agent_file.symlink_to(cloud_file.name)
     config = load_config(agent_file)
     unit_files = {
         BROKER: BROKER.plan_unit_file(ROOT),
@@ -91,7 +94,8 @@ def install_operator_files(operator_file: Path) -> str:
         for name in referenced_files(operator_file, PEM_CONFIG_KEYS)
     }
     config, text = folder / "fogctl.yaml", operator_file.read_text(encoding="utf-8")
-    identifying_files = files or {config.name: text}  # Without keys only the text tells the fleet.
+    # The keys identify the fleet and the operator. Without keys, the configuration's text has to.
+    identifying_files = files or {config.name: text}
     if config.exists() and any(
         read_if_present(folder / name) != content for name, content in identifying_files.items()
     ):
@@ -100,8 +104,9 @@ def install_operator_files(operator_file: Path) -> str:
             f"sudo fogctl --config {operator_file} …"
         )
     root_ids = os.geteuid(), os.getegid()
+    # Write as the user, so that a symlink in their folder cannot redirect a write by root.
     os.setegid(user.pw_gid)
-    os.seteuid(user.pw_uid)  # Links in a user's folder must not lead root's writes elsewhere.
+    os.seteuid(user.pw_uid)
     try:
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         if read_if_present(config) not in {None, text}:

@@ -1,6 +1,8 @@
-"""Writes the files of a site's broker into a subfolder of the folder of `fogctl broker init`.
+"""Writes the files for the MQTT broker of one site, a group of nodes on the same local network.
 
-They include neither the CA's key nor any node's key.
+That broker carries the site's own traffic, and is bridged to the central broker in the cloud. The setup command `fogctl
+broker init` puts the files into a subfolder of its output, to be copied to the site. They include neither the key of
+the certificate authority (`Identities`) nor any node's key.
 """
 
 from __future__ import annotations
@@ -31,7 +33,10 @@ def sites_in(folder: Path) -> dict[str, Listeners]:
 
 
 def parse_site_listeners(text: str) -> Listeners:
-    """Parse the address of a site's broker. Raise ConfigError unless the site's nodes could connect to it."""
+    """Parse the address of a site's broker. Raise ConfigError unless the site's nodes could connect to it.
+
+    The given port is for login by certificate, and the next one for login by password.
+    """
     host, port = mosquitto.parse_listen_address(text)
     if mosquitto.reachable_address(host) != host or port == 65_535:
         raise ConfigError(
@@ -46,7 +51,7 @@ def write_site_folder(
     """Write the folder of one site.
 
     `cloud` is the host:port of the cloud's broker, `acl` is the text of the access list, and `passwords` has the
-    password hash of each device.
+    password hash of each device (a client that only sends inference requests).
     """
     folder = site_path(identities.folder, site)
     folder.mkdir(mode=0o700, exist_ok=True)

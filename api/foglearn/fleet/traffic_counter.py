@@ -1,7 +1,8 @@
-"""Counts the bytes that a fleet sends through a broker, for the demo and for tests of sites.
+"""Counts the bytes that a fleet (a coordinator and its nodes) sends through an MQTT broker, for the demo and tests.
 
-Traffic is counted by plane, the topic level that gives its kind: `d2d` within a site, `to` across sites, `cast` for
-broadcasts, `node` for presence and `ctl` for operators' requests.
+Traffic is counted by plane, the topic level that gives its kind: `d2d` within a site (the nodes on one local network),
+`to` across sites, `cast` for broadcasts, `node` for nodes' online status and `ctl` for users' requests to the
+coordinator. The topic level after it, the scope, names the destination site of `d2d` and `cast` messages.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ class TrafficCounter:
         self.bytes = dict.fromkeys(PLANES, 0)
         """Payload bytes by plane."""
         self.frames = dict.fromkeys(PLANES, 0)
+        """The number of MQTT messages by plane."""
         self.stray_bytes = 0
         """Payload bytes of other sites' internal traffic, which should not reach this broker."""
         self._site = site

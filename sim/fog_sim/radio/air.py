@@ -1,6 +1,8 @@
-"""The analogue uplink for over-the-air aggregation, which accounts for the time and energy of its transmissions.
+"""Simulates the time and energy of over-the-air aggregation in a radio cell, for one job at a time.
 
-It supports one job at a time.
+The nodes send their model updates at once as analogue signals, so that the base station receives their sum.
+`AirChannel` computes that sum, and `AirOps` wraps the job's backend so that its ops (named tensor computations, such as
+averaging) use it. Nodes are identified by their slot, the number of their part of the training data.
 """
 
 from __future__ import annotations
@@ -19,17 +21,21 @@ from fog_sim.virtual_time import Action, Kernel
 
 
 class AirSender(Protocol):
+    """A node, of which only the network interface is needed."""
+
     @property
     def port(self) -> Port: ...
 
 
 class AirUplink:
+    """The cell's analogue uplink, with a `log` of all transmissions. `kernel` is the simulator's event queue."""
+
     def __init__(self, cell: Cell, kernel: Kernel, nodes: Mapping[str, AirSender]) -> None:
         self.channel, self._cell, self._kernel, self._nodes = AirChannel(cell.model, cell.seed), cell, kernel, nodes
         self.log: list[AirTransmission] = []
         self._ops: AirOps | None = None
         self._energy_accounts: dict[str, EnergyBreakdown] = {}
-        """Node -> joules of its newest worker."""
+        """By node, the energy counters of its newest worker process."""
 
     def ops(self, backend: Backend, method: Method, node: str, energy_account: EnergyBreakdown) -> AirOps:
         """Return the ops that replace the backend's for a worker on this node.
@@ -44,8 +50,8 @@ class AirUplink:
     def transmit(self, transmission: AirTransmission, done: Action) -> None:
         """Simulate a joint transmission, and call `done` after it.
 
-        The base station first tells the nodes the power scaling factor (eta) and the start time. Their symbols then use
-        the full band, as one flow that competes with those of ordinary frames.
+        The base station first tells the nodes the power scaling factor and the start time. Their symbols then use
+        the full band, as one flow that competes with those of ordinary messages.
         """
         kernel, latency_s = self._kernel, self._cell.model.latency_s
 

@@ -1,16 +1,18 @@
-"""The ops of a job whose updates are summed over the air (ADR 48).
+"""Simulates over-the-air aggregation, in which nodes send analogue signals at once and the channel adds them up.
 
-A node's update is not sent as a message. It stays here as the node's signal, and the node sends a small report instead.
-Three kinds of ops behave differently from the backend's:
+It wraps a job's backend, which runs the ops (named tensor computations), so the learning algorithm needs no change. A
+node, identified by its slot number, does not send its update as a message. The update stays here as the node's signal,
+and the node sends a small report instead. Three kinds of ops behave differently from the backend's:
 
-- The op that `Method.summed` names runs as usual. Its difference from the round's model is kept as the signal, and its
-  output `weights` is replaced by the report.
-- `accumulate` and `accumulate_all` only collect the reports.
+- The op that produces an update, usually `train`, runs as usual. Its difference from the round's model is kept as the
+  signal, and its output `weights` is replaced by the report.
+- `accumulate` and `accumulate_all`, which normally add one or several updates to a running sum, only collect the
+  reports. The input `add` is the update, `like` is the round's model, and the param `n` is the number of examples.
 - `mean` transmits all reported signals at once. The new weights are the round's model plus the received sum divided by
   the number of examples.
 
-A report holds the signal's norm and the tensors that no optimiser changes. Noise would break those, for example by
-making a variance negative.
+A report holds the signal's norm and the tensors that no optimiser changes, such as batch-norm statistics. Noise would
+break those, for example by making a variance negative.
 """
 
 from __future__ import annotations
@@ -146,13 +148,14 @@ class AirOps:
                     / examples
                 )
             weights[name] = cast_to(mean, tensor.dtype)
+        # Like the ordinary mean, the result is rounded to a fixed-point grid.
         return {"weights": self._to_backend_value(round_to_grid(weights))}, {
             "n": examples,
             "bytes": float(weights.size_bytes),
         }
 
     def _reported_tensor(self, report: Arrays, name: str) -> Array:
-        """Return a reported tensor, or its initial value if it is part of a base that the node keeps frozen."""
+        """Return a reported tensor, or its initial value if it is a pretrained one that the node keeps frozen."""
         return (
             report[name]
             if name in report
@@ -160,6 +163,7 @@ class AirOps:
         )
 
     def _analog_names(self, model: Arrays) -> list[str]:
+        """Return the names of the tensors that are sent as an analogue signal, which are the trained ones."""
         return sorted(model.keys() - cast("ArrayBackend", self.backend).untrained_tensors)
 
     def _to_arrays(self, value: Any) -> Arrays:

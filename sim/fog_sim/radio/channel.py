@@ -1,6 +1,8 @@
-"""Formulas for a cell's uplink on one resource block: SINR, rate, packet errors and power.
+"""Formulas for the uplink of a simulated LTE cell on one resource block: SINR, rate, packet errors and power.
 
-They have no side effects, and take numbers or arrays that broadcast.
+SINR is the signal to interference and noise ratio. P is the transmit power, h the channel gain, I the interference, B
+the block's bandwidth and N0 the noise density. The formulas have no side effects, and take numbers or arrays that
+broadcast.
 
 Source: Chen et al. 2021, "A joint learning and communications framework for federated learning over wireless networks",
 section II.
@@ -23,6 +25,12 @@ BISECTION_STEPS: Final = 50
 
 
 class Channel:
+    """The uplink channel of a cell.
+
+    The model's `expectation` says where the mean over Rayleigh fading is taken. With "inside", the formulas use the
+    mean SINR. With "outside", their results are averaged over a quadrature of fading gains.
+    """
+
     def __init__(self, model: CellModel) -> None:
         self.block_hz = model.bandwidth_hz / model.blocks
         self.max_power_w = dbm_to_watts(model.up_dbm)
@@ -42,14 +50,14 @@ class Channel:
         )
 
     def bytes_s(self, sinr: ScalarOrArray) -> Floats:
-        """Return the rate B log2(1 + SINR) / 8. The model's `expectation` says where the mean over fading is taken."""
+        """Return the rate in bytes per second, B log2(1 + SINR) / 8."""
         return np.asarray(np.log1p(self._apply_fading(sinr)) @ self._weights * self.block_hz / math.log(2) / 8)
 
     def error_probability(self, sinr: ScalarOrArray, waterfall_db: float) -> Floats:
         """Return the probability that an update is lost.
 
-        This is 1 - exp(-m / SINR), the probability that a Rayleigh channel is below the threshold m. With `expectation:
-        outside`, it is averaged over a further Rayleigh gain, as in the paper's formula.
+        This is 1 - exp(-m / SINR), the probability that a Rayleigh channel is below the threshold m, which is
+        `waterfall_db` as a ratio. With "outside", it is averaged over a further Rayleigh gain, as in the paper.
         """
         with np.errstate(divide="ignore", over="ignore"):
             return np.asarray(

@@ -1,4 +1,8 @@
-"""The interface between a base station and its link mode, which decides in each round which nodes may send."""
+"""The interface between a simulated base station and its link mode, the policy for which nodes may send in a round.
+
+What a node sends is its model update. The node is identified by its slot, the number of its part of the training data.
+The suffixes are units: `_s` seconds, `_j` joules, `_w` watts and `_m` metres.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +18,7 @@ class GrantCandidate(Struct, frozen=True, kw_only=True):
     slot: int
     node: str
     rows: int
+    """The number of its training examples."""
     distance_m: float
     bytes: int
     """The size of its update, including headers."""
@@ -31,6 +36,7 @@ class Grant(Struct, frozen=True, kw_only=True):
     power_w: float
     bytes: int
     bytes_s: float
+    """The rate in bytes per second."""
     error_probability: float = field(default=0.0, name="error")
     """The probability that the update is corrupted in transit."""
     garbled: bool = False
@@ -46,6 +52,6 @@ class LinkMode(Protocol):
     def grants(self, round_number: int, candidates: Sequence[GrantCandidate]) -> list[Grant]:
         """Return the grants for a round. A node without a grant takes no part in it.
 
-        This can be called again for the same round, after a fault or to find substitutes.
+        This can be called again for the same round, after a fault or to replace nodes that dropped out.
         """
         ...

@@ -1,4 +1,9 @@
-"""Checks that a job can run under a cell's link mode, and makes it ask the base station for grants."""
+"""Adapts a job to a simulated radio cell whose base station decides in each round which nodes may send their update.
+
+The cell's link mode either schedules resource blocks, or sums the updates over the air (`cell.air`) as simultaneous
+analogue signals. Both need a star, in which all nodes report to one server (the root), and that server must ask the
+station for grants, the permissions to send. "The links" in the messages are the user's file that describes the cell.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +36,7 @@ def _over_the_air_problem(job: JobFile, method: Method) -> str | None:
     """Return a message with the key that cannot work over the air and its remedy, or None if the job can run."""
     if job.rounds is not None:
         return "rounds: over the air all nodes of a round send at the same time; remove the section"
-    if not method.summed:
+    if not method.summed:  # empty unless the server needs only the weighted sum of the updates
         return (
             f"method.name: the root of {method.name} needs more than the sum of its nodes' updates, "
             "the only thing that the air gives; choose another method"
@@ -40,7 +45,7 @@ def _over_the_air_problem(job: JobFile, method: Method) -> str | None:
         return "compression: raw values add up over the air, but compressed ones do not; remove the section"
     if job.contributions:
         return "contributions: it values each update, and the air gives only their sum; remove the key"
-    if not job.averaging.is_streaming:
+    if not job.averaging.is_streaming:  # the rule cannot work on a running sum
         return (
             f"aggregation: {job.averaging.rule} looks at each update, and the air gives only their sum; "
             "set aggregation: mean"

@@ -1,6 +1,9 @@
 """Computes the four metrics of learning over a wireless link: loss, convergence time, energy and reliability.
 
-They follow section III of the survey by Chen et al. 2021.
+They follow section III of Chen et al. 2021, "Distributed learning in wireless networks: recent progress and future
+challenges". The input is the simulated base station's log of grants. A grant is one node's permission to send its
+update in a round, and names the node by its slot number. With over-the-air aggregation (`air`), all granted nodes send
+at once as analogue signals that add up.
 """
 
 from __future__ import annotations
@@ -38,10 +41,12 @@ class RadioRound(Struct, frozen=True, kw_only=True):
 
     round: int
     closed_at: float
+    """When the round ended, in seconds of job time."""
     loss: float | None
-    """The loss of the round's model on the held-out rows, or None if the round was not evaluated."""
+    """The loss of the round's model on the test data, or None if the round was not evaluated."""
     accuracy: float | None
     granted: int
+    """The number of nodes that were allowed to send."""
     counted: int
     """The number of granted updates that went into the model."""
     send_s: float
@@ -57,6 +62,8 @@ class RadioRound(Struct, frozen=True, kw_only=True):
 
 
 class RadioReport(Struct, frozen=True):
+    """The rounds of one job, and the four metrics over them."""
+
     rounds: tuple[RadioRound, ...]
 
     @property
@@ -124,11 +131,12 @@ def _with_air_metrics(digital: RadioRound, transmissions: Sequence[AirTransmissi
 
 
 def _radio_round(record: RoundRecord, grant_uses: Sequence[GrantUse]) -> RadioRound:
+    # `record.slots` is a bit set of the slots whose updates went into the model.
     granted = {use.grant.slot for use in grant_uses}
     return RadioRound(
         round=record.round,
         closed_at=record.closed_at,
-        loss=record.numbers.get("rated_loss"),
+        loss=record.numbers.get("rated_loss"),  # the evaluation loss among the round's metrics
         accuracy=record.numbers.get("accuracy"),
         granted=len(granted),
         counted=sum(Slots.in_bits(slot, record.slots) for slot in granted),

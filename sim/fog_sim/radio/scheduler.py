@@ -1,6 +1,13 @@
-"""The link mode `cell.scheduler`, which gives some nodes a resource block and a power in each round.
+"""The scheduler of a simulated LTE cell, which gives some nodes a resource block and a transmit power in each round.
 
-See docs/methods/wireless.md for the scheduling rules.
+Only those nodes may upload their model updates, and each has a budget of time and energy for the round. The model
+follows Chen et al. 2021, "A joint learning and communications framework for federated learning over wireless networks".
+The setting `by` of the section `cell.scheduler` chooses the rule (docs/methods/wireless.md):
+
+- `joint` maximises the expected number of training examples (`rows`) behind the updates that arrive intact.
+- `random_blocks` takes the nodes that `joint` would, on random blocks, and `random` chooses both at random.
+- `proportional_fair` maximises the sum of the nodes' rates, each relative to its recent mean.
+- `fastest` takes as many nodes as can send, such that the slowest finishes soonest.
 """
 
 from __future__ import annotations
@@ -60,6 +67,7 @@ def bottleneck_matching(seconds: Floats) -> Pairs:
         return len(max_weight_matching((seconds <= limit).astype(np.float64)))
 
     slowest = limits[bisect_left(limits, matching_size(limits[-1]), key=matching_size)]
+    # The constant makes one more pair outweigh any saving of time.
     return max_weight_matching(np.where(seconds <= slowest, min(seconds.shape) + 1 - seconds / slowest, 0.0))
 
 
@@ -81,7 +89,7 @@ class BlockEstimates(Struct, frozen=True):
 
 
 class BlockScheduler:
-    """The `LinkMode` that assigns resource blocks to nodes by the configured rule."""
+    """Assigns resource blocks to nodes by the configured rule. It implements the protocol `LinkMode`."""
 
     def __init__(self, model: CellModel, seed: int) -> None:
         assert model.scheduler is not None
@@ -116,7 +124,7 @@ class BlockScheduler:
         )
 
     def grants(self, round_number: int, candidates: Sequence[GrantCandidate]) -> list[Grant]:
-        """Return the grants for a round.
+        """Return the grants for a round, each of which is one node's permission to send.
 
         The draw for a packet error depends only on the seed, the round and the node, so that different rules are
         compared on the same fading.
@@ -174,5 +182,6 @@ class BlockScheduler:
         return list(zip(nodes, rng.sample(range(self.settings.blocks), len(nodes)), strict=True))
 
     def _mean_rate(self, node: str, round_number: int) -> float:
+        """Return a node's moving average rate, decayed for the rounds since its last grant."""
         last_round, mean = self._rates.get(node, (round_number, 0.0))
         return mean * (1 - 1 / RATE_WINDOW_ROUNDS) ** max(0, round_number - last_round)

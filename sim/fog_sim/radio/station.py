@@ -1,7 +1,9 @@
-"""The base station of a cell with a link mode.
+"""The base station of a simulated radio cell, which decides in each round which nodes may upload their updates.
 
-In each round, a job's root runs the op `grant` to ask which nodes may send their updates. The station answers it by
-consulting the link mode, and logs every grant. It supports one job at a time.
+A job's server (its root task) asks by running `grant`, an op or named computation that the simulator hands to the
+station. The station consults its link mode, the policy that either schedules resource blocks or sums the updates over
+the air. It logs every grant, which is one node's permission to send. Nodes are identified by their slot, the number of
+their part of the training data. It supports one job at a time.
 """
 
 from __future__ import annotations
@@ -39,8 +41,11 @@ class CellNode(Protocol):
 
     model: NodeModel
     board: Board
+    """The power figures. `core_w` is the watts of one busy core."""
     port: Port
+    """The network interface. Its `terminal` has the position in the cell, and is None for a node outside it."""
     slowness: float
+    """The factor by which computations take longer than `model` says."""
 
 
 class GrantUse(Struct):
@@ -52,6 +57,7 @@ class GrantUse(Struct):
     candidate: GrantCandidate = field(name="applicant")
     grant: Grant
     allowance: BlockAllowance
+    """Counts the bytes that the node sends under the grant."""
     train_s: float = 0.0
     train_j: float = 0.0
 
@@ -65,6 +71,8 @@ class GrantUse(Struct):
 
 
 class BaseStation:
+    """Issues the grants of each round, and records the time and energy that nodes spend under them."""
+
     def __init__(self, mode: LinkMode, kernel: Kernel, nodes: Mapping[str, CellNode]) -> None:
         self.mode, self._kernel, self._nodes = mode, kernel, nodes
         self.log: list[GrantUse] = []
@@ -94,7 +102,8 @@ class BaseStation:
     ) -> tuple[Metrics, float]:
         """Answer the op `grant`, and return its metrics and the extra seconds that it takes.
 
-        `peers` is the root's table of tasks. A node outside the cell may always send.
+        The metrics encode which slots must stay silent, and whose updates will be corrupted. `peers` describes the
+        job's tasks by id. A node outside the cell may always send.
         """
         round_number, candidate_slots = int(params["round"]), set(requested_slots(params))
         cell_peers = {

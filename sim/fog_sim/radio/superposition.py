@@ -1,4 +1,8 @@
-"""The link mode `cell.air`, which is over-the-air computation with truncated channel inversion.
+"""Simulates over-the-air aggregation with truncated channel inversion, for a radio cell with the section `cell.air`.
+
+All nodes send their model updates at once as analogue signals, each scaled to cancel its own channel, so the base
+station receives their sum plus noise. A node whose channel is too weak stays silent, and the others get a grant, the
+permission to send. Nodes are identified by their slot, the number of their part of the training data.
 
 See docs/methods/wireless.md. Source: Zhu, Wang and Huang 2020, "Broadband analog aggregation for low-latency federated
 edge learning".
@@ -20,8 +24,9 @@ from fog_sim.radio.grants import Grant, GrantCandidate
 
 
 class AirTransmission(Struct, frozen=True, kw_only=True):
-    """One transmission of all nodes together. `signal_energy`, `squared_error` and `expected_error` are sums over all
-    values.
+    """One transmission of all nodes together.
+
+    `signal_energy`, `squared_error` and `expected_error` are sums over all values.
     """
 
     round: int
@@ -52,6 +57,7 @@ class AirChannel:
         self.nodes: dict[int, GrantCandidate] = {}
         """The latest estimates for each slot's node."""
         self.idle_s = 2 * model.latency_s
+        """The duration of a round in which no node may send."""
         self.silent: dict[int, set[int]] = {}
         """For each round, the slots whose channel was too weak."""
 
@@ -71,7 +77,8 @@ class AirChannel:
     def grants(self, round_number: int, candidates: Sequence[GrantCandidate]) -> list[Grant]:
         """Grant every node whose channel is above the cutoff.
 
-        The grants have no bytes or dedicated block, because the nodes' reports use the shared band.
+        The grants have no bytes or dedicated block, because a node's only digital message is a short report of
+        its signal's norm, which uses the shared band.
         """
         self.nodes |= {candidate.slot: candidate for candidate in candidates}
         weak = {
@@ -105,11 +112,12 @@ class AirChannel:
         for slot, coefficient in h.items():
             signal = _to_symbols(*signals[slot])
             sent = eta / coefficient * signal
-            radiated_j[slot] = _squared_norm(sent) / self._channel.block_hz  # a symbol lasts 1 / B on its block
+            radiated_j[slot] = _squared_norm(sent) / self._channel.block_hz  # a symbol lasts 1 / block_hz seconds
             y += coefficient * sent
             exact += signal
         total = exact.view(np.float64)[:size]
-        received = (y / eta).view(np.float64)[:size] if eta else total  # the reports tell that all values are 0
+        # eta is 0 only if all values are 0, which the base station knows from the reported norms.
+        received = (y / eta).view(np.float64)[:size] if eta else total
         return received, AirTransmission(
             round=round_number,
             symbols=symbols,

@@ -1,4 +1,4 @@
-"""Reports progress, both within one run and across a batch of runs."""
+"""Reports the progress of an experiment, both within one run (such as one simulation) and across a batch of runs."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """Executes the independent runs of experiments, each at most once, and reuses stored results.
 
-Every result is encoded and decoded, so an experiment sees the same values wherever and whenever the run took place.
+A run is a deterministic function call, such as one simulation, given as a `functools.partial`. Every result is encoded
+and decoded, so an experiment sees the same values wherever and whenever the run took place.
 """
 
 from __future__ import annotations
@@ -20,6 +21,8 @@ _T = TypeVar("_T")
 
 
 class FinishedRun(Struct, frozen=True):
+    """A run's result, with the `title` of its batch and its own `label`, both for display."""
+
     title: str
     label: str
     result: RunResult

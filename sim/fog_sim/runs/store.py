@@ -1,7 +1,8 @@
-"""Stores the results of finished runs on disk, one MessagePack file each, so that a stopped command can resume.
+"""Caches the results of experiments' runs on disk, one MessagePack file each, so that a stopped command can resume.
 
-A file's name is a digest of everything that its result depends on: the call, foglearn's source, the versions of the
-numerical libraries, and the data files. A result from different settings, code or data is therefore never found.
+A run is a deterministic function call, such as one simulation, and `call` is a string that identifies its function and
+arguments. A file's name is a digest of everything that its result depends on: the call, foglearn's source, the versions
+of the numerical libraries, and the data files. A result from different settings, code or data is therefore never found.
 """
 
 from __future__ import annotations

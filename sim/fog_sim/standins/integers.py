@@ -1,9 +1,15 @@
-"""A backend that computes on integers instead of tensors, so that tests can check every mean exactly.
+"""A stand-in backend that computes on integers instead of tensors, so that tests can check every mean exactly.
 
-A value is an `array('q')` of `size` integers. `train` adds `training_increment(slot, round)` to each, the update's
-weight is `examples(slot)`, and `mean` divides and rounds down. A consensus among neighbours (`pair`, `mix` and
-`settle`) that has converged gives the same result as `mean`. The ops of vertical learning compute digests instead (see
-fog_sim.standins.vertical).
+A backend runs ops, the computations that the tasks of a federated job request by name, with named `inputs` and scalar
+`params`. A slot is one node's numbered part of the training data, and `roster_size` is the number of slots.
+
+A value is an `array('q')` of `size` integers. `train` adds `training_increment(slot, round)` to each, and the update's
+weight `n` is `examples(slot)`. `accumulate` adds the update `add` to a weighted `sum` after checking it against the
+model `like`, and `mean` divides and rounds down.
+
+Nodes can also average with their neighbours. Each has a value y and a mass m, and its estimate of the mean is y / m.
+Once converged, that consensus gives the same result as `mean`. The ops of vertical learning compute digests instead
+(see fog_sim.standins.vertical).
 """
 
 from __future__ import annotations
@@ -87,11 +93,11 @@ class StandinBackend(BackendDefaults):
                     "examples": float(examples(slot)),
                     "loss": 1 / (1 + int(params["round"])),
                 }
-            case "grant":
+            case "grant":  # ask which nodes may send; an empty answer allows all
                 return {}, {}
-            case "value_updates":
+            case "value_updates":  # score the contribution of each update
                 return {}, {f"value{i}": float(params[f"n{i}"]) / 1000 for i in range(int(params["updates"]))}
-            case "vet":
+            case "vet":  # check an update without adding it
                 self._check_shape(inputs)
                 return {}, {}
             case "combine":  # the median stands in for every robust rule
@@ -113,18 +119,18 @@ class StandinBackend(BackendDefaults):
                 return {"weights": Value(array("q", [number // total.n for number in total.values]))}, {
                     "n": total.n / WEIGHT_SCALE
                 }
-            case "pair" if "before" not in inputs:
+            case "pair" if "before" not in inputs:  # start a consensus with y = n * weights
                 scaled = round(params["n"] * CONSENSUS_SCALE)
                 value = Value(array("q", [scaled * number for number in self._weights(inputs, "weights").values]))
                 return {"value": value, "sent": value}, {}
             case "mix":
                 return self._mix(inputs, params)
-            case "settle" if int(params["of"]) == 1:
+            case "settle" if int(params["of"]) == 1:  # end a consensus; `of` is the number of slices of the result
                 y, m = inputs["value"].values, float(params["m"]) * CONSENSUS_SCALE
                 return {"weights": Value(array("q", [math.floor(number / m + 1 / WEIGHT_SCALE) for number in y]))}, {}
-            case "sketch":
+            case "sketch":  # summarise y, here without loss
                 return {"sketch": inputs["value"]}, {"exact": 1.0}
-            case "spread":
+            case "spread":  # measure from the sketches how far the nodes' estimates differ
                 means = [
                     inputs[f"sketch{i}"].values[0] / (CONSENSUS_SCALE * float(params[f"m{i}"]))
                     for i in range(len(inputs))
@@ -135,7 +141,7 @@ class StandinBackend(BackendDefaults):
                 return {"change": Value(array("q", [after - before for after, before in pairs]))}, {}
             case "advance":
                 return {"weights": self._advance(inputs, params)}, {}
-            case "server_opt" | "aggregate":
+            case "server_opt" | "aggregate":  # a server optimiser or a custom strategy just passes the mean on
                 return {"weights": self._weights(inputs, "mean")}, {}
             case "evaluate" | "evaluate_local":
                 first = self._weights(inputs, "weights").values[0]
@@ -184,6 +190,10 @@ class StandinBackend(BackendDefaults):
             raise OpError(f"{len(update.values)} numbers were received, but the model has {len(template.values)}")
 
     def _mix(self, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> tuple[dict[str, Value], dict[str, float]]:
+        """Do one consensus iteration: y += sum of w{i} * (from{i} - sent), where `sent` is what this node sent.
+
+        If a neighbour's value is invalid, nothing changes, and the metric `bad` is that neighbour's index plus 1.
+        """
         value, sent = inputs["value"], inputs["sent"].values
         mixed = list(value.values)
         for i in range(sum(name.startswith("from") for name in inputs)):
@@ -198,7 +208,7 @@ class StandinBackend(BackendDefaults):
         return {"value": value, "sent": value}, {"change": 0.0}
 
     def _advance(self, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> Value:
-        """Add the weighted mean of the changes to the model, whichever aggregation rule the job names."""
+        """Apply an asynchronous round: add the weighted mean of the changes, whichever rule the job names."""
         updates, total = range(int(params["updates"])), None
         for i in updates:
             total = self._accumulate(

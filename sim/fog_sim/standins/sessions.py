@@ -1,13 +1,13 @@
-"""A serving backend without onnxruntime, for tests of everything except the models themselves.
+"""Stand-ins for onnxruntime's inference sessions, for testing model serving without real models.
 
-An answer is derived from digests of the model file and the row, so a test can check each one. Any file counts as a
-model. All models agree on a row's class, and on its values to within 1 %, unless the file contains one of these
-markers:
+An answer is derived from digests of the model file and the row (one input example), so a test can check each one. Any
+file counts as a model. All models agree on a row's class, and on its values to within 1 %, unless the file contains one
+of these markers:
 
     standin:broken    it does not load
     standin:contrary  it predicts another class
     standin:slow      it is timed as taking twice as long
-    standin:failing   it passes its self-test, and fails on requests
+    standin:failing   it passes its first run, which is the self-test, and fails on requests
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from fog_learning.serving.inference.session import Feed, Runnable, Terminable, f
 from fog_learning.serving.runtime.backend import SessionBackend
 
 RUN_S: Final = 0.001
+"""The seconds that one inference is reported to take."""
 
 
 class StandinSessions(SessionBackend):
@@ -75,6 +76,7 @@ class _StandinSession:
 
     def _output(self, spec: TensorSpec, row: bytes) -> NDArray[Any]:
         shape = [abs(size) for size in spec.shape[1:]]
+        # 16-bit noise divided by 2^23 stays below 1 %.
         values = 1.0 + np.frombuffer(blake3(self._digest + row).digest(2 * prod(shape)), "<u2") / (1 << 23)
         values[(blake3(row).digest()[0] + self._disagrees) % len(values)] += 1 + self._disagrees
         return values.reshape(shape)

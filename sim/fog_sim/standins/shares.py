@@ -1,4 +1,8 @@
-"""A backend for the ops of `shares_ops`, whose final weights show how much each slot's training contributed."""
+"""A stand-in backend for tests, whose final weights show each node's share in the result of a federated job.
+
+A backend runs the ops, the computations that a job's tasks request by name. Those of this one are in `shares_ops`.
+Nodes are identified by their slot, the number of their part of the training data, and `roster_size` counts the slots.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,7 @@ class SharesBackend(BackendDefaults):
         self.job = job
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
-        if op == "accumulate_all":
+        if op == "accumulate_all":  # add several updates to the running sum
             return {
                 "sum": accumulate_each(partial(self.run, "accumulate", task), inputs.get("sum"), inputs, params)
             }, {}

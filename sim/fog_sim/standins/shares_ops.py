@@ -1,8 +1,15 @@
-"""Stand-in ops on plain lists of numbers, for testing methods that average among neighbours.
+"""Stand-in ops on plain lists of numbers, for testing federated methods that average among neighbours.
+
+An op is a computation that a job's tasks request by name. It maps named `inputs` and scalar `params` to outputs and
+metrics. A slot is one node's numbered part of the training data.
 
 The weights are [parameter, share of slot 0, share of slot 1, …]. Training on a slot halves the parameter, adds
 `training_increment(slot)`, and sets the shares to a one-hot vector for that slot. Any mean of such weights therefore
 shows how much each slot contributed.
+
+In a consensus, a node with n examples starts with the `value` y = n * weights and the mass m = n, and its estimate of
+the mean is y / m. The input `add` is an update, `like` is a model of the right shape, and the param `gain` scales the
+change that training made.
 """
 
 from __future__ import annotations
@@ -54,6 +61,7 @@ def _accumulate(task: str, inputs: Values, params: Values) -> tuple[Values, Metr
 
 
 def _vet(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
+    """Check an update without adding it to a sum."""
     _require_same_length(inputs["add"], inputs["like"])
     return {}, {}
 
@@ -68,6 +76,7 @@ def _mean(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
 
 
 def _pair(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
+    """Start a consensus with the node's initial value, which is also what it has `sent` to its neighbours."""
     gain, before = params.get("gain", 1.0), inputs["before"] if "before" in inputs else inputs["weights"]
     # Gradient tracking appends values to the weights. They have no earlier value, so they are paired with 0.
     value = [(old + gain * (w - old)) * params["n"] for w, old in zip_longest(inputs["weights"], before, fillvalue=0.0)]
@@ -75,6 +84,7 @@ def _pair(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
 
 
 def _mix(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
+    """Do one consensus iteration, in which neighbour i has sent from{i} and has the mixing weight w{i}."""
     value = list(inputs["value"])
     for i in range(sum(name.startswith("from") for name in inputs)):
         value = [
@@ -84,17 +94,23 @@ def _mix(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
 
 
 def _settle(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
+    """Return the node's estimate of the mean, or slice number `part` if it is cut into `of` slices."""
     mean, part, part_count = [y / params["m"] for y in inputs["value"]], int(params["part"]), int(params["of"])
     return {"weights": mean[part * len(mean) // part_count : (part + 1) * len(mean) // part_count]}, {}
 
 
 def _join(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
+    """Put the slices from `_settle` together again."""
     joined = [value for i in range(len(inputs) - 1) for value in inputs[f"slice{i}"]]
     _require_same_length(joined, inputs["like"])
     return {"weights": joined}, {}
 
 
 def _spread(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
+    """Return the largest distance of a node's estimate from the true mean of its connected component.
+
+    For node i, sketch{i} is its value, m{i} its mass and part{i} its component.
+    """
     assert params["exact"] == 1
     rows, m = [inputs[f"sketch{i}"] for i in range(len(inputs))], [params[f"m{i}"] for i in range(len(inputs))]
     parts = [[j for j in range(len(m)) if params.get(f"part{j}") == params.get(f"part{i}")] for i in range(len(m))]

@@ -1,8 +1,10 @@
-"""Stand-in ops for vertical federated learning, and a single-process reference for the result of a job with them.
+"""Stand-in ops for testing vertical federated learning, and a single-process reference for a job's result with them.
 
-The real ops are in fog_learning.research.vertical.ops.training. Each data source runs a branch of the model, and the
-shared rest is split into segments. The first segment starts with the junction, which joins the branches and has a
-column of weights for each source.
+An op is a computation that a node requests by name. The real ones are in fog_learning.research.vertical.ops.training.
+Each data source, identified by its slot number, has different features of the same examples and runs its own branch of
+the model. The shared rest is split into segments. The first segment starts with the junction, which joins the branches
+and has a column of weights for each source. `blocks` stands for a segment's other weights, `opt` for the optimiser
+state, and `graph` for what a forward pass saves for the backward pass.
 
 Every number here is a digest of all that it was computed from. A missing or extra step, or a step on the wrong
 features, therefore changes every later number.
@@ -46,8 +48,9 @@ def run(op: str, inputs: DigestInputs, params: Mapping[str, Any], slots: int) ->
         case "branch_init":
             slot = int(params["slot"])
             return {"weights": [digest(slot)], "rows": [slot]}, {}
-        case "branch_held":
+        case "branch_held":  # compute the features of the held-out examples
             return {"features": [*weights]}, {}
+        # "align" matches the sources' examples by id. `rows` are the ids with their labels.
         case "align" if params.get("holdout"):
             return {"rows": [ALL_IDS], "ids": [ALL_IDS], "held": [ALL_IDS], "held_ids": [ALL_IDS]}, {}
         case "align":
@@ -69,9 +72,9 @@ def run(op: str, inputs: DigestInputs, params: Mapping[str, Any], slots: int) ->
             output = _output(weights, inputs, step)
             outputs = _backward(inputs, [output, *_indices(inputs, "features")], output, params)
             return outputs, {"loss": output / 2**_BITS, "examples": float(BATCH)}
-        case "segment_step":
+        case "segment_step":  # the backward pass and optimiser step of a segment or a branch
             return _backward(inputs, inputs["graph"], inputs["gradient"][0], params), {}
-        case "segment_update":
+        case "segment_update":  # an optimiser step that was deferred
             return _optimiser_step(inputs, *inputs["grads"]), {}
         case "resize_junction":
             reset_columns = [1 + slot for slot in (*_indices(params, "add"), *_indices(params, "drop"))]
@@ -79,16 +82,17 @@ def run(op: str, inputs: DigestInputs, params: Mapping[str, Any], slots: int) ->
                 name: [0 if index in reset_columns else number for index, number in enumerate(inputs[name])]
                 for name in ("weights", "opt")
             }, {}
-        case "split_mean":
+        case "split_mean":  # average the branches
             return {"local": [digest(*(inputs[f"local{slot}"][0] for slot in _indices(inputs, "local")))]}, {}
-        case "joint_rate":
+        case "joint_rate":  # evaluate the full model
             sent = {f"branch{slot}": inputs[f"held{slot}"] for slot in _indices(inputs, "held")}
             return {}, {"accuracy": digest(*_full_model({**inputs, **sent})) / 2**_BITS, "loss": 0.0, "examples": 100.0}
-        case _:
+        case _:  # "joint_whole" assembles the full model
             return {"weights": _full_model(inputs)}, {}
 
 
 def _indices(by_name: Mapping[str, Any], prefix: str) -> list[int]:
+    """Return the sorted numbers in names such as `features0` and `features3`."""
     return sorted(int(name.removeprefix(prefix)) for name in by_name if name.startswith(prefix))
 
 
@@ -140,7 +144,8 @@ def train_reference(
 
     Args:
         rounds: The slots that take part in each round.
-        method: The job's `method` section, which must not use `sources.forget_after`.
+        method: The job's `method` section, which must not use `sources.forget_after` to drop absent sources. Its
+            `stages` are the segments after the first.
         slots: The number of slots in the whole job.
 
     Returns:
