@@ -1,4 +1,7 @@
-"""Draws docs/results/plots/NAME.svg from the data in NAME.yaml. Run it as `python -m tools.plots [NAME ...]`."""
+"""Draws the plots of the documentation: docs/results/plots/NAME.svg from the data in NAME.yaml.
+
+The structs below are the schema of those YAML files. Run it as `python -m tools.plots [NAME ...]`.
+"""
 
 from __future__ import annotations
 
@@ -77,6 +80,7 @@ def draw_plot(source: Path) -> None:
 
 
 def _draw_bars(axes: Any, panel: Panel, colours: dict[str, str]) -> None:
+    """Draw horizontal bars, so that the panel's x (the categories) runs along the vertical axis."""
     categories = list(dict.fromkeys(x for series in panel.series.values() for x in series.x))
     height = 0.8 / len(panel.series)
     for index, (name, series) in enumerate(panel.series.items()):

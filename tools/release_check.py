@@ -1,6 +1,8 @@
-"""`make release-check`: run each tier of tests, a target of the Makefile, on the commit that is checked out, and print one table.
+"""`make release-check`: run each tier of tests, a target of the Makefile, on the commit that is checked out, and print
+one table.
 
-Results and logs are kept in build/release-check/COMMIT. A further run on that commit repeats only the tiers that have not passed.
+Results and logs are kept in build/release-check/COMMIT. A further run on that commit repeats only the tiers that have
+not passed.
 """
 
 from __future__ import annotations

@@ -17,6 +17,5 @@ if __name__ == "__main__":
     console = Console(record=True, file=io.StringIO(), width=max(line.cell_len for line in screen.split()))
     console.print(screen)
     picture = console.export_svg(title=sys.argv[1], unique_id="screen")
-    sys.stdout.write(
-        re.sub(r"\s*@font-face \{.*?\}", "", picture, flags=re.DOTALL)
-    )  # these would be loaded from the web
+    # Remove the font declarations, because a viewer would load those fonts from the web.
+    sys.stdout.write(re.sub(r"\s*@font-face \{.*?\}", "", picture, flags=re.DOTALL))

@@ -1,4 +1,8 @@
-"""Generates reference/cli.md from the help texts of fogctl, fog-agent and fog-coordinator."""
+"""Generates docs/reference/cli.md from the help texts of fogctl, fog-agent and fog-coordinator.
+
+The commands, whether defined with typer or with argparse, are first read into the common form `Command`. `page` yields
+its blocks of Markdown, of which the caller drops the empty ones.
+"""
 
 from __future__ import annotations
 
@@ -80,6 +84,7 @@ def _parameter_table(parameters: list[Parameter]) -> str:
 
 
 def _typer_commands(name: str, command: Any) -> Iterator[Command]:
+    """Yield a command and all visible commands below it. `name` is the full command, such as "fogctl job list"."""
     subcommands = {
         subcommand_name: each for subcommand_name, each in getattr(command, "commands", {}).items() if not each.hidden
     }

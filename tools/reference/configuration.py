@@ -1,4 +1,7 @@
-"""Generates reference/configuration.md, which describes the YAML files of the programs and the simulator."""
+"""Generates docs/reference/configuration.md, which describes the YAML files of the programs and the simulator.
+
+Each file is parsed into a msgspec struct, from whose fields the table of its keys is built.
+"""
 
 from __future__ import annotations
 
@@ -44,6 +47,7 @@ FILES: Final[dict[str, tuple[type[Struct], str]]] = {
     "topology": (Shape, "The file of `fogctl sim --topology`: simulated nodes with their tiers and sites."),
     "faults": (Schedule, "The file of `fogctl sim --faults`: faults that the simulator injects."),
 }
+"""The struct and the introduction of each file, by the title of its section. A "loop" retrains a served model."""
 
 
 def page() -> Iterator[str]:

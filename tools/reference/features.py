@@ -1,6 +1,9 @@
-"""Generates reference/features.md, which shows the features of each training method and the conflicts between them.
+"""Generates docs/reference/features.md, which shows the features of each training method and their conflicts.
 
-It finds out what a method supports by validating a small job for each pair of method and feature.
+A method is a learning algorithm that a job file can name, such as `fedavg`, and a feature is an option of a job, such
+as compression. To find out what a method supports, this validates a small job for each pair of method and feature. The
+dictionaries below (`Spec`) are fragments of job files, which are merged to make those jobs. Their method names and keys
+are only test input here, and docs/reference/job-file.md explains them.
 """
 
 from __future__ import annotations
@@ -37,6 +40,7 @@ _BASE_JOB: Final[Spec] = {
 }
 _FEDERATED_EVALUATION: Final[Spec] = {"evaluation": {"where": "federated"}}
 _TWO_SOURCES: Final[Spec] = {"data": {"views": {"left": "none", "right": "none"}}, "nodes": {"count": 2}}
+"""Two nodes that each supply one input (a view of the same examples) to a joint model."""
 _CUSTOM_MODULE: Final[Spec] = {"name": None, "hidden": None, "import": "mine:Net"}
 _SAMPLE_SHARING: Final[Spec] = {"privacy": {"share_samples": True}}
 _METHOD_REQUIREMENTS: Final[dict[str, Spec]] = {
@@ -70,6 +74,7 @@ _FEATURE_OVERRIDES: Final[dict[tuple[str, str], Spec]] = {
 }
 """Replaces the changes in FEATURES for a method that supports the feature only in another form."""
 _LEARNER: Final[Spec] = {"learner": {"import": "mine:Mine"}, "model": None, "data": None}
+"""A Learner is the user's own training code, which takes the place of the sections `model` and `data`."""
 FEATURES: Final[dict[str, Spec]] = {
     "Learner": _LEARNER,
     "Custom module": {"model": _CUSTOM_MODULE},
@@ -111,7 +116,7 @@ def validation_error(method: str, changes: Spec) -> str:
 
 
 def validation_errors() -> dict[str, dict[str, str]]:
-    """Return the result of `validation_error` by method and column, for all methods that train on a data set."""
+    """Return the result of `validation_error` by method and column, for all methods that evaluate a model on data."""
     names = [name for name in METHODS if METHODS[name].rates_model]
     return {
         name: {
@@ -164,6 +169,6 @@ def _conflict_sections() -> Iterator[str]:
 
 
 def _conflict_reason(conflict: Conflict) -> str:
-    """Return the reason for any job, without a remedy that only says to remove something."""
+    """Return the reason with its placeholders filled in general terms, and without a remedy like 'remove it'."""
     reason = re.sub(r"; remove (it|the key|the section|one of the two)$", "", conflict.reason)
     return markdown.escape_text(re.sub(r"(method )?\$method", "the method", reason).replace("$rule", "a robust rule"))

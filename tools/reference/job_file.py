@@ -1,4 +1,9 @@
-"""Generates reference/job-file.md, which describes the sections of a job and the keys of each method and model."""
+"""Generates docs/reference/job-file.md, which describes every key of the YAML file that defines a job.
+
+The keys come from the msgspec structs into which the file is parsed. Those of the sections `method` (the learning
+algorithm) and `model` depend on the name that is chosen, so each method and each model gets its own table. `page`
+yields its blocks of Markdown, of which the caller drops the empty ones.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +44,7 @@ def _top_level_section(key: Key) -> str:
 
 
 def _model_keys() -> Iterator[Key]:
+    """Yield the keys of `model` that belong to no particular model: early exits, and using a model from the registry."""
     yield from walk_keys(ExitKeys, "model.")
     yield from (
         key._replace(default="") if key.default == "required" else key for key in walk_keys(RegisteredModel, "model.")
@@ -46,11 +52,14 @@ def _model_keys() -> Iterator[Key]:
 
 
 def _method_sections() -> Iterator[str]:
-    """Yield a section for each method, fedavg first. The keys that a method shares with fedavg are only named."""
+    """Yield a section for each method, fedavg first. The keys that a method shares with fedavg are only named.
+
+    A method's `plan` is the struct of its keys, and its `source` is the paper that it implements.
+    """
     fedavg_keys = list(walk_keys(METHODS["fedavg"].plan))
     for name in sorted(METHODS, key=lambda name: (name != "fedavg", name)):
         method = METHODS[name]
-        if not method.plan.__module__.startswith("fog_learning."):  # a plug-in that is installed here
+        if not method.plan.__module__.startswith("fog_learning."):  # skip plug-ins that happen to be installed
             continue
         yield f"### method: {name}"
         sections = ", ".join(f"[`{section}`](#{section.partition('.')[0]})" for section in method.sections)
@@ -71,6 +80,7 @@ def _model_sections() -> Iterator[str]:
     for name, entry in (MODELS | NON_ZOO_MODELS).items():
         yield f"### model: {name}"
         yield _as_sentence(entry.title)
+        # `base` records a pretrained model's file, and is filled in on submission, not by the user.
         yield key_table(key for key in walk_keys(entry.parameters) if not key.path.startswith("base."))
 
 

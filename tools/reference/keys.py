@@ -1,4 +1,4 @@
-"""Builds a table of the keys of a YAML file from the structs that it is parsed into.
+"""Builds the docs' Markdown table of the keys of a YAML file, from the msgspec structs that it is parsed into.
 
 Types, ranges and defaults come from the fields, and descriptions from the docstrings below them.
 """
@@ -23,6 +23,8 @@ INTERNAL_FIELD_PREFIX: Final = "Do not set this"
 
 
 class Key(NamedTuple):
+    """One row of the table. `path` is the dotted name of the key, such as `train.lr`."""
+
     path: str
     type_text: str
     default: str

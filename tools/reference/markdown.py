@@ -1,4 +1,4 @@
-"""Pieces of Markdown that read the same in MkDocs, on a code host and in a terminal."""
+"""Writes Markdown for the generated reference pages that reads the same in MkDocs, on a code host and in a terminal."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 
 
 def escape_text(text: str) -> str:
-    """Return one line in which only code spans are markup."""
+    """Join text into one line, and escape the Markdown characters outside its code spans."""
     parts = re.split(r"(`[^`]*`)", " ".join(text.split()))
     return "".join(
         part if part.startswith("`") else re.sub(r"([*\[\]])", r"\\\1", part).replace("<", "&lt;") for part in parts

@@ -1,4 +1,4 @@
-"""Generates reference/metrics.md, which lists the metrics that Prometheus can scrape."""
+"""Generates docs/reference/metrics.md, which lists the metrics that Prometheus can scrape, grouped by name prefix."""
 
 from __future__ import annotations
 

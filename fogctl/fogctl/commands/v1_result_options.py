@@ -1,4 +1,8 @@
-"""The options of `predict` and `model push` that supply what a result of format version 1 never stored."""
+"""The command-line options with which `fogctl predict` and `fogctl model push` complete an old result file.
+
+A result is the file with the weights that a training job produced. Format version 1 of that file lacks details that are
+needed to run the model, such as how its inputs were scaled, so the user supplies them through these options.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +49,7 @@ ModelOption = Annotated[
 
 
 def parse_v1_options(trained_on: str, scale: str, model: str) -> SuppliedDetails:
-    """Parse the three options. Raises ConfigError, which names the option."""
+    """Parse --trained-on, --scale and --model, each empty if not given. Raises ConfigError, which names the option."""
     from fog_learning.serving.results.result_file import SuppliedDetails
 
     scale_values = config.parse_assignment(f"scale={scale}", "--scale")[1] if scale else None

@@ -1,4 +1,9 @@
-"""`fogctl validate`: check a job file, without a connection."""
+"""`fogctl validate`: checks a job file on the user's machine, without connecting to the coordinator.
+
+For a valid file it prints one line that sums up the job. A job trains a built-in model or a Learner (the user's own
+training code), or it starts from a model in the coordinator's registry, and it may name a strategy (the user's own
+aggregation code). The command also takes a loop file, which describes how a served model is retrained as labels arrive.
+"""
 
 from __future__ import annotations
 
@@ -26,11 +31,12 @@ def validate(
     from fog_learning.validation.job_reader import rounds_of
     from foglearn.jobfile import read_document
 
-    session.allow_methods()
+    session.allow_methods()  # lets this process load the plug-in learning methods that the settings name
     if "job" in (document := read_document(file)).root and "method" not in document.root and not (name or sets):
         _validate_loop(session, document)
         return
     job, warnings = validate_job(document, name=name, overrides=sets)
+    # With `views`, each node sees different features of all examples. Otherwise each has a part of the examples.
     partition_text = f"{len(job.data.views)} views of" if job.data.views else f"{job.data.partition.kind} partition of"
     data_origin = "each node's own" if job.data.local else partition_text
     shape_text = f"{'x'.join(map(str, job.model.get('input_shape', ())))} inputs and {job.model.get('classes')} outputs"

@@ -1,4 +1,4 @@
-"""A job's history in MLflow and TensorBoard. Read `base.py` first."""
+"""Copies the per-round metrics of a training job to MLflow or TensorBoard. Read `base.py` first."""
 
 import os
 

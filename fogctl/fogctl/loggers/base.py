@@ -1,6 +1,7 @@
-"""The base class of the loggers that copy a job's history to an experiment tracker.
+"""The base class of the loggers that copy a training job's per-round metrics to an experiment tracker such as MLflow.
 
-A logger writes each complete round once, even if it is started again for the same job.
+fogctl passes a logger each status of the job that it gets from the coordinator. The logger writes each complete round
+once, even if it is started again for the same job.
 """
 
 from __future__ import annotations
@@ -18,6 +19,8 @@ from fogctl.show.history import round_metrics
 
 
 class Scalar(NamedTuple):
+    """The value of one metric in one round."""
+
     name: str
     value: float
     round: int
@@ -26,7 +29,7 @@ class Scalar(NamedTuple):
 
 
 def require_library(extra: str) -> None:
-    """Raise ConfigError if a tracker's library is missing. The library, the extra and the option share one name."""
+    """Raise ConfigError if a tracker's library is missing. The library, its pip extra and the option share one name."""
     if find_spec(extra) is None:
         raise ConfigError(f'--{extra} needs its library: pip install "foglearn[{extra}]"')
 
@@ -49,7 +52,11 @@ class RoundLogger(ABC):
         self.location, self.last_logged_round = location, last_logged_round
 
     def log(self, status: JobStatus) -> None:
-        """Write the rounds that are new in this status, stopping at the first whose byte counts are still pending."""
+        """Write the rounds that are new in this status.
+
+        It stops at the first round whose `counted` is "pending", which means that some node has not yet reported the
+        bytes and the energy that it used in that round.
+        """
         new_rounds = list(
             takewhile(
                 lambda entry: entry.counted != "pending",

@@ -1,6 +1,7 @@
-"""Logs a job as an MLflow run, with its settings as parameters and its rounds as metrics.
+"""Logs a training job as an MLflow run, with the job file's settings as parameters and its rounds as metric steps.
 
-This needs the extra foglearn[mlflow].
+The run is found again by a tag, so a logger that is restarted continues where it stopped. This needs the pip extra
+foglearn[mlflow].
 """
 
 from __future__ import annotations
@@ -24,13 +25,16 @@ from fogctl.show.comparison import flatten_settings
 
 RUN_STATUS_BY_STATE: Final = {FINISHED: "FINISHED", FAILED: "FAILED", CANCELLED: "KILLED"}
 RUN_TAG, LAST_ROUND_TAG, ENERGY_SOURCE_TAG = "foglearn.run", "foglearn.round", "foglearn.energy_source"
-"""The MLflow tags for the run's name, its last logged round, and the source of its energy values."""
+"""The MLflow tags for the run's name, its last logged round, and how its energy values were obtained (measured,
+fitted or modelled).
+"""
 
 
 @contextmanager
 def _redacted_errors(uri: str) -> Iterator[None]:
-    """Turn any error of MLflow or a database driver into a FogError, and keep the URI's password out of errors and
-    logs.
+    """Turn any error of MLflow or a database driver into a FogError, which fogctl prints as one line.
+
+    The password in the tracking URI is removed from that error and from all log records.
     """
     original_factory = logging.getLogRecordFactory()
 
@@ -62,9 +66,8 @@ class MlflowLogger(RoundLogger):
 
     def __init__(self, uri: str, status: JobStatus) -> None:
         self._uri = uri
-        os.environ.setdefault(
-            "MLFLOW_HTTP_REQUEST_MAX_RETRIES", "2"
-        )  # by default a wrong address costs minutes of silence
+        # With MLflow's default number of retries, a wrong address would cause minutes of silence.
+        os.environ.setdefault("MLFLOW_HTTP_REQUEST_MAX_RETRIES", "2")
         with _redacted_errors(uri):
             client, experiment_name, name = (
                 MlflowClient(uri),

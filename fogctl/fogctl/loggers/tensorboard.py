@@ -1,6 +1,7 @@
-"""Logs a job's rounds as TensorBoard scalars.
+"""Logs the per-round metrics of a training job as TensorBoard scalars, with the round as the step.
 
-This needs the extra foglearn[tensorboard], but neither TensorFlow nor torch.
+If the job's folder already has event files, logging continues after their last round. This needs the pip extra
+foglearn[tensorboard], but neither TensorFlow nor torch.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""Reads samples from files and turns model outputs into answers, for `fogctl predict` and `fogctl infer`.
+"""Reads samples from files, and turns a model's outputs for them into predictions.
 
-Read `request_rows.py` first.
+`fogctl predict` runs the model on this machine, and `fogctl infer` asks the nodes that serve it. Read `request_rows.py`
+first.
 """

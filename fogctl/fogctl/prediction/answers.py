@@ -1,6 +1,11 @@
 """Runs a trained model on the rows of a file with torch, and scores its answers against any labels.
 
-A model may have several sources, which are named inputs that each hold some of an example's features.
+This is how `fogctl predict` uses a result, the .safetensors file that a training job produced. The file's model card
+(`model.card`) describes the architecture and the inputs. `card.version1` is set for the old file format, which stored
+no column names, class names or input scaling.
+
+A model may have several sources, which are named inputs that each hold some of an example's features. Rows that are not
+meant for one particular source go under the name ALL_SOURCES.
 """
 
 from __future__ import annotations
@@ -54,7 +59,7 @@ def predict_from_result(
         node: The node whose personalised model or input scaling is used.
         allow_models: The Python modules that the result may import.
         v1_metadata: The details that a result of format version 1 did not store.
-        format: How tables are written.
+        format: How the table files are written, such as their delimiter.
 
     Returns:
         The dictionary of `row_answers` or `anomaly_answers`, with `result` and `file`. Its `notes` also say what had to
@@ -93,18 +98,20 @@ def predict_from_result(
         replace(samples, notes=tuple(notes)),
         {"result": str(result_file), "file": " ".join(samples_by_file)},
     )
-    if model.threshold is not None:
+    if model.threshold is not None:  # only an anomaly detector has a threshold
         return source_info | anomaly_answers(samples, outputs.numpy(), model.is_anomaly(outputs).numpy())
     return source_info | row_answers(samples, outputs.numpy(), model.classes)
 
 
 def _load_samples(path: Path, model: LoadedModel, source: str, format: TableFormat) -> PredictionInputs:
+    """Load the rows of one source from the body of an HTTP inference request, media files, a table or an array."""
     shape, features = (
         (model.shape, model.features)
         if source == ALL_SOURCES
         else (model.sources[source].shape, model.sources[source].features)
     )
     inputs = model.card.inputs if source == ALL_SOURCES else model.sources[source]
+    # These describe how a table's columns are encoded. There are none if the model takes only plain numbers.
     raw_columns = (inputs and inputs.columns) or ()
     signature = served_signature(features, shape, raw_columns)
     if (request := read_request_file(path, signature)) is not None:
@@ -172,7 +179,7 @@ def _run_model(model: LoadedModel, x: Mapping[str, Array], row_indices: Mapping[
     `x` holds the rows of each source. `row_indices` gives each example's row in each source, or -1 if it has none
     there. Examples that have the same sources are batched together, and the original order is restored at the end.
     """
-    if ALL_SOURCES in x and x[ALL_SOURCES].dtype == object:
+    if ALL_SOURCES in x and x[ALL_SOURCES].dtype == object:  # paths of images, or texts
         examples = x[ALL_SOURCES][row_indices[ALL_SOURCES]].tolist()
         with torch.no_grad():
             return torch.cat(

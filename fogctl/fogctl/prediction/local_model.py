@@ -1,4 +1,9 @@
-"""Checks and runs an ONNX file or a Learner's result on this machine, in the way that a serving node would."""
+"""Checks and runs an ONNX model on this machine for `fogctl predict`, in the way that a serving node would.
+
+The model is an ONNX file, or the result (the weights file) of a job that trained with a Learner, the user's own
+training code. Either is first turned into an export: the ONNX graph together with its signature, which describes the
+inputs and outputs.
+"""
 
 from __future__ import annotations
 
@@ -20,11 +25,16 @@ if TYPE_CHECKING:
 
 
 class _Route(NamedTuple):
+    """Holds the model's name, which is all that callers read from `InferenceClient.route`."""
+
     model: str
 
 
 class LocalModel:
-    """A stand-in for InferenceClient that answers from an ONNX session in this process."""
+    """A stand-in for InferenceClient, the client of a served model, that answers from an ONNX session in this process.
+
+    It has a single version of the model, which it numbers 1.
+    """
 
     def __init__(self, name: str, files: ExportFiles) -> None:
         from fog_learning.serving.inference.onnx_sessions import CpuGraph, runtime_session
@@ -43,7 +53,10 @@ class LocalModel:
     def infer(
         self, inputs: Sequence[InferTensor], id: str = "", deadline_s: float = 0.0, version: int = 0
     ) -> tuple[str, InferAnswer]:
-        """Run the model. Raises ConfigError for inputs that it does not take, and JobFailed if it fails on them."""
+        """Run the model, and return the name of the answering node (empty here) with the answer.
+
+        Raises ConfigError for inputs that the model does not take, and JobFailed if it fails on them.
+        """
         from fog_learning.serving.runtime.model_ops import run_requests
 
         if problem := request_problem(InferRequest(tuple(inputs)), self.signature):
@@ -70,7 +83,9 @@ def load_onnx_model(file: Path) -> LocalModel:
 def load_learner_model(result: Path, card: ModelCard, project: Path | None, allow_models: Sequence[str]) -> LocalModel:
     """Export a result to ONNX with its Learner's code, which runs in a separate process, and load the export.
 
-    Raises ConfigError if the export fails, and Refused if the code is not allowed to run.
+    `card` is the description of the model that the result holds. `project` is the folder with the Learner's code, and
+    `allow_models` lists the Python modules that may be imported. Raises ConfigError if the export fails, and Refused if
+    the code is not allowed to run.
     """
     _require_onnx()
     from fog_learning.core.arrays import Arrays
@@ -89,6 +104,7 @@ def load_learner_model(result: Path, card: ModelCard, project: Path | None, allo
         LearnerProcess(section, project=project and project.resolve(), allow_models=allow_models, seed=card.seed or 0)
     ) as process:
         try:
+            # The result leaves out the frozen base weights, so the Learner must have the same ones as in training.
             check_base_digest(
                 str(result), card, process.call_function("fog_learning.training.learner:describe", {})[1]["base"]
             )

@@ -1,4 +1,8 @@
-"""Reads the samples of `predict` and `infer` for a model that takes images or texts."""
+"""Reads the samples of `fogctl predict` and `fogctl infer` for a model that takes images or texts.
+
+Images come from one file or a folder. Texts come from a .txt file with one on each line, or from a column of a table.
+Decoding and tokenising are left to the model.
+"""
 
 from __future__ import annotations
 
@@ -51,6 +55,7 @@ def load_media_samples(
 
 
 def _load_text_lines(file: Path) -> PredictionInputs:
+    """Load each non-blank line as a sample, which is named by its line number."""
     content = file.read_bytes()
     try:
         decoded = content.decode(json.detect_encoding(content))
@@ -63,6 +68,7 @@ def _load_text_lines(file: Path) -> PredictionInputs:
 
 
 def _load_text_column(file: Path, load_options: LoadOptions) -> PredictionInputs:
+    """Load the texts in the one column of `load_options.features`, with the ids and labels if the table has them."""
     source, (name,) = open_table_part([file], load_options), load_options.features
     column_indices = named_column_positions(file, source.names)
     name = next(
@@ -86,6 +92,7 @@ def _load_text_column(file: Path, load_options: LoadOptions) -> PredictionInputs
         {name: column_indices[name]},
         id=column_indices.get(find_id_column(file, column_indices, label, load_options) or ""),
     )
+    # The kind "word" keeps the values as strings, even if they look like numbers.
     table = read_selected_columns(source, selection, replace(load_options, kinds=((name, "word"),)))
     if "" in (texts := column_texts(table.columns[column_indices[name]])):
         raise ConfigError(

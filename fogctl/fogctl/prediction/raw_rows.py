@@ -1,7 +1,9 @@
 """Converts between tables, request bodies and model inputs when a model's columns are not all numeric.
 
-A "raw" row holds the values as they are in the table, before they are encoded as numbers. A column of kind "word" is
-categorical.
+`fogctl predict` and `fogctl infer` use this. A "raw" row holds the values as they are in the table, before they are
+encoded as numbers. A column of kind "word" is categorical. A model's signature describes its input tensors, with the
+datatypes of the Open Inference Protocol (BYTES for strings) and -1 for an axis of any length. Its `features` are the
+names of the table's columns, and its `columns` add their kinds, unless all are plain numbers.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ from foglearn.prediction import input_arrays
 
 
 def takes_raw_rows(signature: Signature) -> bool:
-    """Whether a served model takes one row of a table at a time, with words, booleans, times or missing values."""
+    """Whether a served model takes unencoded rows of a table, with words, booleans, times or missing values."""
     has_raw_columns = bool(signature.columns) or (bool(signature.features) and signature.inputs[0].datatype == "BYTES")
     return (
         has_raw_columns
@@ -82,7 +84,10 @@ def load_rows_by_input(
 
 
 def served_signature(features: tuple[str, ...], shape: tuple[int, ...], inputs: Sequence[InputColumn]) -> Signature:
-    """Return the signature that a result would have if it were served, with just enough detail to parse a request."""
+    """Return the signature that a trained model would have if it were served, in enough detail to parse a request.
+
+    `inputs` describes its raw columns, and is empty if it takes only numbers.
+    """
     if not inputs:
         return Signature((TensorSpec("input", "FP64", (-1, *shape)),), (), features=features)
     word_column_count = sum(each.kind == "word" for each in inputs)
@@ -98,7 +103,10 @@ def served_signature(features: tuple[str, ...], shape: tuple[int, ...], inputs: 
 def rows_from_request(
     file: Path, tensors: InferTensors, by_name: bool, signature: Signature, inputs: Sequence[InputColumn]
 ) -> PredictionInputs:
-    """Encode the rows of a request to a model with raw columns. Raises ConfigError if they do not fit the model."""
+    """Encode the rows of a request to a model with raw columns. Raises ConfigError if they do not fit the model.
+
+    `by_name` says whether the request named its columns. If not, the order that was assumed is recorded for the user.
+    """
     tensors_by_name = {tensor.name: tensor for tensor in tensors}
     values: dict[str, list[Any]] = {}
     for spec, columns in column_inputs(signature):

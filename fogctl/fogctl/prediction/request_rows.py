@@ -1,6 +1,7 @@
-"""Reads the input rows of `predict` and `infer`, and turns a model's outputs into an answer for each row.
+"""Reads the input rows of `fogctl predict` and `fogctl infer`, and turns a model's outputs into an answer for each row.
 
-A model may have several sources, which are named inputs that can each come from a separate file. This module does not
+A row is one sample, and its answer is the predicted class or value. The rows come from files or from standard input. A
+model may have several sources, which are named inputs that can each come from a separate file. This module does not
 need torch.
 """
 
@@ -55,7 +56,11 @@ SUFFIX_BY_MAGIC_BYTES: Final = {
 
 
 def parse_table_format(settings: Sequence[str]) -> TableFormat:
-    """Parse the `--format KEY=VALUE` options. Raises ConfigError for an unknown key or an invalid value."""
+    """Parse the `--format KEY=VALUE` options, which say how a table file is written.
+
+    `not_missing` takes a list of the texts, such as NA, that must not be read as missing values. Raises ConfigError for
+    an unknown key or an invalid value.
+    """
     pairs = (setting.partition("=") for setting in settings)
     try:
         return msgspec.convert(
@@ -82,6 +87,7 @@ def predict_with_stdin(
     with _stdin_as_file(text) if uses_stdin else nullcontext("") as file:
 
         def in_user_terms(text: str) -> str:
+            """Replace the temporary file's name, and name the option --format in place of the job file's key."""
             return (text.replace(file, "standard input") if uses_stdin else text).replace("data.format.", "--format ")
 
         try:
@@ -138,9 +144,10 @@ def parse_source_files(file_args: Sequence[str], sources: Collection[str]) -> di
 def load_rows_of_shape(
     path: Path, load_options: LoadOptions, shape: tuple[int, ...], source: str, inputs: Sequence[InputColumn] = ()
 ) -> PredictionInputs:
-    """Load rows with `load_prediction_inputs`, and raise ConfigError unless they have this shape.
+    """Load rows with `load_prediction_inputs`, and raise ConfigError unless each has this shape.
 
-    Images are rearranged for a model that expects the channel axis last, or has none.
+    Images are rearranged for a model that expects the channel axis last, or has none. `source` is only for the error
+    message. `inputs` says how to encode a table's columns if they are not all numbers.
     """
     channels_last = len(shape) == 3 and shape[2] in (1, 3) and shape[0] not in (1, 3)
     is_image = path.is_dir() or path.suffix.lower() in IMAGE_SUFFIXES
@@ -168,7 +175,7 @@ def read_request_file(file: Path, signature: Signature) -> ParsedRequest | None:
         content = file.read_bytes() if file.suffix.lower() == ".json" else b""
         content = content.decode(json.detect_encoding(content), errors="replace").encode()
         return parse_request(content, signature=signature) if re.search(rb'"inputs"\s*:\s*\[', content) else None
-    except OSError:  # the reader of samples says what is wrong
+    except OSError:  # the caller next tries to load the file as data, and reports the error then
         return None
     except HttpError as error:
         raise ConfigError(f"{file}: {error}") from None
@@ -231,7 +238,7 @@ def _with_row_info(samples: PredictionInputs, predictions: dict[str, Any]) -> di
 
 
 def _match_labels_to_classes(labels: Sequence[str], classes: tuple[str, ...]) -> tuple[dict[str, str], list[str]]:
-    """Map labels to the classes from which they differ only in case, and return notes on labels that are not classes."""
+    """Map labels to the classes from which they differ only in case. Also return notes on this and on unknown labels."""
     casefold_counts = Counter(map(str.casefold, classes))
     class_by_casefold = {name.casefold(): name for name in classes if casefold_counts[name.casefold()] == 1}
     unmatched_labels = sorted({*labels} - {"", *classes})

@@ -1,4 +1,10 @@
-"""Sends the rows of a file to a served model, and turns its outputs into answers. This does not need torch."""
+"""Sends the rows of a file to a served model, and turns its outputs into an answer (a class or a value) for each row.
+
+`fogctl infer` and the web page use this. The model's signature, which describes its inputs and outputs, decides how the
+file is read: as the body of an HTTP request, as images, sound or text, as raw rows (a table with columns that are not
+numbers, sent unencoded), or as numeric arrays. A model with several inputs may take a file for each. A single file for
+the whole model goes under the name ALL_SOURCES. This does not need torch.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +48,10 @@ from foglearn.prediction import ServedModel, cast_to_input_type, predict
 def query_served_model(
     client: Client, model: str, files: Sequence[str], node: str, id: str, deadline_s: float, format: Sequence[str] = ()
 ) -> dict[str, Any]:
-    """Ask a served model about the rows of these files, and return the data of `fogctl infer --json`."""
+    """Ask a served model about the rows of these files, and return the data of `fogctl infer --json`.
+
+    `node` is the node to ask, or empty for any. `id` identifies the request, and `format` holds the --format options.
+    """
     inference_client = InferenceClient(client, model, node=node)
     if inference_client.signature.own_scale and not node:
         raise ConfigError(

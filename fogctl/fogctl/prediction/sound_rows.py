@@ -1,4 +1,7 @@
-"""Reads the samples of `predict` and `infer` for a model that takes WAV files."""
+"""Finds and checks the recordings that `fogctl predict` and `fogctl infer` pass to a model that takes WAV files.
+
+The model takes a fixed number of audio samples (`SoundInput.length`), so the user gets a note about longer recordings.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ SOUND_SUFFIXES: Final = (
     ".aif",
     ".aiff",
 )
-"""Only WAV is read, but the others get an error that says so."""
+"""Only WAV can be read. The other formats are listed so that they get an error that says so."""
 
 
 def load_sound_samples(path: Path, sound: SoundInput) -> PredictionInputs | None:

@@ -1,4 +1,8 @@
-"""Formats a model's predictions as a table."""
+"""Formats the predictions of `fogctl predict` and `fogctl infer` as tables for the terminal.
+
+Each input row has an answer, which is the predicted class or value. If the answers would not show everything, as for a
+model with several output tensors, the outputs are listed by name.
+"""
 
 from __future__ import annotations
 
@@ -65,6 +69,7 @@ def _output_lines(predictions: dict[str, Any]) -> list[str]:
 
 
 def _answer_cells(answer: dict[str, Any]) -> tuple[str, ...]:
+    """Return the cells for an anomaly detector's answer (`score`), a classifier's (`scores`) or a regression's."""
     predicted = answer["answer"]
     if "score" in answer:
         return answer["row"], predicted, format_number(answer["score"])

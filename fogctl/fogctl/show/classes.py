@@ -1,4 +1,4 @@
-"""Formats the per-class metrics and the confusion matrix."""
+"""Formats a classifier's per-class metrics and its confusion matrix for the summary of a training job."""
 
 from __future__ import annotations
 
@@ -14,10 +14,11 @@ from fogctl.show.output import align_columns, format_number, format_table, scree
 MAX_CLASSES_SHOWN: Final = 30
 """The most classes in the table. If there are more, those with the lowest recall are shown."""
 MARGIN: Final = 2
+"""The characters that are kept free beside the matrix, so that the caller can indent it."""
 
 
 def class_metric_lines(metrics: ClassMetrics | Mapping[str, Any] | UnsetType | None) -> list[str]:
-    """Return both tables for a status's `class_metrics` or its JSON form, or no lines if there are no metrics."""
+    """Return both tables for a job's `class_metrics` or their JSON form, or no lines if there are no metrics."""
     if not metrics:
         return []
     class_metrics = metrics if isinstance(metrics, ClassMetrics) else msgspec.convert(metrics, ClassMetrics)

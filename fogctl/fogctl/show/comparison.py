@@ -1,4 +1,8 @@
-"""Compares jobs by the quality that they reached, their costs, and the settings in which they differ."""
+"""Compares training jobs side by side in the terminal: the quality that they reached, their costs and their settings.
+
+Quality is judged by the primary metrics, such as accuracy, which a job's status lists as `headline`. Each round in its
+history has the measured values in `numbers`. The costs are time, bytes sent and energy.
+"""
 
 from __future__ import annotations
 
@@ -42,6 +46,8 @@ class ComparedJob(Struct, frozen=True, kw_only=True):
 
 
 class JobComparison(Struct, frozen=True, kw_only=True):
+    """The data of a comparison, from which both the table and the JSON output are made."""
+
     headline: tuple[MetricInfo, ...]
     """The primary metrics of all the jobs together."""
     by: MetricInfo | None
@@ -49,6 +55,7 @@ class JobComparison(Struct, frozen=True, kw_only=True):
     which they agree whether more or less is better.
     """
     target: float | None
+    """The value of that metric up to which the jobs' costs are compared."""
     jobs: tuple[ComparedJob, ...]
 
 
@@ -85,6 +92,7 @@ def compare_jobs(statuses: Sequence[JobStatus], target: float | None = None) -> 
         ),
         None,
     )
+    # After multiplying by `sign`, a larger value is always better.
     sign = -1.0 if ranking_metric is not None and ranking_metric.better == "less" else 1.0
     curves = [_metric_curve(status, ranking_metric) if ranking_metric is not None else [] for status in statuses]
     best_values = [sign * max(sign * value for _, value in curve) if curve else None for curve in curves]

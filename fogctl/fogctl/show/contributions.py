@@ -1,4 +1,9 @@
-"""What each node has added to a job's model, as a table or CSV."""
+"""Formats how much each node has improved a federated job's model, and what it has spent, as a table or CSV.
+
+A node's gain is the improvement of a metric that is credited to its updates, by the rule that `report.by` names. Its
+share is its fraction of all positive gains. In a pooled round only the gain of the node's whole cluster was measured,
+and divided among the members.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Formats the statistics of a data set for `fogctl data stats`."""
+"""Formats the statistics of a data set that is spread over many nodes, for `fogctl data stats`.
+
+There are statistics for each column, both over all nodes and on each. A node's distance says how far its values are
+from those of the other nodes, from 0 (alike) to 1 (no overlap), and `farthest` is the column in which they differ most.
+A finding is a ready-made sentence about something suspicious in the data.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +27,7 @@ BAR_WIDTH: Final = 40
 
 
 def stats_lines(stats: DataStats) -> list[str]:
+    """Return the overview: a table of the columns, a table of the nodes, and the findings."""
     reporting_nodes = sum(bool(node.columns) for node in stats.nodes)
     total_text = f" of {len(stats.nodes)}" if reporting_nodes < len(stats.nodes) else ""
     lines = [
@@ -122,7 +128,8 @@ def _finding_lines(findings: Sequence[DataFinding]) -> list[str]:
 def _statistic_cells(column: ColumnStats) -> list[str]:
     """Return the cells for missing values, mean, standard deviation and median.
 
-    Nodes do not disclose very small counts, so the number of missing values may be shown as a bound.
+    Nodes do not disclose counts below MIN_REPORTED_COUNT, so the number of missing values may be shown as a bound.
+    `few_missing` is the number of nodes that withheld such a count, and `missing` is the sum over the others.
     """
     missing = (
         f"<{column.missing + (MIN_REPORTED_COUNT - 1) * column.few_missing + 1}"
@@ -152,9 +159,8 @@ def _format_value(column: ColumnStats, value: float | None) -> str:
     if column.kind == "time" and 0 <= value < 1e11:
         return format_utc(value).removesuffix(" UTC")
     magnitude = floor(log10(abs(value))) if value else 0
-    extra_digits = (
-        magnitude - floor(log10(column.deviation)) if column.deviation else 0
-    )  # 101325 ± 8 needs more digits than 20 ± 8
+    # Show enough digits for the deviation to be visible: 101325 ± 8 needs more than 20 ± 8.
+    extra_digits = magnitude - floor(log10(column.deviation)) if column.deviation else 0
     return f"{value:.{min(12, max(4, magnitude + 1 if magnitude < 9 else 0, extra_digits + 2))}g}"
 
 
@@ -163,6 +169,7 @@ def _distribution_text(column: ColumnStats) -> str:
     if column.histogram is None:
         return format_list([f"{word} {count}" for word, count in column.counts.items()]) or "-"
     counts = column.histogram.counts
+    # The first and the last bin hold everything beyond the edges, and are not merged.
     merged_counts = [counts[0], *(sum(counts[index : index + 2]) for index in range(1, len(counts) - 1, 2)), counts[-1]]
     return "".join(BARS[ceil(len(BARS) * count / max(merged_counts)) - 1] if count else "·" for count in merged_counts)
 

@@ -1,4 +1,9 @@
-"""Draws the topology of a job or a fleet as text, Graphviz or SVG."""
+"""Draws the tree of a job's tasks, or of a fleet's nodes, as text, Graphviz or SVG.
+
+Each entry of the tree is a node, or a task: one participant of a job, such as a trainer or an aggregator, placed on a
+node. Entries are coloured by the node's tier, its kind from "thing" (a small device) up to "cloud". A site is a group
+of nodes that share a local network.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +24,7 @@ ROW_HEIGHT, COLUMN_WIDTH, BOX_WIDTH, BOX_HEIGHT = 26, 230, 190, 20
 def entry_label(entry: TreeEntry) -> str:
     """Return a label such as 'aggregator-1-1 on gate-1'. A task that holds data is labelled with its node alone."""
     node, role = entry.node, entry.role
+    # `slot` numbers the task's part of the training data, and is -1 if it has none.
     if entry.slot >= 0 or entry.id == node:
         return node
     return f"{entry.id} on {node}" if role else node
@@ -58,6 +64,7 @@ def render_text(entries: Sequence[TreeEntry]) -> list[str]:
 def _fold_leaves(
     children: list[TreeEntry], children_by_parent: dict[str | None, list[TreeEntry]]
 ) -> list[TreeEntry | str]:
+    """Return the children, with each large group of leaves that have the same details replaced by one line of text."""
     groups: dict[str, list[TreeEntry]] = {}
     for child in children:
         groups.setdefault(entry_details(child) if child.id not in children_by_parent else child.id, []).append(child)

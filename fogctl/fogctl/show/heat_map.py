@@ -1,4 +1,8 @@
-"""Draws a matrix with a value for each pair of a job's nodes as a heat map of characters."""
+"""Draws a heat map of characters for a job's summary in the terminal.
+
+Some learning methods report a matrix with a value for each pair of nodes, such as how alike they are. The nodes are
+reordered so that similar ones are adjacent, and the diagonal is drawn as backslashes.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Formats a job's completed rounds as a table, as CSV, or as named metrics for the loggers."""
+"""Formats a training job's completed rounds as a table, as CSV, or as named values for MLflow and TensorBoard.
+
+A job's status lists its primary metrics in `headline`, and sums up its state in the sentence `line`. Each round has its
+metrics in `numbers`. Its `counted` says how complete its bytes and joules are: "exact", "pending" while a node has yet
+to report them, or "spread" if reports were lost and their totals were divided evenly over several rounds.
+"""
 
 from __future__ import annotations
 
@@ -28,10 +33,12 @@ COST_COLUMNS: Final = (
     "cumulative_joules",
 )
 REMARK_COLUMNS: Final = ("counted", "energy_source")
+"""The CSV columns that hold text. `energy_source` says whether the energy was measured, fitted or modelled."""
 LOST_REPORTS_NOTE: Final = "~ reports were lost; their sums are divided evenly over these rounds"
 SINGLE_PEER_NOTE: Final = (
     "rounds before the last evaluate one peer's model; the result is the mean of the peers' last models"
 )
+"""The note for a job without a central model, in which each node (a peer) trains its own."""
 
 
 def round_metrics(entry: RoundInfo) -> dict[str, float | None]:
@@ -49,7 +56,10 @@ def round_metrics(entry: RoundInfo) -> dict[str, float | None]:
 
 
 def extra_learner_metrics(status: JobStatus) -> list[MetricInfo]:
-    """Return the metrics that a Learner has reported besides the job's primary metrics (`headline`)."""
+    """Return the metrics that a Learner (the user's training code) has reported besides the primary metrics.
+
+    The names of built-in columns (RESERVED) are left out, except for the evaluation loss.
+    """
     if "learner" not in status.spec:
         return []
     titles = {"rated_loss": "evaluation loss"}
@@ -82,7 +92,8 @@ def csv_lines(status: JobStatus) -> list[str]:
 def arrival_order_lines(status: JobStatus) -> list[str]:
     """List the updates of asynchronous rounds in their order of arrival.
 
-    A slot is a numbered share of the job's data. The column "node" names the node that holds the slot now.
+    A slot is a numbered part of the job's data. The column "node" names the node that holds the slot now, "turn" is
+    that node's own training iteration, and "from round" is the round whose model it started from.
     """
     node_by_slot = {slot.slot: slot.node for slot in status.slots}
     rows = [

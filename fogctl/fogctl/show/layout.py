@@ -1,4 +1,7 @@
-"""Fits tables and text into a given width without splitting words. All widths are in characters."""
+"""Fits fogctl's tables and text into the width of a terminal without splitting words.
+
+All widths are in characters.
+"""
 
 from __future__ import annotations
 

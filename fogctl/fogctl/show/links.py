@@ -1,4 +1,8 @@
-"""Formats a node's network link, a job's transfers in progress, and the bytes that it has sent over the links."""
+"""Formats network statistics for the terminal, for `fogctl node show` and for the status of a job.
+
+A node's link is its connection to the MQTT broker. This describes that link, the long transfers that are in progress,
+and the bytes that a job has sent over the links of its nodes.
+"""
 
 from __future__ import annotations
 

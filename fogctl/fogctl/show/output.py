@@ -1,8 +1,8 @@
-"""Prints the output of fogctl, and formats common values.
+"""Prints the output of fogctl, the command-line client of the coordinator, and formats common values.
 
-With --json, standard output gets only the envelope of `fog_common.cli.json_envelope`. Otherwise results go to standard
-output, and notes and errors to standard error. Lines are fitted to a terminal, but left intact for a pipe. Text may
-come from other nodes, so no control character is allowed to reach the terminal.
+With --json, standard output gets only one JSON object (the envelope), which wraps the result or the error. Otherwise
+results go to standard output, and notes and errors to standard error. Lines are fitted to a terminal, but left intact
+for a pipe. Text may come from other nodes, so `printable` keeps control characters from reaching the terminal.
 """
 
 from __future__ import annotations
@@ -45,7 +45,8 @@ class Output:
     def result(self, data: Any, lines: Iterable[str] = (), wrap: bool = True) -> None:
         """Print the command's result: `data` with --json, and otherwise `lines`.
 
-        `data` is a reply or plain Python values. Pass `wrap=False` for lines that will be copied into a shell.
+        `data` is a reply of the coordinator, or plain Python values. Pass `wrap=False` for lines that will be copied
+        into a shell.
         """
         if self.json:
             write_line(json_envelope.success_json(reply_to_json(data) if isinstance(data, Struct) else data))
@@ -144,7 +145,8 @@ def format_timestamp(timestamp: float) -> str:
 def node_state_text(state: str, draining: bool, stopped: bool = False, revoked: bool = False) -> str:
     """Return a node's state for a table.
 
-    It is 'draining' for an online node whose tasks are being moved away, and 'stopped' after a clean shutdown.
+    It is 'draining' for an online node whose work is being moved away, 'stopped' after a clean shutdown, and 'revoked'
+    if the node's access to the fleet has been withdrawn.
     """
     if stopped or revoked:
         return "revoked" if revoked else "stopped"
@@ -173,7 +175,10 @@ def format_metric_value(value: float | None, unit: str) -> str:
 
 
 def format_metric(metrics: Mapping[str, float | None], metric: MetricInfo) -> str:
-    """Format one of these metrics with its error bar, if it has one, as in '0.9125 ± 0.0080'."""
+    """Format one of these metrics with its error bar, if it has one, as in '0.9125 ± 0.0080'.
+
+    An error bar comes from the noise of differential privacy, and is stored among the metrics under the name ERROR_BAR.
+    """
     return format_metric_value(metrics.get(metric.name), metric.unit) + error_bar_text(metric.name, metrics)
 
 
@@ -197,6 +202,7 @@ def metric_label(metric: MetricInfo) -> str:
 
 
 def format_step_time(seconds: float) -> str:
+    """Format a short duration, such as that of a training step, as in '12.3 ms' or '1.25 s'."""
     return f"{seconds * 1000:.1f} ms" if seconds < 1 else f"{seconds:.2f} s"
 
 

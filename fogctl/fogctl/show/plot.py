@@ -1,6 +1,9 @@
-"""Draws the chart of `fogctl job plot`, with the primary metrics, bytes and energy of each round.
+"""Draws the chart of `fogctl job plot`, with the primary metrics, bytes and energy of each round of a training job.
 
-It needs matplotlib, which comes with the extra foglearn[plot].
+In the job's status, `headline` lists the primary metrics, and `pairs` is an optional matrix with a value for each pair
+of nodes, which is drawn as a heat map. Each round has its metrics in `numbers`. Its `counted` is "pending" until all
+nodes have reported their bytes and energy, and "spread" if reports were lost and their totals were divided evenly over
+several rounds. This needs matplotlib, which comes with the pip extra foglearn[plot].
 """
 
 from __future__ import annotations
@@ -107,6 +110,7 @@ def build_figure(status: JobStatus) -> Picture:
         ",\nspread where reports were lost" if any(entry.counted == "spread" for entry in status.history) else ""
     )
     plot_series(traffic_axes, "bytes", ".-", "bytes", 1e-6)
+    # The planes are the routes of the messages: up, down, device to device and broadcast.
     traffic_axes.set_ylabel(f"MB per round, all planes{lost_reports_remark}")
     has_energy = plot_series(energy_axes, "joules", "C2.-", "joules")
     energy_axes.set_ylabel(

@@ -1,4 +1,4 @@
-"""Shows the progress of long work on standard error, with an estimate of the time left.
+"""Shows the progress of a long fogctl command on standard error, with an estimate of the time left.
 
 A terminal gets a bar, and any other output gets plain lines.
 
@@ -27,10 +27,11 @@ if TYPE_CHECKING:
     from rich.live import Live
 
 TICK_S: Final = 0.25
+"""How often the background thread wakes up to draw."""
 LINE_INTERVAL_RANGE_S: Final = (5.0, 60.0)
 """The shortest and the longest time between two plain lines. Within that range it is a tenth of the elapsed time."""
 MIN_ESTIMATE_WINDOW_S: Final = 1.0
-"""Time over which the pace is measured before there is an estimate."""
+"""How long the pace must have been measured before the time left is estimated."""
 BAR_COLUMNS: Final = 20
 
 

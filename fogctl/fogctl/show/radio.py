@@ -1,4 +1,9 @@
-"""Formats the loss, time, energy and reliability of a job simulated on a radio cell that schedules its uplink."""
+"""Formats the report of a federated job that was simulated on a radio cell, in which the nodes share one uplink.
+
+It has the four metrics of the survey by Chen et al. 2021: loss, convergence time, energy and reliability. In each round
+the cell grants some nodes the right to send their updates, and an update is counted if it went into the model.
+Reliability is the fraction of granted updates that were counted. Names that end in `_s` are seconds, and `_j` joules.
+"""
 
 from __future__ import annotations
 
@@ -79,6 +84,11 @@ def radio_lines(report: RadioReport) -> list[str]:
 
 
 def _over_the_air_rows(report: RadioReport) -> list[tuple[str, str]]:
+    """Return table rows for over-the-air aggregation, in which all nodes send at once and the channel adds the signals.
+
+    A node is silent if its channel is too weak. `error` is the squared error of the received sum relative to the exact
+    sum, and `formula` is the expected value of that error.
+    """
     rounds = [round_report.air for round_report in report.rounds if round_report.air is not None]
     if not rounds:
         return []

@@ -1,4 +1,4 @@
-"""Lists the files to which a job's result was written."""
+"""Tells the user to which files the result of a training job (its weights and metrics) was downloaded."""
 
 from __future__ import annotations
 
@@ -9,7 +9,11 @@ from fogctl.show.slots import group_nodes_by_reason
 
 
 def result_file_lines(written: dict[str, Any]) -> list[str]:
-    """List the files that `write_result` wrote, and the nodes whose personalised models are missing."""
+    """List the files that `write_result` wrote, and the nodes whose personalised models are missing.
+
+    `written` has the paths `weights` and `metrics`. Its `own_models` maps each node to the file of its personalised
+    model, and `without_model` maps each node that has none to the reason.
+    """
     personalised_files = list(written.get("own_models", {}).values())
     folder_lines = (
         [

@@ -1,4 +1,9 @@
-"""Formats how nodes offload training samples to each other, both as planned and as measured during a job."""
+"""Formats how nodes offload training samples (also called rows) to each other, as planned and as measured in a job.
+
+In such a job, each node processes the samples that it collects, sends them to another node, or discards them. Each
+choice has a cost, by default in seconds, and a movement plan minimises the total. A flow is what one node sends to
+another.
+"""
 
 from __future__ import annotations
 
@@ -14,9 +19,11 @@ MAX_FLOWS_SHOWN: Final = 4
 
 
 def planned_movement_lines(spec: dict[str, Any], dry_run: DryRun) -> Iterator[str]:
-    """Yield lines that say what share of its samples each node would send to which other node.
+    """Yield lines that say what fraction of its samples each node would send to which other node.
 
-    Nothing is yielded for a job that plans no such flows. The plan is computed here, not by the coordinator.
+    `spec` is the job file. `dry_run` is the coordinator's preview of the job, whose `rows` has a profile of each node
+    with its seconds per sample. The movement plan is computed here from those profiles, not by the coordinator. Nothing
+    is yielded for a job that moves no samples.
     """
     from fog_learning.protocols.offload.movement.preview import INSTALL_COMMAND, preview_movement
     from fog_learning.validation.job_reader import job_from
@@ -46,6 +53,7 @@ def planned_movement_lines(spec: dict[str, Any], dry_run: DryRun) -> Iterator[st
     yield "  1000 samples take " + ", ".join(
         f"{format_step_time(1000 * node_rows.row_s)} on {node_rows.sharer.node}" for node_rows in dry_run.rows
     )
+    # What has not been measured on a node is guessed from its tier, the kind of node (such as edge or cloud).
     if guessed := [
         f"{node_rows.sharer.node} ({', '.join(node_rows.guessed)})" for node_rows in dry_run.rows if node_rows.guessed
     ]:

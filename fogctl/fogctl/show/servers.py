@@ -1,6 +1,8 @@
-"""Formats the nodes of a serving job, and example requests to them.
+"""Formats the nodes of a job that serves a model, and example requests to them, for the terminal.
 
-When a model is split across nodes, an entry node takes the requests, and helper nodes run the later blocks.
+A model may be split between its blocks of layers. An entry node then takes the requests, and helper nodes run the later
+blocks. An early exit lets a sample stop after a block if the prediction there is confident enough. The model's
+signature describes its inputs and outputs.
 """
 
 from __future__ import annotations
@@ -65,13 +67,18 @@ def _request_count_cells(server: ServingNodeInfo) -> tuple[str, str]:
 
 
 def monitor_lines(serving: ServingInfo) -> list[str]:
-    """Describe data drift and captured examples, for the nodes that report any."""
+    """Describe data drift, and the requests that were captured (stored) for labelling, for the nodes that report any."""
     return group_nodes_by_text(
         (server.node, text) for server in serving.nodes if (text := "; ".join(_monitor_facts(server)))
     )
 
 
 def _monitor_facts(server: ServingNodeInfo) -> Iterator[str]:
+    """Yield phrases about one node.
+
+    Drift compares windows of requests with a reference, which the node first learns. The accuracy is measured on the
+    `judged` captured rows: those that were sampled at random and have been labelled.
+    """
     if (drift := server.drift) and drift.windows:
         yield {
             "learning": f"learns its reference for drift, {drift.windows} window(s) so far",
@@ -87,7 +94,7 @@ def _monitor_facts(server: ServingNodeInfo) -> Iterator[str]:
 
 
 def provider_lines(serving: ServingInfo) -> list[str]:
-    """Group the nodes by their execution provider, as in 'pi-1, pi-2: provider cpu'."""
+    """Group the nodes by their ONNX Runtime execution provider, as in 'pi-1, pi-2: provider cpu'."""
     return group_nodes_by_text(
         (server.node, provider_text(server.provider, server.provider_note))
         for server in serving.nodes
@@ -100,7 +107,12 @@ def provider_text(provider: str, note: str) -> str:
 
 
 def cut_lines(serving: ServingInfo) -> list[str]:
-    """Describe the job's early exits, and how each entry node splits the model."""
+    """Describe the job's early exits, and how each entry node splits the model.
+
+    A node's `cut` names the chain of nodes that its requests pass now (`taken`), and the one that the coordinator has
+    `chosen`. It is `settled` once they agree and the measurements are complete. `row_s`, `row_j` and `row_bytes` are
+    the estimated seconds, joules and bytes for one sample.
+    """
     lines = [
         (
             f"exit after {early_exit.block}: from a confidence of {early_exit.threshold:.4g}, "
@@ -128,6 +140,7 @@ _MEDIA_EXAMPLES: Final = {
     "recording": ("a WAV file", "@recording.wav"),
     "text": ("a text", "'your text'"),
 }
+"""For each kind of media, its description and an example argument for curl's --data-binary."""
 
 
 def example_request_lines(serving: ServingInfo) -> list[str]:

@@ -1,7 +1,8 @@
-"""Formats a job's per-node results: participation in the rounds, evaluation on local data, and classes.
+"""Formats a federated job's per-node results for the terminal: participation, evaluation on local data, and classes.
 
-A slot is a numbered share of the job's data, held by one node. Its `rating` is the primary metric as evaluated on that
-data. In a status, `headline` lists the primary metrics and `own_models` the personalised models.
+A slot is a numbered part of the job's data, held by one node. Its `rating` is the first primary metric as evaluated on
+that data, with the model of round `rated_round`. In a job's status, `headline` lists the primary metrics and
+`own_models` the nodes' personalised models.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ PEER_EXCLUSION_REASONS: Final = {
     "refused": "it does not fit the job's model, or is not finite",
     "untrained": "the node had no model that it had trained",
 }
-"""Why a result lacks a peer's model."""
+"""Why a peer's model was left out of the result, in a job that ends by averaging the models of its nodes (peers)."""
 
 
 def slot_lines(status: JobStatus) -> list[str]:
@@ -48,6 +49,10 @@ def slot_lines(status: JobStatus) -> list[str]:
 
 
 def _adaptation_table(status: JobStatus) -> list[str]:
+    """Return a table of each node's evaluation after some steps of adaptation, which is fine-tuning on its own data.
+
+    A held-out node took no part in the training.
+    """
     steps = sorted({each.steps for slot in status.slots for each in slot.adapted})
     if not steps:
         return []
@@ -63,6 +68,11 @@ def _adaptation_table(status: JobStatus) -> list[str]:
 
 
 def _slot_cells(status: JobStatus, slot: SlotInfo) -> dict[str, object]:
+    """Return a slot's cells by column name, with None for what is unknown or does not apply.
+
+    Of the job's rounds, `counted` included the slot's data, `unchosen` left it out by client sampling, and `missed`
+    lacked it for another reason. `share` is the fraction that were counted.
+    """
     rounds = slot.rounds
     classes_by_size = sorted(slot.classes.items(), key=lambda pair: -pair[1])
     return {
@@ -116,6 +126,7 @@ def per_node_summary_rows(status: JobStatus) -> list[tuple[str, str]]:
                 f"worst {worst} ({by_node.worst_node}), median {median}, best {best} ({by_node.best_node})",
             )
         )
+    # A personalised model has the digest of its file if it is in the result, and otherwise the reason in `lack`.
     if included_count := sum(bool(model.digest) for model in status.own_models):
         rows.append(("personalised models", f"of {included_count} of {len(status.own_models)} nodes in the result"))
     missing_reasons = {
@@ -129,6 +140,7 @@ def peer_summary_rows(status: JobStatus) -> list[tuple[str, str]]:
     if not status.peer_models:
         newest = next((entry for entry in reversed(status.history) if entry.evaluated_peer), None)
         return [("evaluated", evaluated_peer_text(newest))] if newest else []
+    # `part` is "averaged", or else a key of PEER_EXCLUSION_REASONS.
     missing_reasons = {
         model.node: PEER_EXCLUSION_REASONS[model.part] for model in status.peer_models if model.part != "averaged"
     }

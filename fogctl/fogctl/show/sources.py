@@ -1,4 +1,8 @@
-"""Formats what each source contributes to a model. A source is a named input with some of an example's features."""
+"""Formats what each source contributes to a model that combines several, for the summary of a job.
+
+A source is a named input with some of an example's features, such as one camera, and is held by one node. Its gain (the
+field `adds`) is how much better the first primary metric is with the source than with its features set to 0.
+"""
 
 from __future__ import annotations
 
@@ -13,9 +17,12 @@ MAX_SOURCES_SHOWN: Final = 12
 
 
 def gain_text(gain: float, metric: MetricInfo) -> str:
-    """Return 'adds 0.3 points' for a metric that is a ratio, and 'improves rmse by 0.0123' for any other."""
+    """Return 'adds 0.3 points' for a metric that is a ratio, and 'improves rmse by 0.0123' for any other.
+
+    A ratio has no unit, and its largest possible value (`most`) is 1.
+    """
     if metric.most == 1 and not metric.unit:
-        return f"adds {round(100 * gain, 1) + 0.0:.1f} points"  # + 0.0: not -0.0
+        return f"adds {round(100 * gain, 1) + 0.0:.1f} points"  # adding 0.0 turns -0.0 into 0.0
     return (
         f"improves {metric_label(metric)} by {format_metric_value(gain, metric.unit) if metric.unit else f'{gain:.4g}'}"
     )
@@ -26,7 +33,8 @@ def source_rows(
 ) -> list[tuple[str, str]]:
     """Return a row with the gain and the cost of each source, starting with the one that adds most.
 
-    With `details`, a row also gives the source's share of the weights, its node and the round.
+    With `details`, a row also gives the source's share of the weights that join the sources, its node, and the round in
+    which it was measured.
     """
     ranked_sources = sorted(sources, key=lambda source: (source.adds is None, -(source.adds or 0.0)))
     rows = [
@@ -45,6 +53,7 @@ def _contribution_text(source: SourceInfo, primary_metrics: Sequence[MetricInfo]
         else "contribution unknown"
     ]
     if source.bytes_ratio is not None:
+        # `serves` lists other parts of the job whose traffic is included in the bytes of the source's node.
         parts.append(f"costs {'at most ' if source.serves else ''}{100 * source.bytes_ratio:.0f} % of the bytes")
     if source.share is not None and details:
         parts.append(f"has {100 * source.share:.0f} % of the weights")

@@ -1,4 +1,4 @@
-"""Formats the values of one model output as a few readable lines."""
+"""Formats the values of one output tensor of a model, given as nested lists, as a few lines for the terminal."""
 
 from __future__ import annotations
 
@@ -43,6 +43,7 @@ def value_lines(values: Any) -> list[str]:
 
 
 def is_shortened(lines: list[str]) -> bool:
+    """Whether these lines from `value_lines` leave out some values."""
     return "…" in lines[-1]
 
 

@@ -1,4 +1,7 @@
-"""Formats the bytes and the energy that a round or a job has used."""
+"""Formats the network traffic and the energy that a round or a job has used, for fogctl's tables.
+
+The nodes report both to the coordinator. A summary row is a pair of a name and a text.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,8 @@ from fogctl.show.output import format_bytes
 def mark_if_inexact(entry: RoundInfo, text: str) -> str:
     """Return the text for a round's bytes or joules, marked if it is not exact.
 
-    It is replaced by '…' until all nodes have reported, and prefixed with a tilde if reports were lost.
+    It is replaced by '…' until all nodes have reported ("pending"). It is prefixed with a tilde if reports were lost,
+    so that their totals were divided evenly over several rounds ("spread").
     """
     return {"exact": text, "spread": f"~{text}", "pending": "…"}[entry.counted]
 
@@ -20,7 +24,11 @@ def bytes_so_far(entry: RoundInfo) -> str:
 
 
 def byte_breakdown_rows(parts: BytesByUse, total: int) -> list[tuple[str, str]]:
-    """Return summary rows with a job's bytes by use, the size of its checkpoints, and what compression saved."""
+    """Return summary rows with a job's bytes by use, the size of its checkpoints, and what compression saved.
+
+    `parts.joiners` counts the full models sent to nodes that joined late or fell behind. `parts.dense` is what the
+    payload would have been without compression.
+    """
     uses = {
         "payload": parts.payload,
         "full models": parts.joiners,
@@ -47,7 +55,11 @@ def joules_text(joules: float | None) -> str:
 
 
 def energy_rows(energy: Energy, activity: str = "training") -> list[tuple[str, str]]:
-    """Return summary rows with the energy of the job's main activity, followed by its other uses."""
+    """Return summary rows with the energy of the job's main activity, followed by its other uses.
+
+    `energy.source` says whether the values were measured, fitted or modelled. The radio tail is the energy of radios
+    that stay awake between transfers.
+    """
     if energy.value is None:
         return [("energy", "unknown")]
     source = (
@@ -55,7 +67,7 @@ def energy_rows(energy: Energy, activity: str = "training") -> list[tuple[str, s
         if energy.source == "modelled" or not energy.idle
         else f"{energy.source}, less the modelled idle power"
     )
-    if energy.idle is None:  # a job of format version 1
+    if energy.idle is None:  # an old job, which did not record the idle energy separately
         return [("energy", f"{joules_text(energy.value)} ({source}, with the idle power)")]
     uses = {"preparing": energy.preparing, "idle": energy.idle, "radio tail": energy.tail}
     other_uses_text = ", ".join(f"{joules_text(joules)} {use}" for use, joules in uses.items() if joules)

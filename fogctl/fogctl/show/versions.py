@@ -1,4 +1,10 @@
-"""Formats the model versions in the registry for `fogctl model list` and `fogctl model show`."""
+"""Formats the model versions in the coordinator's registry for `fogctl model list` and `fogctl model show`.
+
+A version, written NAME:N, is the result of a training job, a file that a user pushed, or a module (the Python code of a
+model, without weights). Its exports are the ONNX files for serving, one set for each precision. An export has a
+signature, which describes its inputs and outputs, and may be divided into blocks of layers that can run on different
+nodes. A "fact" here is a pair of a name and a text, and is not printed if the text is empty.
+"""
 
 from __future__ import annotations
 
@@ -90,6 +96,7 @@ def _version_facts(version: ModelVersion) -> Iterator[tuple[str, str]]:
     yield "parent", version.parent or ""
     yield "reason", version.reason or ""
     if version.provenance is not UNSET:
+        # The base is the pretrained model: either this version itself, or the one from which it was fine-tuned.
         base_prefix = "" if version.is_base else "base's "
         yield f"{base_prefix}source", version.provenance.source_text
         yield f"{base_prefix}licence", version.provenance.licence_text
@@ -129,6 +136,7 @@ def _media_facts(signature: Signature) -> Iterator[tuple[str, str]]:
 
 
 def _column_facts(signature: Signature) -> Iterator[tuple[str, str]]:
+    """Yield the facts about a model that takes a table. `windows` says how a time series is cut into examples."""
     yield "columns", describe_column_order(signature)
     yield "windows", str(signature.windows or "")
     columns = signature.columns or ()
@@ -138,6 +146,11 @@ def _column_facts(signature: Signature) -> Iterator[tuple[str, str]]:
 
 
 def _card_facts(card: ModelCard) -> Iterator[tuple[str, str]]:
+    """Yield the facts from the model card, the description that a job stores with its weights.
+
+    A job trains either a built-in model or a Learner, the user's own training code, which may be a client written for
+    the Flower framework.
+    """
     from fog_learning.models import model_name
 
     yield "privacy", card.privacy.text if card.privacy else ""
@@ -168,6 +181,7 @@ def _card_facts(card: ModelCard) -> Iterator[tuple[str, str]]:
             ),
         )
     scale = card.scale
+    # The old result format (version 1) did not store the input scaling that all nodes shared.
     if card.version1 and scale == "shared":
         scale = "never stored" + (
             f"; assumed from the usual files of {card.version1.name}" if card.inputs is not None else ""
@@ -176,7 +190,7 @@ def _card_facts(card: ModelCard) -> Iterator[tuple[str, str]]:
 
 
 def _learner_override_text(section: Mapping[str, Any]) -> str:
-    """Describe the Learner with which an export was made, including its project's digest and its arguments."""
+    """Describe the Learner with which an export was made, with the digest of its code and its arguments."""
     code = project.title if (project := pinned_project(section)) else section.get("import") or section.get("flower")
     arguments = f", arguments {json.dumps(section['arguments'])}" if section.get("arguments") else ""
     return printable(f"{code}{arguments}", 500)
@@ -187,6 +201,7 @@ def _tensor_specs_text(specs: Sequence[TensorSpec]) -> str:
 
 
 def _precision_loss_text(export: Export) -> str:
+    """Say how much worse each metric is in this export than in float32."""
     losses = (
         f"accuracy {100 * value:.2f} points" if name == "accuracy" else f"{name} {value:.3g}"
         for name, value in export.lost.items()
@@ -196,6 +211,7 @@ def _precision_loss_text(export: Export) -> str:
 
 
 def _early_exits_text(ref: str, export: Export) -> str:
+    """Describe the side heads at which confident samples can leave the model early, and how many samples would."""
     from fog_learning.serving.exits.choice import choose_exits
 
     heads_text = f"side heads after {', '.join(export.exits)}"

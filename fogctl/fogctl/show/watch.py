@@ -1,7 +1,10 @@
-"""Formats a job's progress and its summary, for `submit --wait`, `job watch`, `job status` and `demo`.
+"""Formats a job's progress and its summary, for `fogctl submit --wait`, `job watch`, `job status` and `demo`.
 
-A terminal gets a view that is refreshed. Any other output gets plain lines, one for each round. In a status, `headline`
-lists the primary metrics, and `waits` says what the job is waiting for. A round's `numbers` are its metrics.
+A terminal gets a view that is refreshed. Any other output gets plain lines, one for each round. Everything comes from
+the job's status, as the coordinator reports it. There, `headline` lists the primary metrics, `line` sums up the job's
+state in a sentence, `why` is the reason for that state, and `waits` says what the job is waiting for. `serving` is set
+for a job that serves a model instead of training one. A round's `numbers` are its metrics, and its `counted` is
+"pending" until all nodes have reported the bytes that they sent in it.
 """
 
 from __future__ import annotations
@@ -102,7 +105,7 @@ class JobProgressView:
 
     @property
     def last_round(self) -> int:
-        """The newest complete round, up to which `job.status` need not send the history again."""
+        """The newest complete round, up to which the coordinator need not send the history again."""
         return self._history[-1].round if self._history else 0
 
     def show(self, status: JobStatus) -> None:
@@ -164,7 +167,10 @@ class JobProgressView:
         self._last_printed_key = change_key
 
     def _print_slow_waits(self, status: JobStatus) -> None:
-        """Print the slow waits when their text changes, ignoring the durations in it."""
+        """Print the slow waits when their text changes, ignoring the durations in it.
+
+        A minor wait, which merely follows from another one, is left out.
+        """
         slow_waits = [wait for wait in status.waits if not wait.minor and wait.since_s >= SLOW_WAIT_S]
         text = _waits_line(slow_waits)
         change_key = _DURATION_PATTERN.sub("", text)
@@ -249,7 +255,8 @@ def model_quality_rows(status: JobStatus, details: bool = True) -> list[tuple[st
 def summary_rows(status: JobStatus, details: bool = True) -> list[tuple[str, str]]:
     """Return a job's results and costs as (name, text) pairs for a table.
 
-    `details` adds the predicted costs, the bytes by formula and as the paper counts them, and the nodes of the sources.
+    `details` adds the predicted costs, and the bytes as calculated by this implementation's formula and by that of the
+    learning method's paper. For a model whose inputs (its sources) lie on several nodes, it also names those nodes.
     """
     sent_bytes = status.bytes
     rows = model_quality_rows(status, details)
@@ -260,6 +267,7 @@ def summary_rows(status: JobStatus, details: bool = True) -> list[tuple[str, str
         ]
     elif status.rounds:
         rows.append(("rounds", f"{status.round} of {status.rounds}"))
+    # A helper computes later layers of a served model for another node, and takes no requests itself.
     helper_count = (
         sum(server.state == "helping" for server in status.serving.nodes) if status.serving is not None else 0
     )
@@ -267,7 +275,7 @@ def summary_rows(status: JobStatus, details: bool = True) -> list[tuple[str, str
         ("nodes", f"{status.nodes}, and {helper_count} helping" if helper_count else str(status.nodes)),
         ("wall time", format_duration(status.wall_s)),
     ]
-    rows += [("messages", "sealed")] if status.sealed else []
+    rows += [("messages", "sealed")] if status.sealed else []  # encrypted end to end
     rows += [("privacy", status.privacy.text)] if status.privacy else []
     rows += [("module", status.module.title)] if status.module else []
     rows += [("model in the registry", status.version)] if status.version else []
@@ -278,6 +286,7 @@ def summary_rows(status: JobStatus, details: bool = True) -> list[tuple[str, str
         rows += prediction_rows(status.plan)
     rows += [("transfer", line) for line in transfer_lines(status)]
     rows += link_rows(status.link_bytes) if status.link_bytes else []
+    # The planes are the routes of the messages. "d2d" is device to device, within a local network.
     by_plane = {"up": sent_bytes.up, "down": sent_bytes.down, "d2d": sent_bytes.d2d, "broadcast": sent_bytes.cast}
     rows += [(f"bytes {plane}", format_bytes(count)) for plane, count in by_plane.items() if count]
     ratio = (
@@ -314,9 +323,10 @@ def summary_rows(status: JobStatus, details: bool = True) -> list[tuple[str, str
 
 
 def prediction_rows(plan: PlanReport | None) -> list[tuple[str, str]]:
-    """Return rows with the placement plan and its step time, as in '14.0 ms measured, 12.3 ms predicted (-12 %)'.
+    """Return rows with the plan that places the job's work on nodes, and with the time of one training step.
 
-    The percentage is left out if the fixed costs of messaging dominate a step.
+    The time reads like '14.0 ms measured, 12.3 ms predicted (-12 %)'. The percentage is left out if the fixed costs of
+    messaging dominate a step.
     """
     if plan is None:
         return []
@@ -331,7 +341,10 @@ def prediction_rows(plan: PlanReport | None) -> list[tuple[str, str]]:
 
 
 def _step_bytes_rows(step: StepBytes, wall_s: float) -> list[tuple[str, str]]:
-    """Return rows that compare the measured bytes of a step with those that the formulas give."""
+    """Return rows that compare the measured bytes of a training step with those that the formulas give.
+
+    `step.step` is the method's word for a step, and `step.compared` holds further calculated byte counts by title.
+    """
     text = f"{format_bytes(step.formula)} by formula"
     if step.measured is not None:
         text = f"{format_bytes(step.measured)} measured, {text}"
@@ -378,10 +391,12 @@ def job_status_lines(status: JobStatus) -> Iterator[str]:
     for problem in _unmentioned_problems(status, [heading, *(wait.what for wait in status.waits)]):
         yield f"  problem: {problem}"
     yield from (f"  warning: {warning}" for warning in status.warnings)
-    if status.watching:
+    if status.watching:  # nodes that joined late, and wait for a slot (a numbered part of the training data)
         yield f"  no slot is free for {', '.join(status.watching)}: they stand by for the next one"
     yield from (f"  {line}" if line else "" for line in summary_lines(status))
     if status.tasks:
+        # A task is one instance of a role, such as trainer or server. The tier is the kind of its node, such as edge
+        # or cloud, and the site is that node's local network.
         columns = ("task", "role", "node", "tier", "site", "state", "round", "memory")
         rows = [
             (

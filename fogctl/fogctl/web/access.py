@@ -1,4 +1,8 @@
-"""Authentication for the web server, and the check of the host names under which it answers."""
+"""Authentication for the web server of `fogctl ui`, and the check of the host names under which it answers.
+
+fogctl prints a link with a one-time login code, which the browser exchanges for the API's bearer token. Alternatively,
+the user supplies a fixed token in a file.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +17,7 @@ from fog_common.errors import ConfigError
 
 LOOPBACK_NAMES: Final = ("localhost", "127.0.0.1", "::1")
 _HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([a-z0-9._-]+))(?::[0-9]{1,5})?")
+"""A Host header: an IPv6 address in brackets (group 1) or another name (group 2), with an optional port."""
 
 
 class AccessControl:

@@ -1,4 +1,9 @@
-"""The ASGI application: it guards each request, and answers with a file of the page or the result of an operation."""
+"""The ASGI application of `fogctl ui`, which serves a web page and an HTTP API for a fleet of nodes.
+
+It checks each request, and answers with a static file of the page or the result of an operation (one endpoint of the
+API). Operations reach the fleet's coordinator through a Gateway. Results and errors are wrapped in the same JSON
+envelope as the output of `fogctl --json`, so an error also carries the exit code that fogctl would have.
+"""
 
 from __future__ import annotations
 
@@ -50,9 +55,12 @@ SECURITY_HEADERS: Final = {
     "Cache-Control": "no-store",
 }
 HTTP_STATUS_BY_EXIT_CODE: Final = {1: 409, 2: 400, 3: 503, 4: 403, 5: 504}
+"""fogctl's exit codes are 1 for a failure, 2 for bad input, 3 for unreachable, 4 for refused and 5 for timed out."""
 
 
 class HttpError(FogError):
+    """An error that is answered with a particular HTTP status."""
+
     def __init__(self, status: int, message: str, headers: dict[str, str] | None = None) -> None:
         super().__init__(message)
         self.status, self.headers, self.exit_code = status, headers, 4 if status in (401, 403) else 2
@@ -165,7 +173,7 @@ class WebApp:
                     "open the newest one that fogctl has printed",
                 )
             return _json_response(_ok_envelope(Token(self._access.token)))
-        if (run := operation.run) is None:
+        if (run := operation.run) is None:  # the operations "about" and "openapi.json"
             return (
                 _json_response(_ok_envelope(self._server_info))
                 if operation.returns is About
@@ -213,11 +221,12 @@ async def _parse_arguments(request: Request, operation: Operation) -> msgspec.St
             raw_arguments = msgspec.json.decode(
                 b"".join([chunk async for chunk in _stream_body(request, MAX_JSON_BYTES)]) or b"{}", type=dict
             )
+            # An argument named `token` is an idempotency key, and has nothing to do with the bearer token.
             if (key := request.headers.get("idempotency-key")) and "token" in operation.arguments.__struct_fields__:
                 raw_arguments["token"] = key
             arguments = msgspec.convert(raw_arguments, operation.arguments)
-            config.convert(raw_arguments, dict[str, Any])  # limits the depth
-        msgspec.msgpack.encode(arguments)  # JSON has integers that no message can hold
+            config.convert(raw_arguments, dict[str, Any])  # raises if the nesting is too deep
+        msgspec.msgpack.encode(arguments)  # raises for integers that JSON allows but MessagePack does not
     except (msgspec.MsgspecError, ValueError, OverflowError, RecursionError) as error:
         raise ConfigError(
             f"the arguments are wrong: {str(error)[:300]}; {API_PREFIX}openapi.json describes them"

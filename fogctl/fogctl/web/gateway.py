@@ -1,4 +1,7 @@
-"""Gives the web server's threads access to a coordinator, which is either live or simulated."""
+"""Gives the threads of the `fogctl ui` web server access to a coordinator, which is either live or simulated.
+
+A job's result consists of the files with its trained weights and its metrics.
+"""
 
 from __future__ import annotations
 
@@ -25,10 +28,11 @@ ACQUIRE_TIMEOUT_S: Final = 10.0
 class Gateway(Protocol):
     """What the operations of the HTTP API need from a coordinator. It may be used from several threads."""
 
-    def ask(self, request: ApiRequest[ReplyBody]) -> ReplyBody: ...
+    def ask(self, request: ApiRequest[ReplyBody]) -> ReplyBody:
+        """Send a request to the coordinator, and return its reply."""
 
     def write_result(self, request: FetchResult, folder: Path) -> None:
-        """Write the files of `fogctl job result`."""
+        """Download a job's result into a folder, as `fogctl job result` does."""
 
     def client(self) -> AbstractContextManager[Client]:
         """Return a connection that only the calling thread uses."""

@@ -1,4 +1,8 @@
-"""The OpenAPI 3.1 document of the operations."""
+"""Builds the OpenAPI 3.1 document for the HTTP API of `fogctl ui`.
+
+The paths come from the table of operations (the API's endpoints), and the schemas from the msgspec structs of their
+arguments and replies. A JSON response is wrapped in an envelope, an object with a status and either `data` or `error`.
+"""
 
 from __future__ import annotations
 
@@ -66,7 +70,7 @@ class ApiError(msgspec.Struct):
     kind: str
     message: str
     exit_code: int
-    """That of fogctl."""
+    """The code with which the fogctl command would exit for this error."""
 
 
 @cache
@@ -84,7 +88,8 @@ def openapi_document() -> Json:
     )
     schemas = dict(zip(struct_types, references, strict=True))
     components = {_SCHEMA_NAMES.get(name, name): schema for name, schema in by_class_name.items()}
-    for name, field in (("RoundShown", "numbers"), ("TopJob", "recent")):  # see fog_common.wire.api.json_form
+    # These two fields are dictionaries of metrics. In JSON, their entries are moved up into the enclosing object.
+    for name, field in (("RoundShown", "numbers"), ("TopJob", "recent")):
         schema = components[name]
         schema["additionalProperties"] = schema["properties"].pop(field)["additionalProperties"]
         schema["required"] = [key for key in schema["required"] if key != field]
@@ -118,6 +123,10 @@ def openapi_document() -> Json:
 
 
 def _operation_object(name: str, method: str, operation: Operation, schemas: dict[Any, Json], components: Json) -> Json:
+    """Describe one HTTP method of an operation.
+
+    `schemas` maps each struct type to its `$ref`, and `components` maps each schema's name to its definition.
+    """
     if operation.returns in schemas:
         content = _envelope_content("ok", "data", schemas[operation.returns])
     else:
@@ -137,7 +146,7 @@ def _operation_object(name: str, method: str, operation: Operation, schemas: dic
             for key, schema in arguments["properties"].items()
             if not any("$ref" in option or option.get("type") == "object" for option in schema.get("anyOf", [schema]))
         ]
-    elif operation.writes and "token" in arguments["properties"]:
+    elif operation.writes and "token" in arguments["properties"]:  # this `token` is an idempotency key
         entry["parameters"] = [
             {"name": "Idempotency-Key", "in": "header", "schema": {"type": "string", "maxLength": 64}}
         ]
@@ -157,6 +166,7 @@ def _envelope_content(status: str, key: str, schema: Json) -> Json:
 
 
 def _with_ecma_pattern(schema: Json) -> Json:
+    """Rewrite a Python regular expression for JSON Schema, which uses the ECMAScript dialect."""
     return (
         schema | {"pattern": schema["pattern"].replace(r"\Z", "$")}
         if isinstance(schema.get("pattern"), str)

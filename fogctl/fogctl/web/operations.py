@@ -1,6 +1,7 @@
-"""The table of the HTTP API's operations, from which both the routes and the OpenAPI document are built.
+"""The table of the operations (endpoints) in the HTTP API of `fogctl ui`.
 
-An operation either forwards one request to the coordinator, or runs a function of `workflows`.
+Both the routes and the OpenAPI document are built from it. Most operations forward one request to the coordinator of
+the fleet. Those that take several steps run a function of the module `workflows`.
 """
 
 from __future__ import annotations
@@ -28,12 +29,14 @@ UNEXPOSED_REQUESTS: Final = (
     requests.PutFile,
     requests.ReadUpload,
 )
-"""Requests that the API does not offer, because their replies hold keys or belong to one MQTT session."""
+"""Requests that the API does not offer, because their replies hold secret keys or belong to one MQTT session."""
 _POST_ONLY_REQUESTS: Final = (requests.PlanJob, requests.ReadPush)
 """Requests that change nothing, but whose arguments do not fit into a query string."""
 
 
 class About(Struct, frozen=True):
+    """Which fleet this server shows, and whether it may change it (`write`)."""
+
     fleet: str
     user: str
     """The operator as whom every request is made."""
@@ -70,6 +73,8 @@ class Operation:
 
 
 def _request_operation(request_type: type[requests.ApiRequest[Any]]) -> Operation:
+    """Return the operation that forwards this type of request to the coordinator."""
+    # ReadDataStats is named separately because it changes nothing, but makes a node read its data.
     writes = request_type.required_role != "read" or request_type is requests.ReadDataStats
     methods = ("POST",) if writes or request_type in _POST_ONLY_REQUESTS else ("GET", "POST")
     return Operation(
@@ -89,6 +94,7 @@ def _workflow_operation(
     writes: bool = False,
     max_upload_bytes: int = 0,
 ) -> Operation:
+    """Return the operation for a function of `workflows`, whose type hints give the argument and result types."""
     hints = get_type_hints(run)
     return Operation(hints["asked"], hints["return"], run.__doc__ or "", (method,), run, writes, max_upload_bytes)
 

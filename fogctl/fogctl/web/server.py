@@ -1,4 +1,7 @@
-"""Runs uvicorn on a background thread, and enforces the rules for where it may listen."""
+"""Runs the web server of `fogctl ui` with uvicorn on a background thread, and enforces where it may listen.
+
+Requests carry a bearer token, so any address other than loopback needs TLS and a token from a file.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +58,8 @@ class WebServer:
     ) -> None:
         """Bind the socket. Raises ConfigError if a file is invalid or the port is taken.
 
-        `on_link` is called with a new login link whenever the previous one has been used.
+        `gateway` is the connection to the coordinator. A login link holds a one-time code, so `on_link` is called with
+        a new link whenever the previous one has been used.
         """
         host_names = certificate_names(listen_options.tls_cert) if listen_options.tls_cert else [listen_options.host]
         self.access = AccessControl(
@@ -103,7 +107,8 @@ class WebServer:
             f"{'https' if listen_options.tls_cert else 'http'}://{f'[{name}]' if ':' in name else name}:{self.port}"
         )
         self._server = uvicorn.Server(uvicorn_config)
-        self._stopped = threading.Event()  # in Python 3.11, Ctrl-C during Thread.join marks the thread as ended
+        # This takes the place of Thread.join, because in Python 3.11 a Ctrl-C during join marks the thread as ended.
+        self._stopped = threading.Event()
 
     @property
     def link(self) -> str:

@@ -1,7 +1,10 @@
-"""The HTTP operations that need more than one request to the coordinator, and the structs for their arguments.
+"""The operations of the `fogctl ui` HTTP API that take several steps, and the structs for their arguments.
 
-They never read a file on this machine that a request names. The operations' docstrings are published in the OpenAPI
-document, and the annotation of their parameter `asked` gives the type of their arguments.
+They submit jobs, serve models, and move files. Before a version of a model can be served it needs an export, its
+conversion to ONNX. A rollout switches a running serving job to another version.
+
+The operations never read a file on this machine that a request names. Their docstrings are published in the OpenAPI
+document, and the annotation of their second parameter gives the type of their arguments.
 """
 
 from __future__ import annotations
@@ -35,10 +38,13 @@ from foglearn.job_polling import brief_status
 EXPORT_TIMEOUT_S: Final = 240.0
 """How long to wait for a node's export. Browsers abandon a request after five minutes."""
 DOCUMENT_NAME: Final = "job file"
+"""Takes the place of the file's name in error messages, which begin with NAME:LINE:COLUMN."""
 
 
 @dataclass(frozen=True, slots=True)
 class OperationContext:
+    """What an operation works with. `gateway` is its connection to the coordinator."""
+
     gateway: Gateway
     folder: Path = Path()
     """For an operation that handles files, a temporary folder that is deleted after the response."""
@@ -53,10 +59,12 @@ class JobText(Struct, frozen=True, forbid_unknown_fields=True):
     text: str
     """The job file, as YAML."""
     token: str = ""
-    """The same token never submits twice."""
+    """An idempotency key: a second request with the same token submits no second job."""
 
 
 class JobCheck(Struct, frozen=True, kw_only=True):
+    """The outcome of checking a job file. `plan` says how the job would be placed on the present nodes."""
+
     problem: str = ""
     """Why the file cannot be submitted."""
     line: int | None = None
@@ -94,19 +102,21 @@ def submit_job(call: OperationContext, asked: JobText) -> JobSubmitted:
 
 
 def _parse_job(text: str) -> tuple[dict[str, Any], tuple[str, ...]]:
+    """Parse the text of a job file, and return the job as a dictionary with the warnings about it."""
     document = config.compose(text, DOCUMENT_NAME)
     _reject_local_references(document, document.root)
     job = job_from_document(document, require_startable=True)
-    _reject_local_references(
-        document, spec := job_spec(job)
-    )  # the reader also finds a project in the working directory
+    spec = job_spec(job)
+    # Check again, because parsing may have filled in a project folder that it found in the working directory.
+    _reject_local_references(document, spec)
     return spec, tuple(text.replace(f"{DOCUMENT_NAME}:", "line ", 1) for text in collect_warnings(document, job, False))
 
 
 def _reject_local_references(document: config.Document, job: dict[str, Any]) -> None:
     """Refuse a job that names a local project folder, or a model to download.
 
-    Otherwise anyone with the token could have this machine's folders signed and uploaded, or make it download files.
+    A project holds the user's code for training (`learner`) or aggregation (`strategy`). Without this check, anyone
+    with the API's bearer token could have this machine's folders signed and uploaded, or make it download files.
     """
     for section, key in (("learner", "project"), ("strategy", "project"), ("model", "source")):
         reference = job[section].get(key) if isinstance(job.get(section), dict) else None
@@ -119,7 +129,7 @@ def _reject_local_references(document: config.Document, job: dict[str, Any]) -> 
 class ServeModel(Struct, frozen=True, forbid_unknown_fields=True):
     model: str
     on: tuple[str, ...] = ()
-    """As --on: `tier=edge`, `label.line=3`."""
+    """Selects the nodes that serve, like the option --on. Examples are `tier=edge` and `label.line=3`."""
     precision: Precision = "float32"
     name: str = ""
 
