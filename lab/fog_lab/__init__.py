@@ -1,6 +1,8 @@
-"""The papers' experiments (`papers/`), the fault campaigns (`campaigns/`), and the fleets and links of tests (`testbed/`).
+"""Research and test code that is not part of the product.
 
-The product imports none of it, except that `fogctl paper` loads the experiments when it runs.
+`papers/` reproduces the experiments of published papers, `campaigns/` tests simulated jobs under random faults, and
+`testbed/` has the fleets and network links that tests use. The product imports none of it, except that the command
+`fogctl paper` loads the experiments when it runs.
 """
 
 from fog_common.compat import deprecation

@@ -1,15 +1,18 @@
-"""A fault campaign for jobs behind links that are slow, or that flap (go on and off) until the job ends.
+"""A fault campaign (many seeded simulations) for training jobs behind links that are slow or flap on and off.
 
     python -m fog_lab.campaigns.chaos --only bad-links --schedules 100
 
-A model takes many frames to send, and on a flapping link it takes several of the periods in which the link is on. The
-oracles (see `fog_lab.campaigns.oracles.links`) check that:
+A model is sent in many chunks, and on a flapping link that takes several of the periods in which the link is on. The
+test oracles (see `fog_lab.campaigns.oracles.links`) check that:
 
 - the job ends by a deadline that follows from the bytes it needs, the link's rates and the link's uptime;
-- no bytes cross a link twice, apart from one frame for each broken connection;
+- no bytes cross a link twice, apart from one chunk for each broken connection;
 - every value that a node reads was written by some node, however its chunks were reassembled;
-- each round closes once, no backlog builds up, and the invariants of the hosts and the coordinator hold (see
-  `fog_lab.campaigns.inspector`).
+- each round closes once, no backlog builds up, and the invariants hold of the coordinator and of the hosts, the
+  runtimes that execute a job's state machines on each node (see `fog_lab.campaigns.inspector`).
+
+The traffic includes replicas, the copies of a task's checkpoint that go to another node. The root is the server at the
+top of a star or tree, and a head is the aggregator of one cluster in a tree.
 """
 
 from __future__ import annotations
@@ -41,13 +44,14 @@ HEALTHY_FLEET: Final = Fleet(link=LinkModel(up_bytes_s=5e6, down_bytes_s=5e6, la
 CYCLES_PER_LINK: Final = 48
 """How many on/off cycles are drawn for each link. After that they repeat."""
 MAX_HOST_MODELS: Final = 30
+"""The most data that a host may hold, in multiples of the model's size."""
 INSPECT_EVERY_S: Final = 10
 LONG_TRAINING_S: Final = (120.0, 300.0)
 """Training times for scenarios whose rounds go on without the bad node. They let it reconnect several times."""
 
 
 class TrafficBound(Struct, frozen=True):
-    """The most that one step of a job needs to move over a bad link, in multiples of an update's size."""
+    """The most that a job's start, end or round needs to move over a bad link, in multiples of an update's size."""
 
     up: float = 0.0
     down: float = 0.0
@@ -58,6 +62,7 @@ class LinkScenario(Struct, frozen=True):
 
     name: str
     job: dict[str, Any]
+    """The content of the job file."""
     nodes: tuple[NodeSpec, ...]
     bad_nodes: tuple[str, ...]
     """The nodes with a bad link."""
@@ -110,6 +115,7 @@ GATEWAY_ROOT_JOB: Final = STAR_JOB | {
 MOMENTUM_JOB: Final = STAR_JOB | {"method": {"name": "fedavg", "local_steps": 1, "server_optimizer": "momentum"}}
 QUORUM_JOB: Final = STAR_JOB | {"train": {"rounds": 5}, "stragglers": {"quorum": 0.5, "late": "accept"}}
 ONE_NODE, TWO_NODES, THREE_NODES = (tuple(flat_fleet(count)) for count in (1, 2, 3))
+# A site is a local network, here of two small devices (the tier "thing") and one edge server.
 ONE_SITE, TWO_SITES = (tuple(nodes_of_groups([Group("thing", sites, 2), Group("edge", sites, 1)])) for sites in (1, 2))
 SCENARIOS: Final = {
     scenario.name: scenario
@@ -132,7 +138,7 @@ SCENARIOS: Final = {
             ("gateway",),
             end=TrafficBound(up=2),
         ),
-        # a member may hold its head's replica
+        # a member of a cluster may hold its head's replica
         LinkScenario("link-tree", TREE_JOB, ONE_SITE, ("thing-1", "thing-2"), TrafficBound(up=1, down=2)),
         # a head sends the model to each member, their mean to the root, and a replica with both
         LinkScenario("link-tree-head", TREE_JOB, TWO_SITES, ("edge-1",), TrafficBound(up=5, down=3)),
@@ -150,7 +156,7 @@ SCENARIOS: Final = {
 
 
 class SizedBackend(VectorOracle):
-    """Runs the real NumPy ops on a model of any size, and checks that each value arrives as it was written."""
+    """Does a job's tensor computations in NumPy on a model of any size, and checks that each value arrives intact."""
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int, model_bytes: int) -> None:
         self._parameter_count = model_bytes // np.dtype(job.train.dtype).itemsize
@@ -228,7 +234,10 @@ def deadline_s(scenario: LinkScenario, conditions: LinkConditions) -> float:
 def run_scenario(
     seed: int, scenario: LinkScenario, conditions: LinkConditions, sealed: bool = False
 ) -> ScheduleOutcome:
-    """Run the job until it ends or its deadline passes, and apply the oracles."""
+    """Run the job until it ends or its deadline passes, and apply the oracles.
+
+    With `sealed`, the job's messages are encrypted end to end.
+    """
     backends: list[SizedBackend] = []
     model_bytes = conditions.update_bytes * scenario.compression
 
@@ -267,6 +276,7 @@ def run_scenario(
         for node, link in links.items()
         for start, end in link.outages
     )
+    # Each trainer has a slot, the number of its part of the data. A tree's rounds count "slots", a star's "updates".
     trainers = sum(task["slot"] >= 0 for task in status["tasks"])
     all_counted = len(rounds) == scenario.rounds and all(
         (record.get("slots") or record["updates"]) == trainers for record in status["history"]

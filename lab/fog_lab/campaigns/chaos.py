@@ -1,9 +1,12 @@
-"""Random fault schedules in virtual time, and what must hold whatever happens. `python -m fog_lab.campaigns.chaos --schedules 5000`.
+"""Tests every kind of job in the simulator under random faults, and checks what must hold whatever happens.
+
+    python -m fog_lab.campaigns.chaos --schedules 5000
 
 A scenario is a job on a simulated fleet, and a schedule is a seeded list of faults. `play` runs one scenario under one
-schedule. The job's ops are run by a test oracle (see `fog_lab.campaigns.oracles.base`) that uses exact numbers, so the
-campaign can check which updates were counted and not merely that the job finished. A slot is a numbered share of the
-training data, held by one node. "Coded" means compressed.
+schedule. The job's ops (named tensor computations, such as `train`) are run by a test oracle that uses exact numbers
+(see `fog_lab.campaigns.oracles.base`), so the campaign can check which updates were counted and not merely that the job
+finished. The history is the job's own report of its rounds. A slot is one node's numbered part of the training data,
+and a row is one example. The root is the server at the top of a star or tree. In names, "coded" means compressed.
 
 For every job:
 
@@ -14,19 +17,20 @@ For every job:
 - Rounds close once each, in order. A round that was reported as closed does not change, unless two nodes were down at
   once.
 - If every update was counted in every round, the weights equal those of a run without faults, bit for bit.
-- The blobs, messages and events that a host holds stay bounded, and the invariants of the hosts and the coordinator
-  hold. Both are checked every second.
+- A host, the runtime of a job's state machines on one node, holds a bounded amount of blobs (stored tensors), messages
+  and events. The invariants of the hosts and the coordinator hold. Both are checked every second.
 
 For particular kinds of job:
 
 - In a compressed star or tree, what the root counted + residuals + reported losses = what was computed. In the star,
-  all nodes train from a model that the root made. Compressed gossip peers mix with the same public copies.
+  all nodes train from a model that the root made. Compressed gossip peers agree on their approximations of each
+  other's models.
 - The result of gossip is the weighted mean of the last models of the peers that the status names, and the final metrics
   belong to that result.
 - When rows move between nodes, each enters the model at most once, and none that arrived is lost.
-- In a model with several sources, a source that has been back for a minute takes part again.
+- In vertical learning, a source (a node with some of the features) that has been back for a minute takes part again.
 - With shared rows, a trainer that has been back for a minute has the rows of exactly those owners that consent,
-  provided that the keeper of the rows consents too.
+  provided that the task that collects and forwards the rows consents too.
 - With client sampling, exactly the slots that the seed chooses train. This holds while no task has been given up, and
   again a minute after the last fault.
 - Asynchronous rounds count an update once or refuse it as too stale, and the order in the history gives the final
@@ -44,10 +48,10 @@ For particular kinds of job:
   round once (see `fog_lab.campaigns.oracles.teams`).
 - A split or centralised model takes each step once, and the nodes evaluate the weights of the right round (see
   `fog_lab.campaigns.oracles.split_training`).
-- A Learner's state contains each round at most once, and every training that counted. Its metrics reach the history,
-  and only the intended roles run it.
-- Secure aggregation keeps its four crash rules, and a privacy ledger records every training (see
-  `fog_lab.campaigns.oracles.privacy`).
+- The state of a Learner (a user's training code) contains each round at most once, and every training that counted.
+  Its metrics reach the history, and only the intended kinds of task run it.
+- No crash makes secure aggregation reuse a mask or reveal too much, and a privacy ledger records every training
+  (see `fog_lab.campaigns.oracles.privacy`).
 - With mobile nodes, a round of a tree has the update of every live trainer, however the tree changes.
 
 The scenarios in `SCENARIOS` take turns. They include stars that drop or accept late updates, trees over sites with
@@ -108,6 +112,10 @@ from fog_sim.links import AirModel, CellModel, Fleet, LinkModel, MobilityModel, 
 from fog_sim.shape import Group, NodeSpec, flat_fleet, nodes_of_groups
 from fog_sim.world import Simulation
 
+_DESCRIPTION: Final = (
+    "Random fault schedules in virtual time, and what must hold whatever happens. "
+    "`python -m fog_lab.campaigns.chaos --schedules 5000`."
+)
 JOBS_DIR: Final = Path(__file__).parent / "jobs"
 JOB: Final[dict[str, Any]] = read(JOBS_DIR / "star.yaml").root
 TREE: Final[dict[str, Any]] = read(JOBS_DIR / "tree.yaml").root
@@ -117,8 +125,12 @@ MOVING_ROWS_JOB: Final[dict[str, Any]] = read(JOBS_DIR / "moving.yaml").root
 MOVING_ROWS_TREE_JOB: Final[dict[str, Any]] = read(JOBS_DIR / "moving-up.yaml").root
 SHARED_ROWS_JOB: Final[dict[str, Any]] = read(JOBS_DIR / "shared.yaml").root
 LARGE_FLEET_RULES: Final = Rules(witnesses=0, inline_rows=2)
-"""Makes a few nodes behave like thousands: hardly any knows the full placement table, and tables travel as deltas."""
+"""Coordinator settings that make a few nodes behave like thousands.
+
+Only the root's node gets the full table of which task runs where, and tables of over two rows travel as deltas.
+"""
 LIMIT_S: Final = 900.0
+"""The virtual time within which every job must end."""
 SLOW = Fleet(link=LinkModel(up_bytes_s=1e5, down_bytes_s=1e5, latency_s=0.2), node=NodeModel(op_overhead_s=0.7))
 """A round takes about a second, so that faults hit every part of it."""
 STEPWISE_FLEET = Fleet(
@@ -136,6 +148,7 @@ SITES = Fleet(
     node=NodeModel(op_overhead_s=0.3),
     cloud=NodeModel(op_overhead_s=0.3),
 )
+"""Sites (local networks) with fast device-to-device links, whose brokers reach the cloud over a slow bridge."""
 MAX_HOST_BYTES: Final = 64_000
 """The most bytes of blobs that a host may hold, which is about thirty stand-in models."""
 ON_ITS_WAY_S: Final = 30.0
@@ -154,11 +167,13 @@ class Scenario(Struct, frozen=True):
     book: Callable[[JobFile, dict[str, int], int], Any]
     """The class of the test oracle, which runs the job's ops and verifies its result."""
     kinds: tuple[FaultKind, ...] = (*NODE_FAULTS, *FLEET_FAULTS)
+    """The kinds of fault to draw from. A kind that is listed several times is drawn more often."""
     slots: int = 4
     rows: Mapping[str, RowPolicies] = {}
     """The sharing policies of the nodes that do not share their rows with everyone."""
     max_bytes: int = MAX_HOST_BYTES
     sealed: bool = False
+    """Whether the job's messages are encrypted end to end."""
     loses_pause: bool = False
     """Whether the job is paused, and the coordinator's journal is lost during the pause."""
     large: bool = False
@@ -170,7 +185,9 @@ class Scenario(Struct, frozen=True):
 
 
 CLOUD_2 = NodeSpec("cloud-2", "cloud", "cloud")
+"""A second cloud node, to which the root can move."""
 CAMPUS = tuple(nodes_of_groups([Group("thing", 2, 3), Group("edge", 2, 2)]))
+"""Two sites, each with three small devices (the tier "thing") and two edge servers."""
 STAR = Scenario("star", JOB, tuple(flat_fleet(4)), SLOW, StarOracle)
 LATE = Scenario(
     "late",
@@ -178,7 +195,8 @@ LATE = Scenario(
     (*flat_fleet(4), CLOUD_2),
     SLOW,
     StarOracle,
-    max_bytes=300_000,  # a new server is sent all spools at once: 4 slots, 24 rounds, 2 kB each, and what it has itself
+    # All trainers resend their stored updates to a new server at once: 4 slots, 24 rounds, 2 kB each, beside its own.
+    max_bytes=300_000,
 )
 SITE_FAULTS: Final[tuple[FaultKind, ...]] = (*NODE_FAULTS, *FLEET_FAULTS, "cut_site")
 UPWARDS = Scenario(
@@ -190,9 +208,11 @@ UPWARDS = Scenario(
     SITE_FAULTS,
     slots=6,
 )
+"""A tree in which each cluster's members send their models up to the cluster's aggregator."""
 EXACT_CONSENSUS: Final = {"mode": "d2d", "consensus": {"shrink": 1e-9}}
 """A cluster that has lost a link needs several iterations, whose error must stay below the oracle's tolerance."""
 SIDEWAYS = replace(UPWARDS, name="sideways", job={**TREE, "method": {**TREE["method"], **EXACT_CONSENSUS}})
+"""A tree in which each cluster's members average among themselves, by consensus over device-to-device links."""
 FEDERATED_EVALUATION: Final = {"evaluation": {"where": "federated"}}
 TREE_FEDERATED = replace(
     SIDEWAYS, name="tree-federated", job={**SIDEWAYS.job, **FEDERATED_EVALUATION, "train": {"rounds": 4}}
@@ -214,6 +234,7 @@ NODE_EVALUATED_JOB: Final = {
     "evaluation": {"where": "federated"},
 }
 CUT_JOB: Final = {**NODE_EVALUATED_JOB, "method": {"name": "fcddt", "u_shaped": True, "round_steps": 3}}
+"""Split learning (Qian and Barzegaran 2021), with the first and last layers on the nodes and the rest in the cloud."""
 CENTRALIZED_JOB: Final = {
     **NODE_EVALUATED_JOB,
     "method": {"name": "centralized", "round_steps": 3},
@@ -227,9 +248,10 @@ STEPWISE_SCENARIOS: Final = tuple(
         "collected": {**CENTRALIZED_JOB, "train": {"rounds": 60}},
     }.items()
 )
+# The oracle's model grows by every row, so a host needs more bytes.
 MOVING_ROWS = Scenario(
     "moving", MOVING_ROWS_JOB, (*flat_fleet(4), CLOUD_2), STEPWISE_FLEET, MovingRowsOracle, max_bytes=200_000
-)  # the model grows by every row
+)
 MOVING_ROWS_SAMPLED = replace(
     MOVING_ROWS, name="moving-sampled", job={**MOVING_ROWS_JOB, "participation": {"count": 2}}
 )
@@ -257,6 +279,7 @@ SAMPLED_TREE = replace(SIDEWAYS, name="sampled-tree", job={**SIDEWAYS.job, **TWO
 HETEROGENEOUS_FLEET = Fleet(
     link=SLOW.link, node=NodeModel(op_overhead_s=1.0), cloud=NodeModel(op_overhead_s=0.1), spread=0.5
 )
+# Asynchronous rounds: the server aggregates whenever its buffer of updates is full.
 BUFFERED = Scenario(
     "buffered", read(JOBS_DIR / "buffered.yaml").root, (*flat_fleet(4), CLOUD_2), HETEROGENEOUS_FLEET, BufferedOracle
 )
@@ -308,6 +331,7 @@ TWO_BITS_LATE: Final = {
     "stragglers": {**CODED_JOB["stragglers"], "late": "accept", "late_rounds": 2},
 }
 CODED_LATE = replace(CODED, name="coded-late", job={**CODED_JOB, **TWO_BITS_LATE})
+# The codec "tcs" is time-correlated sparsification, and "union" sends every non-zero value.
 CODED_SAMPLED = replace(
     CODED,
     name="coded-sampled",
@@ -316,7 +340,10 @@ CODED_SAMPLED = replace(
 CODED_AUTO = replace(CODED, name="coded-auto", job={**CODED_JOB, "compression": {"up": "auto"}})
 """Nodes that miss rounds drop to the cheapest codec and later recover, so most rounds mix several codecs."""
 TWO_BLOCK_SCHEDULER: Final = SchedulerModel(blocks=2, time_s=0.8, energy_j=0.0005, waterfall_db=3.0)
-"""Distant nodes miss the time budget, and the energy budget limits the power. About every third update is garbled."""
+"""A base station that grants two resource blocks in each round.
+
+Distant nodes miss the time budget, and the energy budget limits the power. About every third update is garbled.
+"""
 SCHEDULED_CELL_FLEET = Fleet(
     cell=CellModel(speed_m_s=20.0, latency_s=0.1, scheduler=TWO_BLOCK_SCHEDULER),
     node=NodeModel(op_overhead_s=0.7, core_w=0.0),
@@ -383,6 +410,7 @@ MARL_TEAMS: Final = tuple(
     )
     for name in ("team-summed", "team-mixed", "team-sharing")
 )
+"""Jobs of multi-agent reinforcement learning."""
 LEARNER_JOB: Final[dict[str, Any]] = read(JOBS_DIR / "learner.yaml").root
 LEARNER = Scenario("learner", LEARNER_JOB, (*flat_fleet(4), CLOUD_2), SLOW, LearnerOracle)
 UNEVALUATED_LEARNER_JOB: Final = {**LEARNER_JOB, "evaluation": {"where": "none"}}
@@ -476,6 +504,7 @@ LEARNERS: Final = (
         job={**RING_LEARNER_JOB, "train": {"rounds": 3}, "evaluation": {"where": "federated"}},
     ),
 )
+# A tree whose root aggregates the results of the sites asynchronously.
 ASYNC_SITES_JOB: Final = {
     **UPWARDS.job,
     "train": {"rounds": 24},
@@ -698,6 +727,7 @@ FAMILIES: Final[dict[str, tuple[Scenario | bad_links.LinkScenario, ...]]] = {
     "mobile": MOBILE,
     "bad-links": tuple(bad_links.SCENARIOS.values()),
 }
+"""The groups of scenarios that `--only` can select."""
 REPEATABLE: Final = (
     STAR.name,
     SAMPLED.name,
@@ -859,7 +889,7 @@ def _may_differ(scenario: Scenario, oracle: Any, weights: bytes, reference: byte
 
 
 def _faults_ended_by(schedule: Schedule, started_at: float, deadline: float) -> bool:
-    """Whether all faults have ended by that time."""
+    """Whether all faults have ended by `deadline`."""
     return all(started_at + fault.at + fault.seconds < deadline for fault in schedule.faults)
 
 
@@ -877,7 +907,10 @@ def _lost_update_violations(
     ended_at: float,
     status: dict[str, Any],
 ) -> list[str]:
-    """Report the updates that were durable but are in no round, although they had time to arrive."""
+    """Report the updates that were durable but are in no round, although they had time to arrive.
+
+    `durable` maps (slot, round) to the time at which the trainer's checkpoint first held that update.
+    """
     absent_nodes = {
         fault.node for fault in schedule.faults if started_at + fault.at + fault.seconds + ON_ITS_WAY_S > ended_at
     }
@@ -1009,7 +1042,7 @@ def _format_summary(name: str, outcomes: list[ScheduleOutcome]) -> str:
 def main(arguments: list[str] | None = None) -> int:
     """Print a JSON line for each failing schedule, then a summary per scenario. Return 1 if there was a violation."""
     names = [*(scenario.name for scenario in SCENARIOS), *SERVING_CAMPAIGNS, *bad_links.SCENARIOS]
-    parser = argparse.ArgumentParser(prog="fog_lab.campaigns.chaos", description=str(__doc__).splitlines()[0])
+    parser = argparse.ArgumentParser(prog="fog_lab.campaigns.chaos", description=_DESCRIPTION)
     parser.add_argument(
         "--schedules", type=int, default=5000, help="number of schedules, shared equally by the scenarios"
     )

@@ -1,4 +1,9 @@
-"""Observes a simulated job while a schedule of faults runs, and describes the outcome of that run."""
+"""Observes a simulated job while a schedule of injected faults runs, and describes the outcome of that run.
+
+It looks into the coordinator and into each node's host, the runtime that executes the state machines of a job's tasks
+and holds their blobs (stored tensors). A task is one participant of the job. It is named after its role, and a trainer
+also after its slot, the number of its part of the training data: `server`, `trainer-3`.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +45,7 @@ class ScheduleOutcome(Struct, frozen=True):
     requests: tuple[int, int] = (0, 0)
     """For a serving job, the numbers of requests sent and answered."""
     new_trees: int = 0
-    """How often an automatic tree has changed."""
+    """How often the coordinator has regrouped the job's aggregation tree."""
 
 
 class Inspector:
@@ -58,19 +63,21 @@ class Inspector:
         self.host_violations: dict[str, str] = {}
         self.coordinator_violations: dict[str, str] = {}  # violation -> its text with the time
         self.marked_gone_at: dict[str, list[float]] = {}
-        """For each task, the times at which a node's table listed it as gone. It is kept only if the nodes move."""
+        """For each task, the times at which a placement table listed it as gone. Kept only if the nodes move."""
         self.closed_at: dict[int, list[float]] = {0: [0.0]}
         """For each round, the times at which the server checkpointed it."""
         self.trees: set[object] = set()
+        """The aggregation trees that the job has had. Kept only if the nodes move."""
         self.all_live = True
-        """Whether all tasks below the root were live in every placement table of the running job."""
+        """Whether all tasks but the top server were live in every placement table of the running job."""
         self.on_machine: Callable[[str, Machine, Mapping[str, memoryview]], None] | None = None
-        """Called with (task, machine, blobs on that disk) for each checkpoint that is not a replica."""
+        """Called with (task, its state machine, blobs on that disk) for each checkpoint that is not a replica."""
         world.on_checkpoint = self.on_checkpoint
         for node in world.nodes.values():
             node.on_table = self.on_placement
 
     def on_placement(self, placement: Placement) -> None:
+        """Record a placement table that a node has received. It says where each task runs, and whether it is live."""
         if any(peer.live for peer in placement.tasks):
             self.all_live &= all(peer.live for peer in placement.tasks if peer.task != placement.root)
             self._record_gone_tasks(placement)
@@ -83,7 +90,7 @@ class Inspector:
                     self.marked_gone_at.setdefault(peer.task, []).append(self.world.kernel.now)
 
     def missing_update_violations(self, history: Iterable[Mapping[str, Any]]) -> list[str]:
-        """Report updates that a round lacks, although their trainer was never given up while it was open."""
+        """Report updates that a round lacks, although their trainer was never listed as gone while it was open."""
         return [
             f"round {round_number} lacks slot {slot}, whose trainer was live"
             for round_number, absent in ((record["round"], record["absent"]) for record in history)
@@ -95,6 +102,10 @@ class Inspector:
         ]
 
     def on_checkpoint(self, node: str, record: CheckpointRecord, replica: bool) -> None:
+        """Record a checkpoint that has reached a node's disk.
+
+        `record.label` is the checkpoint's round. A replica is a copy of another node's checkpoint.
+        """
         role, _, slot = record.task.partition("-")
         if role == "trainer" and not replica and record.label > 0:
             self.durable_at.setdefault((int(slot), record.label), self.world.kernel.now)

@@ -1,13 +1,14 @@
-"""Simulates an operator who pauses and resumes a job during a schedule of faults.
+"""Simulates an operator who pauses and resumes a job during a schedule of injected faults.
 
-During the pause, the coordinator's journal is lost or replaced by an older one. The seed also decides whether all nodes
-restart meanwhile, whether the journal is lost twice, and whether the pause outlasts the time after which a node deletes
-the checkpoints of an unknown job.
+During the pause, the coordinator's journal (its database) is lost or replaced by an older one, so it has to recover the
+job from what the nodes report. The seed also decides whether all nodes restart meanwhile, whether the journal is lost
+twice, and whether the pause outlasts the time after which a node deletes the checkpoints of an unknown job.
 
-In addition to the checks of the job's scenario:
+In addition to the usual checks of the job (see `chaos.py`):
 
 - the coordinator must know the job again once the faults are over;
-- if all its nodes had stored the pause, the job must still be paused at the same round, and sealed if it was before;
+- if all its nodes had stored the pause, the job must still be paused at the same round, and sealed (encrypted end to
+  end) if it was before;
 - no node may lose a checkpoint while the job is paused.
 """
 
@@ -26,10 +27,12 @@ from fog_sim.faults import Fault, Schedule
 from fog_sim.world import Simulation
 
 TAKEOVER_LIMIT_S: Final = 60.0
-"""How long after the last fault the coordinator may take to adopt the job."""
+"""How long after the last fault the coordinator may take to recover the job from its nodes."""
 
 
 class LostPauseOperator:
+    """Drives a simulated job through a pause in which the coordinator loses its journal, and collects violations."""
+
     def __init__(self, world: Simulation, job: str, schedule: Schedule, inspect: Callable[[], None]) -> None:
         """Prepare to pause `job`.
 
@@ -70,6 +73,7 @@ class LostPauseOperator:
         return status | {"history": [history[round_number] for round_number in sorted(history)]}
 
     def _replace_journal(self, rows: dict[str, dict[Any, bytes]]) -> None:
+        """Restart the coordinator with `rows` as its journal, and check that it recovers the paused job."""
         world = self._world
         status_before = world.status(self._job)
         self._history |= {record["round"]: record for record in status_before["history"]}
@@ -86,7 +90,7 @@ class LostPauseOperator:
             Fault(world.kernel.now - self._started_at, fault.kind, fault.node, fault.seconds) for fault in new_faults
         ]
         faults_left_s = max(fault.at + fault.seconds for fault in self._faults) - (world.kernel.now - self._started_at)
-        if not all_stored_pause:  # an operator in a hurry
+        if not all_stored_pause:  # the pause may be forgotten, so go on as soon as the job is known again
             self._wait_until(self._job_state, faults_left_s + TAKEOVER_LIMIT_S)
         elif not self._wait_until(
             lambda: self._job_state() == PAUSED and world.status(self._job)["round"] >= status_before["round"],
@@ -104,6 +108,7 @@ class LostPauseOperator:
         return None if table is None or table.pause is UNSET else table.pause.round
 
     def _outlast_retention(self) -> None:
+        """Stay paused for longer than nodes keep an unknown job's files, and check that the checkpoints survive."""
         world = self._world
         holders = [name for name, node in world.nodes.items() if node.disk.blobs.get(self._job)]
         world.kernel.run(world.kernel.now + UNASSIGNED_RETENTION_S + TAKEOVER_LIMIT_S)

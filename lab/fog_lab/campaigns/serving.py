@@ -1,4 +1,7 @@
-"""A fault campaign for a serving job, in which an operator rolls good and bad versions out and back.
+"""A fault campaign (many simulations under seeded random faults) for a job that serves a model.
+
+A simulated operator rolls good and bad versions of the model out and back. A rollout tries a version on some nodes, the
+canaries, before the others switch. The models are stand-ins, whose answers are derived from hashes.
 
 It checks that:
 
@@ -8,7 +11,7 @@ It checks that:
   or a worker dies twice;
 - in the end every node, even one that joined late, answers with the stable version and has no other one loaded;
 - no node downloads a part of a file twice, unless that file was damaged on its disk;
-- the invariants of the hosts and the coordinator hold, which is checked every second.
+- the invariants of the coordinator and of each node's runtime (its host) hold, which is checked every second.
 """
 
 from __future__ import annotations
@@ -50,7 +53,8 @@ ROLLOUT_POLICY: Final = {"canary": 0.5, "min_requests": 8}
 FLAWS: Final = ("broken", "contrary", "slow", "failing", "damaged")
 """The ways in which a version can be bad.
 
-`damaged` is a corrupt file on the coordinator's disk. `fog_sim.standins.sessions` defines the others.
+A `broken` version does not load, a `contrary` one predicts other classes, a `slow` one takes twice as long, and a
+`failing` one fails on requests. `damaged` is a corrupt file on the coordinator's disk. '' stands for a good version.
 """
 FAULT_KINDS: tuple[FaultKind, ...] = (
     *(kind for kind in NODE_FAULTS if not kind.startswith("clock")),
@@ -61,7 +65,9 @@ FAULT_KINDS: tuple[FaultKind, ...] = (
 )
 BURST_FAULT_COUNT: Final = 30
 HORIZON_S: Final = 60.0
+"""Faults begin within this time after the job was submitted."""
 LIMIT_S: Final = 600.0
+"""The virtual time within which a run must end."""
 MAX_HOST_BYTES: Final = 64_000
 
 
@@ -99,7 +105,10 @@ class ServingRun:
         policy: Mapping[str, float] = ROLLOUT_POLICY,
         sealed: bool = False,
     ) -> None:
-        """Set up the simulation, its model versions and its clients. `policy` is the policy of the rollouts."""
+        """Set up the simulation, its model versions and its clients.
+
+        `policy` is the policy of the rollouts. With `sealed`, the job's messages are encrypted end to end.
+        """
         self._rng, self._faults, self._policy = random.Random(f"serving-{seed}"), schedule.faults, policy
         world = self.world = self._new_world(seed, sealed)
         world.kernel.run(START_S)
@@ -175,10 +184,9 @@ class ServingRun:
             yield problem
 
     def _retry_rollout(self) -> Iterator[str]:
+        """Roll the stable version out again if faults have left nodes behind, as the job's status advises a user."""
         if self._may_fail and any(self._rollout().behind.values()):
-            yield from self._request_until_accepted(
-                "rollout.start", model=f"m:{self._stable_version()}"
-            )  # as the status advises
+            yield from self._request_until_accepted("rollout.start", model=f"m:{self._stable_version()}")
 
     def _roll_out(self, version: int) -> Iterator[str]:
         yield from self._request_until_accepted("rollout.start", model=f"m:{version}", policy=self._policy)
@@ -202,9 +210,8 @@ class ServingRun:
     def _faults_explain_rollback(self, rollout: RolloutStatus) -> bool:
         """Whether the faults can explain why a good version was rolled back."""
         related_faults = sum(bool(fault.node) and fault.node in rollout.line for fault in self._faults)
-        return self._may_fail or (
-            related_faults > 1 and "went offline" in rollout.line
-        )  # faults took a canary and its replacement
+        # Two faults can take a canary and then its replacement offline.
+        return self._may_fail or (related_faults > 1 and "went offline" in rollout.line)
 
     def _request_until_accepted(self, command: str, **arguments: Any) -> Iterator[str]:
         while (reply := self.world.coordinator.request(command, job=self._job, **arguments)).exit_code:
@@ -250,6 +257,7 @@ class ServingRun:
         return self.world.kernel.now - self._started_at
 
     def _add_version(self, flaw: str) -> bytes:
+        """Register the next version of the model, which is named "m", and return its file."""
         coordinator, content = self.world.coordinator, f"standin:{flaw} {self._rng.random()}".encode().ljust(FILE_BYTES)
         file = coordinator.add_model("m", content, SIGNATURE).source
         if flaw == "damaged":
@@ -265,6 +273,7 @@ class ServingRun:
             self._corrupted_files.add((name, digest_from_name(file)))
 
     def _on_message(self, topic: str, payload: bytes) -> None:
+        """Watch the requests for chunks of files, and report a node that asks again for bytes that it has had."""
         if topic.endswith(f"/{topics.FILES}") and isinstance(query := chunks.decode(payload), ChunkQuery):
             key = topics.parse(topic).sender, query.digest
             request_id, offset = self._offsets.get(key, (0, 0))

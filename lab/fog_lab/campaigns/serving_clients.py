@@ -1,6 +1,7 @@
-"""Closed-loop clients of a simulated serving job, and their test oracle.
+"""Simulated clients that send inference requests to a serving job under injected faults, and check the replies.
 
-Each request must end exactly once, in time, and with the correct answer to that request.
+Each client sends its next request once the last one has ended. Each request must end exactly once, in time, and with
+the correct answer to that request. The served models are stand-ins, whose answers can be computed from their files.
 """
 
 from __future__ import annotations
@@ -26,14 +27,17 @@ DEADLINE_S: Final = 2.0
 RECOVERY_LIMIT_S: Final = 45.0
 """How long after the last fault a node may take to answer again."""
 STOPPING_FAULTS: Final = ("kill_worker", "kill_agent", "power_loss", "stop", "freeze", "drain")
-"""The faults that may fail requests on their node. A pause may do so on all nodes, but no other fault or rollout may.
+"""The faults that may fail requests on their node.
+
+A pause of the job may do so on all nodes, but no other fault may, nor may a change of the model's version.
 """
 
 
 class ClientOracle:
     """Simulates the clients and checks every reply.
 
-    Clients send at whole seconds, so that requests share batches. They use only a few ids, and repeat some requests.
+    Clients send at whole seconds, so that requests share batches. They use only a few ids, and repeat some requests
+    that have an id. A worker must answer a repeat as it did the first time, unless it has restarted.
     """
 
     client_count, deadline_s = CLIENT_COUNT, DEADLINE_S
@@ -65,6 +69,7 @@ class ClientOracle:
         self.violations: dict[str, str] = {}
         """The first violation of each kind."""
         self._pending_requests: dict[int, tuple[str, float]] = {}
+        """The (node, time of sending) of each unanswered request, by its number."""
         for _ in range(self.client_count):
             self._send_new_request()
 
@@ -87,7 +92,11 @@ class ClientOracle:
         return standin_outputs(self._good_versions[version], SIGNATURE, request.inputs)
 
     def _send_request(self, node: str, request: InferRequest, first_answer: tuple[int, int] | None) -> None:
-        """Send a request. For a repeat, `first_answer` is the (worker incarnation, version) of the first answer."""
+        """Send a request.
+
+        For a repeat, `first_answer` is the (incarnation, model version) of the first answer. The incarnation is a
+        number that changes when the node's worker restarts.
+        """
         self.sent_count += 1
         self._pending_requests[self.sent_count] = node, self._world.kernel.now
         self._world.nodes[node].send_request(

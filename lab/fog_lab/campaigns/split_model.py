@@ -1,6 +1,8 @@
-"""Versions of a stand-in model with four blocks and two early-exit heads, and the correct answer for an input row.
+"""A stand-in model for testing inference that is split between nodes, and the correct answer for an input row.
 
-`fog_sim.standins.sessions` defines what a stand-in computes.
+The model has four consecutive blocks (groups of layers), each in its own file, and can be cut after any of them. Two
+blocks have an early-exit head, a small classifier that answers if it is confident enough. A stand-in has no weights:
+its outputs are derived from hashes of its file and the input (see `fog_sim.standins.sessions`).
 """
 
 from __future__ import annotations
@@ -26,7 +28,9 @@ CUT_POINTS: Final = {
     "b3": CutPoint(TensorSpec("b3", "FP32", (-1, 16)), 6e5),
     "head": CutPoint(OUTPUT, 2e5),
 }
+"""Each block's output tensor and FLOPs, in order. "head" is the model's last block, and not an early exit."""
 EXITS: Final = ("b1", "b3")
+"""The blocks that have an early-exit head."""
 EXIT_THRESHOLD: Final = 0.5764
 """An exit head of the stand-in reaches this confidence for about a third of the rows."""
 BLOCK_BYTES: Final = 20_000
@@ -36,7 +40,10 @@ class StandinBlocks:
     """One version of the model. Block b2 is the same file in all versions, as after training with frozen layers."""
 
     def __init__(self, rng: random.Random, flawed_block: str = "", flaw: str = "") -> None:
-        """Generate the version's files. The file of `flawed_block` carries the `flaw`."""
+        """Generate the version's files.
+
+        The file of `flawed_block` is marked with the `flaw`, such as "broken", which makes the stand-in misbehave.
+        """
 
         def content(name: str) -> bytes:
             return f"standin:{flaw * (name == flawed_block)} {name} {name == 'b2' or rng.random()}".encode().ljust(
@@ -45,6 +52,7 @@ class StandinBlocks:
 
         self.full_model, self.blocks = content("whole"), {name: content(name) for name in CUT_POINTS}
         self.exit_heads = {name: content(f"{name}-exit") for name in EXITS}
+        # Made-up calibration results for each set of enabled exits: a third of 6000 rows leaves at each exit.
         counts = tuple(ExitCounts(blocks, ((2000,),) * len(blocks), (0,), (0,)) for blocks in exit_sets(EXITS))
         self.export = Export(
             "float32",
@@ -56,6 +64,7 @@ class StandinBlocks:
             exits={name: ExitHead(stored_file(each), 1e3) for name, each in self.exit_heads.items()},
             exit_table=ExitTable(6000, (EXIT_THRESHOLD,), counts),
         )
+        """The description of these files that the model registry stores."""
 
     @property
     def contents(self) -> list[bytes]:

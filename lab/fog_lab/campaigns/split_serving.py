@@ -1,11 +1,13 @@
-"""A fault campaign for a model that is split between four entry devices at two sites and their helpers.
+"""A fault campaign (many simulations under seeded random faults) for serving a model that is split between nodes.
 
-An entry takes requests, a helper computes later blocks of the model for it, and a chain is the sequence of tasks that a
-request passes through. The faults and rollouts are those of `fog_lab.campaigns.serving`. The seed chooses the cut,
-`fallback` and the early exits.
+Four devices at two sites are the entries, which take requests. A helper is a node that computes later blocks (groups of
+layers) of the model for an entry, and a chain is the sequence of tasks that a request passes through. The faults and
+the rollouts of new versions are those of `fog_lab.campaigns.serving`. The seed chooses the cut (the blocks after which
+the model is split), the early exits, and `fallback`, with which a device runs the whole model if its helpers fail.
 
-Other events happen besides the faults. Links change, a battery runs low, a helper is removed, loses a right or changes
-its tier, a device becomes a helper for a while, and the journal is lost or replaced by an older one.
+Other events happen besides the faults. Links change, a battery runs low, a helper is removed, loses its right to see
+other nodes' data or changes its tier (its kind of node), a device becomes a helper for a while, and the coordinator's
+journal (its database) is lost or replaced by an older one.
 
 In addition to the checks of `serving.py`:
 
@@ -13,7 +15,7 @@ In addition to the checks of `serving.py`:
 - Without `fallback`, no request may fail because of a drain (while a spare helper is left), a restart of the
   coordinator, a new cut or a rollout. Every third schedule has only such mild faults.
 - No message carries a device's inputs or activations to a node that its policy excludes.
-- The number of messages that a host keeps is bounded.
+- The number of messages that a host, the runtime of a node's tasks, keeps for sending is bounded.
 - In the end each entry uses its chosen chain, no node has other blocks or chains, and each helper serves an entry.
 """
 
@@ -55,6 +57,7 @@ NODES: Final = tuple(
     nodes_of_groups([Group("thing", 2, 2), Group("edge", 2, 1), Group("fog", ["hub"]), Group("cloud", ["cloud"])])
 )
 ENTRIES: Final = tuple(node.name for node in NODES if node.tier == "thing")
+"""The devices, whose tier is called "thing"."""
 HELPERS: Final = ("cloud-1", *(node.name for node in NODES if node.tier != "thing"))
 FLEET: Final = replace(
     serving.FLEET,
@@ -62,12 +65,15 @@ FLEET: Final = replace(
     cloud=NodeModel(flops=1e9),
     tiers={"thing": TierModel(node=NodeModel(flops=5e6)), "edge": TierModel(node=NodeModel(flops=2e7))},
 )
-"""A row takes 0.2 s on a device and 0.05 s on its site's edge node. A round trip to the cloud takes 0.2 s."""
+"""One input row takes 0.2 s on a device and 0.05 s on its site's edge node. A round trip to the cloud takes 0.2 s."""
 PRIVATE_ENTRY: Final = ENTRIES[-1]
 ROW_POLICIES: Final = RowPolicies(
     rows_to=NodeAllowList(sites=("site-2",)), activations_to=NodeAllowList(sites=("site-2", "hub"), nodes=("cloud-2",))
 )
-"""The policy of PRIVATE_ENTRY. It leaves no spare helper for the first and for the longest chains."""
+"""Where PRIVATE_ENTRY may send its inputs and activations.
+
+It leaves no spare helper for the first and for the longest chains.
+"""
 CUTS: Final = ("auto", "b2", "input,b2", "auto", "b1,b2,b3", "input", "b1,b3")
 ROW_POOL_SIZE: Final = 6
 """The requests to one device are drawn from this many rows."""
@@ -114,6 +120,8 @@ def method_section(seed: int) -> dict[str, Any]:
 
 
 class SplitClientOracle(ClientOracle):
+    """Simulates the clients and checks their replies, and checks that no private data reaches a forbidden node."""
+
     client_count, deadline_s = 5, JOB["method"]["deadline_s"]
 
     def __init__(
@@ -136,6 +144,7 @@ class SplitClientOracle(ClientOracle):
         self._traces = {
             version: {row: versions[version - 1].trace(row, exits) for row in rows} for version in good_versions
         }
+        """For each good version and input row, the activations after each block, followed by the scores."""
         inputs = [row[:FINGERPRINT_BYTES] for row in self._rows[PRIVATE_ENTRY]]
         activations = [
             each[:FINGERPRINT_BYTES]
@@ -201,6 +210,8 @@ class SplitClientOracle(ClientOracle):
 
 
 class SplitServingRun(ServingRun):
+    """One run of a split serving job under a schedule of faults, and under the other events that its seed draws."""
+
     name = NAME
     flaws = ("broken", "damaged")
     corruptible_nodes = (*ENTRIES, *HELPERS)
@@ -360,6 +371,7 @@ class SplitServingRun(ServingRun):
     # -- the checks ----------------------------------------------------------------------------
 
     def _workers(self) -> Iterator[tuple[str, Host, Deployment]]:
+        """Yield (node, host, what the coordinator has told it to serve) for each running worker of the job."""
         for name, node in self.world.nodes.items():
             core = node.workers[self._job].core if self._job in node.workers else None
             if (
@@ -408,7 +420,7 @@ class SplitServingRun(ServingRun):
 
 
 def _leftover_problem(host: Host, deployment: Deployment, chosen: Sequence[SegmentChain], fallback: bool) -> str | None:
-    """Describe the chains or sessions that a node has beyond its part in the chosen chains, or return None."""
+    """Describe the chains or loaded models that a node has beyond its part in the chosen chains, or return None."""
     task, version = deployment.task, chosen[0].version
     expected_chains = {chain for chain in chosen if task in chain.tasks} | (
         {SegmentChain(task, version)} if fallback and not deployment.is_helper else set()
@@ -418,7 +430,6 @@ def _leftover_problem(host: Host, deployment: Deployment, chosen: Sequence[Segme
     }
     if deployed_chains != {version: expected_chains}:
         return f"is told {deployed_chains}, not {expected_chains}"
-    sessions = (
-        len({chain.blocks_of(task, len(CUT_POINTS)) for chain in expected_chains}) + 1
-    )  # one block stays, to be timed again
+    # One more inference session stays loaded, with a block that the node times again.
+    sessions = len({chain.blocks_of(task, len(CUT_POINTS)) for chain in expected_chains}) + 1
     return f"has loaded {len(host.refs)} sessions, and needs {sessions}" if len(host.refs) > sessions else None

@@ -1,6 +1,16 @@
 """The table of experiments that compare foglearn's results with those of published papers.
 
-Each experiment is a module with a function `run(settings) -> ExperimentOutcome`. Read `base.py` first.
+Each experiment is a module with a function `run(settings) -> ExperimentOutcome`. Read `base.py` first. An entry gives
+the experiment's name, title, source, module and the data sets that it needs. These sources are cited by a short name:
+
+- decomposed deep training (FCDDT): Qian and Barzegaran 2021, which splits a model between nodes and the cloud;
+- flexible parallel learning (FPL): Malandrino and Chiasserini 2021, in which a junction layer joins the features of
+  several data sources;
+- network-aware learning: Tu et al. 2020, which moves training examples to where they cost least;
+- fog learning: Hosseinalipour et al. 2020, which averages in a tree of clusters, inside which devices may run
+  iterations ("turns") of consensus over device-to-device (D2D) links;
+- BranchyNet: Teerapittayanon et al. 2016, on early exits;
+- Neurosurgeon: Kang et al. 2017, on where to cut a model between a device and a server.
 """
 
 from __future__ import annotations

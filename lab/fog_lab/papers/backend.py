@@ -1,6 +1,7 @@
-"""Opens the backend that runs an experiment's ops (named tensor computations, such as `train`).
+"""Opens the backend that runs the ops (named tensor computations, such as `train`) of a paper's experiment.
 
-A data set is read once for all runs, because some take longer to unpack than to train on.
+A data set is read once for all runs, because some take longer to unpack than to train on. The training data is divided
+into `roster_size` numbered parts, called slots, one for each node.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ def load_dataset_cached(
 
 
 def open_torch_backend(job: JobFile, roster_size: int) -> TorchBackend:
-    """Open a job's backend for an experiment that calls the ops itself. `roster_size` is the number of data slots."""
+    """Open a job's backend for an experiment that calls the ops itself."""
     return TorchBackend(job, {}, roster_size, device="cpu", threads=1, evaluates=True, read=load_dataset_cached)
 
 
@@ -43,7 +44,8 @@ def open_backend(
 ) -> tuple[Backend, OpCosts]:
     """Return the backend of a simulated run, and the modelled costs of its ops.
 
-    `kind` may be a subclass of TorchBackend that observes or alters some ops.
+    `slots` maps the name of each task that trains to its slot. `kind` may be a subclass of TorchBackend that observes
+    or alters some ops.
     """
     backend = kind(job, slots, roster_size, device=device, threads=1, evaluates=True, read=load_dataset_cached)
     return backend, model_costs(

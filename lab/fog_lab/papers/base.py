@@ -1,7 +1,8 @@
-"""The types and statistics that all paper experiments share.
+"""The types and statistics shared by the experiments that reproduce the results of published papers.
 
 An experiment takes ExperimentSettings and returns an ExperimentOutcome, which holds our results beside the paper's,
 further tables, plots and verdicts. A verdict is a sentence that says whether a claim holds, and gives the evidence.
+The strings in `field(name=...)` are the names of those fields in encoded form.
 """
 
 from __future__ import annotations
@@ -44,6 +45,7 @@ class ExperimentSettings(Struct, frozen=True, kw_only=True):
     arguments are the job, the number of agents, and the number of sites that have their own broker.
     """
     runner: Runner = field(default_factory=Runner)
+    """Executes the runs that an experiment passes to `run_all`."""
 
     def seed_range(self, full: int, quick: int = 2) -> range:
         """Return the seeds to run. `full` and `quick` are the experiment's default counts for the two modes."""
@@ -155,7 +157,7 @@ class ImageGallery(Struct, frozen=True):
 
 
 class Animation(Struct, frozen=True):
-    """An animation of one recorded episode of UAV flight."""
+    """An animation of one recorded episode in which drones (UAVs) fly."""
 
     name: str
     """Part of the file's name."""

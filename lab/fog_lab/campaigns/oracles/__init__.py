@@ -1,4 +1,4 @@
-"""Test oracles, which check a job after a schedule of faults. There is one module for each kind of job.
+"""Test oracles, which check the result of a simulated job that ran under injected faults.
 
-Read `base.py` first.
+There is one module for each kind of job. Read `base.py` first.
 """

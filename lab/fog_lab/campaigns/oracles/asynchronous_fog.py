@@ -1,6 +1,9 @@
-"""The test oracle of asynchronous fog.
+"""The test oracle that checks asynchronous fog learning after a simulation with injected faults.
 
-It runs the real NumPy ops on a small model in which each training leaves a distinct mark.
+In that method, clusters of nodes average their models, and the server applies the clusters' results as they arrive. The
+oracle runs the job's ops (named tensor computations) in NumPy, on a small model in which each training leaves a
+distinct mark. A slot is one node's numbered part of the training data, and version n is the server's model after n
+rounds.
 """
 
 from __future__ import annotations
@@ -20,10 +23,11 @@ TOLERANCE: Final = 1e-6
 """The accepted error, since averaging by consensus is only approximate."""
 
 Orders = Sequence[Sequence[Sequence[int]]]
+"""For each round, the updates that it counted as (slot, local round, base). The base is the version trained from."""
 
 
 class AsyncFogOracle(BufferedOracle):
-    """Checks that the final model contains exactly the trainings that the history names.
+    """Checks that the final model contains exactly the trainings that the job's history of rounds names.
 
     The model has two tensors. `marks[slot, version]` grows by 1 with each training of that slot that starts from that
     version of the model, and `w` moves towards a target.
@@ -56,6 +60,7 @@ class AsyncFogOracle(BufferedOracle):
 
     @property
     def _period(self) -> int:
+        """The number of rounds that a cluster runs internally for each result that it sends up."""
         return int(self.job.method.get("period", 1))
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
@@ -71,9 +76,8 @@ class AsyncFogOracle(BufferedOracle):
         history_trainings = [(slot, base) for order in orders for slot, _, base in order]
         if duplicates := {each for each in history_trainings if history_trainings.count(each) > 1}:
             yield f"the trainings (slot, version) {sorted(duplicates)} count twice"
-        if (
-            self.job.compression is not None
-        ):  # a residual carries parts of a training into later rounds, with their weights
+        if self.job.compression is not None:
+            # Error feedback spreads a training over later rounds, so its total weight can only be bounded.
             if result["marks"].max() > self._period * self.job.rounds.server_lr + TOLERANCE:
                 yield f"a training has the weight {result['marks'].max()}"
             return
@@ -92,6 +96,7 @@ class AsyncFogOracle(BufferedOracle):
                 yield f"the final weights differ by {error:.2g} from those of the order that the history names"
 
     def _replay(self, orders: Orders, server_lr: float) -> dict[str, Array]:
+        """Recompute the final model, weighting each update by its examples and by 1 / sqrt(1 + staleness)."""
         models, marks = [np.zeros(4)], np.array(self.initial_arrays()["marks"])
         for version, order in enumerate(orders):
             total, model = sum(examples(slot) for slot, _, _ in order), models[-1]

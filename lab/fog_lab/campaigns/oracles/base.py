@@ -1,13 +1,17 @@
-"""The basic test oracles. Each is an op backend that also records which updates went into each mean.
+"""The basic test oracles, which check a simulated training job that ran under injected faults.
 
-After a schedule of faults, `verify` compares that record with the history that the job reports. Its argument `status`
-is the job's status as fogctl prints it. A slot is a numbered share of the training data, held by one node.
+Each oracle replaces the backend that runs the job's ops (named tensor computations, such as `train` and `mean`) with
+cheap stand-ins, and records which updates went into each mean. Afterwards, `verify` compares that record with the
+history of rounds that the job reports. Its argument `status` is the job's status as the command line prints it. A slot
+is one node's numbered part of the training data, and `roster_size` is the number of slots.
 
-- `StarOracle` runs stand-in ops for fedavg, in which a number identifies each set of weights. It traces the final
-  weights back to their updates, round by round.
-- `TreeOracle` is for methods that average among neighbours. Its weights carry each slot's share of the model.
-- `RingOracle` checks those shares where every peer has its own model.
-- `MultiSourceOracle` compares a model over several sources with the same training in a single process.
+- `StarOracle` is for FedAvg, and identifies each set of weights by a number. It traces the final weights back to their
+  updates, round by round.
+- `TreeOracle` is for methods that average in a tree of clusters. Its weights are [one parameter, share of slot 0, share
+  of slot 1, …], where a share is the fraction that the slot has contributed to the model.
+- `RingOracle` checks those shares for gossip, where every peer has its own model.
+- `MultiSourceOracle` is for vertical learning, where each source (a slot) has some of the features. It compares the job
+  with the same training in a single process.
 """
 
 from __future__ import annotations
@@ -61,12 +65,10 @@ class StarOracle(StandinBackend):
         super().__init__(job, slots, roster_size)
         self._accepts_late = job.stragglers.late == "accept"
         self._updates_by_content: dict[bytes, TracedUpdate] = {}
-        self._sums: dict[
-            int, tuple[Any, tuple[TracedUpdate, ...]]
-        ] = {}  # id of a sum -> (the sum, which must live as long as its id; its updates)
-        self._means: dict[
-            int, list[TracedMean]
-        ] = {}  # round -> its means; a server that rolled back closes a round again
+        self._sums: dict[int, tuple[Any, tuple[TracedUpdate, ...]]] = {}
+        """Maps the `id()` of a running sum to (the sum, its updates). Holding the sum keeps its id from being reused."""
+        self._means: dict[int, list[TracedMean]] = {}
+        """The means of each round. There can be several, because a server that rolled back closes a round again."""
         self.trainings: set[tuple[int, int]] = set()
         """(slot, round) of every training that ran."""
         self.updates_in_result: set[TracedUpdate] = set()
@@ -143,7 +145,7 @@ class StarOracle(StandinBackend):
 
 
 class SharesOracle(SharesBackend):
-    """The base of the oracles on `SharesBackend`, which holds their violations and the trainings that ran."""
+    """The base of the oracles whose weights carry shares. It holds their violations and the trainings that ran."""
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size)
@@ -205,7 +207,11 @@ class TreeOracle(SharesOracle):
     def _evaluation_violations(
         self, history: list[Mapping[str, Any]], result: float, all_counted: bool, slots: int
     ) -> list[str]:
-        """Check that each evaluation counts its slots once and, where that is known, used its round's weights."""
+        """Check that each evaluation counts its slots once and, where that is known, used its round's weights.
+
+        The stand-in evaluation's accuracy identifies the slots, and its loss (`rated_loss`) is the model's parameter.
+        `result` is that parameter in the final weights.
+        """
         violations, possible_accuracies = (
             [],
             [
@@ -300,7 +306,7 @@ def compare_with_one_process(
     """Compare a job with a single process that uses the same sources in the same rounds.
 
     Args:
-        history: The job's rounds.
+        history: The job's rounds. Each lists the sources that took no part as `absent`.
         digest: The digest of the job's final weights.
         method: The job's `method` section.
         slots: All slots of the job.

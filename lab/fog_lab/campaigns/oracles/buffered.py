@@ -1,7 +1,12 @@
-"""The test oracle of a job with asynchronous (buffered) rounds.
+"""The test oracle that checks a job with asynchronous rounds after a simulation with injected faults.
 
-It runs the real NumPy ops on a small model. Training is a formula of the slot, its local round and the weights, so the
-job can be replayed from the order of updates in its history.
+As in FedBuff (Nguyen et al. 2022), the server closes a round whenever its buffer of updates is full. The job's history
+lists each round's updates in its `order`, as (slot, local round, base). A slot is one node's numbered part of the
+training data, a local round (or turn) counts that node's trainings, and the base is the number of rounds in the model
+that it trained from.
+
+The oracle runs the job's ops (named tensor computations) in NumPy on a small model. Training is a formula of the slot,
+its local round and the weights, so the job can be replayed from its history.
 """
 
 from __future__ import annotations
@@ -31,6 +36,8 @@ def _mean_magnitude(weights: Arrays) -> float:
 
 
 class BufferedOracle(StandinBackend):
+    """Serves as the job's backend, and checks that replaying the history gives the final weights bit for bit."""
+
     violations: tuple[str, ...] = ()
     untrained_tensors: frozenset[str] = frozenset()
 
@@ -83,7 +90,7 @@ class BufferedOracle(StandinBackend):
     def _evaluation_violations(self, history: Sequence[Mapping[str, Any]], weights: bytes) -> Iterator[str]:
         """Check that the result was evaluated, and that each evaluation used its round's model.
 
-        With compression, only the last round's model is known.
+        The history has an evaluation's loss as `rated_loss`. With compression, only the last round's model is known.
         """
         for round_number, record in enumerate(history, 1):
             is_last, loss = round_number == len(history), record.get("rated_loss")
@@ -104,8 +111,8 @@ class BufferedOracle(StandinBackend):
 class TrainerAccount(NamedTuple):
     """A trainer's running totals after one update.
 
-    `computed` is the sum of all its changes. `sent_updates` maps each encoded update that is not in `residual` to its
-    local round.
+    `computed` is the sum of all its changes, and `residual` what error feedback still holds back of them.
+    `sent_updates` maps each encoded update that is not in `residual` to its local round.
     """
 
     slot: int
@@ -116,7 +123,7 @@ class TrainerAccount(NamedTuple):
 
 
 class CodedBufferedOracle(BufferedOracle):
-    """Checks for each trainer of a compressed job that counted updates + residual = what it computed."""
+    """Checks for each trainer of a compressed ("coded") job that counted updates + residual = what it computed."""
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size)
@@ -127,14 +134,18 @@ class CodedBufferedOracle(BufferedOracle):
         self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]
     ) -> tuple[dict[str, Any], dict[str, float]]:
         outputs, metrics = super().run(op, task, inputs, params)
-        if op == "advance":
+        if op == "advance":  # the server applies the buffered updates add0, add1 …
             updates = [self._content_key(inputs[f"add{i}"]) for i in range(int(params["updates"]))]
             self._steps[self._content_key(outputs["weights"])] = (self._content_key(inputs["weights"]), updates)
         if op == "server_opt":
             self._steps[self._content_key(outputs["weights"])] = self._steps[self._content_key(inputs["mean"])]
-        if op == "code_change":  # the server goes on from the reference if that is exact, or from a replica
+        if op == "code_change":
+            # The reference is the approximate model that trainers receive. The server continues from it if it is exact,
+            # or when it resumes from another node's copy of its checkpoint.
             self._steps[self._content_key(outputs["reference"])] = self._steps[self._content_key(inputs["weights"])]
         if op == "code_update":
+            # A trainer compresses an update. `rest` is its residual, and back0, back1 … are earlier updates that it
+            # returns to the residual or takes out of it again.
             previous = (
                 self._accounts[self._content_key(inputs["rest"])]
                 if "rest" in inputs
@@ -170,11 +181,12 @@ class CodedBufferedOracle(BufferedOracle):
         form = VectorLayout(self.initial_arrays(), ())
         for slot, codes in counted.items():
             last = self._accounts[codes[0]]
+            # These were made for a server that has since rolled back.
             undecided = [
                 code
                 for code, local_round in last.sent_updates.items()
                 if local_round >= last.local_round and code != codes[0]
-            ]  # made for a server that rolled back
+            ]
             sent = sum(decode_update(form, self.decode(code))[0].astype(np.float64) for code in [*codes, *undecided])
             if (
                 error := np.linalg.norm(sent + last.residual - last.computed) / np.linalg.norm(last.computed)

@@ -1,7 +1,9 @@
-"""The test oracle of compressed gossip.
+"""The test oracle that checks compressed gossip after a simulation with injected faults.
 
-A peer's public copy x̂ is the approximation of its model x that its compressed messages have conveyed. Both ends of
-each link must mix with the same two public copies, so that the weighted sum of all models is preserved.
+The method is CHOCO-Gossip (Koloskova, Stich and Jaggi 2019). A peer's public copy x̂ is the approximation of its model
+x that its compressed messages have conveyed. Both ends of each link must mix with the same two public copies, so that
+the weighted sum of all models is preserved. The oracle sees this by running the ops (named tensor computations) of all
+peers, each of which is one task with one slot, a numbered part of the training data.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from fog_learning.job.sections import JobFile
 
 
 class CodedGossipOracle(VectorOracle):
-    """Compares each mixing step with x_i += step Σ W_ij (x̂_j − x̂_i).
+    """Compares each mixing step with x_i += step Σ W_ij (x̂_j − x̂_i), where W holds the mixing weights.
 
     No peer stores its neighbours' public copies, so the oracle tracks them itself.
     """
@@ -54,6 +56,12 @@ class CodedGossipOracle(VectorOracle):
         params: Mapping[str, Any],
         metrics: Mapping[str, float],
     ) -> None:
+        """Check the `change` that one mixing step made to a peer's model.
+
+        The input from{i} is what neighbour i sent, and the param w{i} its mixing weight. Equal messages may stand for
+        different public copies, so any combination of them is accepted. The metric `bad` means that the op refused a
+        message.
+        """
         self.iterations += 1
         local_copy, links = self._flatten(inputs["public"]), range(sum(name.startswith("from") for name in inputs))
         expected_changes = [np.zeros(len(local_copy))]

@@ -1,7 +1,9 @@
-"""The test oracle of a compressed star.
+"""The test oracle that checks compressed federated averaging after a simulation with injected faults.
 
-It traces the final weights back to the updates in them, which must match the senders' error feedback. The root's exact
-weights are w. The reference w̃ is the approximation of them that the trainers receive.
+It runs the job's ops (named tensor computations) for the root, which is the server, and for the trainers, each of which
+has a slot, a numbered part of the data. It traces the final weights back to the updates in them, which must match the
+trainers' error feedback. The root's exact weights are w. The reference w̃ is the approximation of them that the
+trainers receive.
 """
 
 from __future__ import annotations
@@ -51,7 +53,7 @@ class CodedStarOracle(VectorOracle):
         super().__init__(job, slots, roster_size)
         self.senders = ErrorFeedbackOracle(self.form, job.stragglers.max_lateness)
         self.receipts: ReceiptTracker | None = None
-        """The receipts in the root's newest checkpoint."""
+        """The root's record of counted updates and lost residuals, from its newest checkpoint."""
         self._initial_digest = digest_of(self.initial_arrays())
         self._references = {self._initial_digest: self._initial_digest}
         """Maps the digest of a reference w̃ to the digest of the weights that it last approximated."""
@@ -61,16 +63,16 @@ class CodedStarOracle(VectorOracle):
         self._steps: dict[int, RootStep] = {}
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
-        digests = {
-            name: 0 if value is None else digest_of(value) for name, value in inputs.items()
-        }  # an op may change its inputs
+        # Take the digests first, because an op may change its inputs.
+        digests = {name: 0 if value is None else digest_of(value) for name, value in inputs.items()}
         untagged_inputs = {
             name: value.only({CALL_TENSOR}, inside=False) if value and CALL_TENSOR in value else value
             for name, value in inputs.items()
         }
         outputs, metrics = super().run(op, task, untagged_inputs, params)
-        if op == "code_update":
+        if op == "code_update":  # a trainer compresses its update
             if digests["weights"] == digests["reference"]:
+                # A trainer that skipped training may repeat its outputs. An extra tensor keeps their digests distinct.
                 outputs = {
                     name: Arrays({**value, CALL_TENSOR: np.array([params["round"], params["base"]])})
                     for name, value in outputs.items()
@@ -96,11 +98,11 @@ class CodedStarOracle(VectorOracle):
                     self.violations.append(
                         f"{task} trains in round {params['round']} from a model that the root has not made"
                     )
-            case "accumulate_coded":
+            case "accumulate_coded":  # the root adds the update `add` to the round's sum
                 self._sums[digest_of(outputs["sum"])] = (*self._sums[digests.get("sum", 0)], digests["add"])
             case "apply_sum":
                 self._steps[digest_of(outputs["weights"])] = RootStep(digests["weights"], self._sums[digests["sum"]])
-            case "code_change":
+            case "code_change":  # the root compresses its change of the model, which gives the next reference
                 self._references[digest := digest_of(outputs["reference"])] = digests["weights"]
                 dropped = self.form.flatten(inputs["weights"]).astype(np.float64) - self.form.flatten(
                     outputs["reference"]
@@ -108,7 +110,7 @@ class CodedStarOracle(VectorOracle):
                 self._steps.setdefault(digest, RootStep(digests["weights"], (), dropped))
 
     def on_checkpoint(self, task: str, machine: Machine, blobs: Mapping[str, memoryview]) -> None:
-        """Record a task's checkpoint, which is on its own disk together with these blobs."""
+        """Record a task's checkpoint: its state machine, and the blobs (stored tensors) on its disk, by digest."""
         for residual in find_instances(machine, Residual):
             self.senders.record_checkpoint(task, residual, blobs)
         self.receipts = next(find_instances(machine, ReceiptTracker), self.receipts)
@@ -117,9 +119,8 @@ class CodedStarOracle(VectorOracle):
         """Compare a finished job's weights with its history and with the senders' error feedback."""
         final = self.decode(weights)
         steps, current_digest = list[RootStep](), digest_of(final)
-        while current_digest in self._steps and len(steps) < len(
-            self._steps
-        ):  # a round without updates can lead back to its own weights
+        # The length is bounded because a round without updates can lead back to its own weights.
+        while current_digest in self._steps and len(steps) < len(self._steps):
             steps.append(self._steps[current_digest])
             current_digest = steps[-1].previous_digest
         means = [step.updates for step in reversed(steps) if step.updates]
@@ -155,9 +156,8 @@ class CodedStarOracle(VectorOracle):
         )
         if (error := np.linalg.norm(total_change - expected_change) / np.linalg.norm(expected_change)) > TOLERANCE:
             violations.append(f"the final weights differ by {error:.3g} from the sum of the rounds' means")
-        dropped = [
-            norm for step in steps if (norm := float(np.linalg.norm(step.dropped))) > TOLERANCE
-        ]  # the others are rounding
+        # Smaller norms are rounding errors.
+        dropped = [norm for step in steps if (norm := float(np.linalg.norm(step.dropped))) > TOLERANCE]
         ancestors = {step.previous_digest for step in steps}
         bases = {digest for digest, source in self._references.items() if source in ancestors}
         violations += self.senders.verify(
@@ -168,7 +168,7 @@ class CodedStarOracle(VectorOracle):
 
 
 def find_instances(state: object, kind: type[_Part]) -> Iterator[_Part]:
-    """Yield the values of this type among a machine's fields, including those in nested structs."""
+    """Yield the values of this type among a state machine's fields, including those in nested structs."""
     if isinstance(state, kind):
         yield state
     elif isinstance(state, Struct):

@@ -1,8 +1,12 @@
-"""The test oracle of a compressed tree: what the root counted + residuals + reported losses = what was computed.
+"""The test oracle that checks hierarchical averaging with compression after a simulation with injected faults.
 
-Each amount is a change of the weights multiplied by its number of examples. The final weights are traced back through
-the ops that made them, so the check trusts nothing that a state machine reports. A sender's account ends with its last
-update that was counted.
+Each cluster's head (its aggregator) sends the mean of its members' updates up a tree, whose root is the server. Every
+sender uses error feedback, so this must hold: what the root counted + residuals + reported losses = what was computed.
+A residual is lost if the sender loses its disk.
+
+Each amount is a change of the weights multiplied by its number of examples, `n`. The oracle runs the ops (named tensor
+computations) of all tasks, and traces the final weights back through them, so the check trusts nothing that a task
+reports. A sender's account ends with its last update that was counted.
 """
 
 from __future__ import annotations
@@ -24,6 +28,7 @@ from fog_learning.job.sections import JobFile
 class TracedCodedUpdate(NamedTuple):
     """A compressed update.
 
+    `code` is its bytes, `change` the change of the weights before compression, and `sent` the decoded update.
     `previous` is the update whose residual went into this one. If this is the aggregate of a compressed cluster,
     `parts` holds the updates in it with their numbers of examples.
     """
@@ -58,7 +63,8 @@ class Balance(NamedTuple):
     lost: Array
     computed: Array
     lost_norms: list[float]
-    """The norm of each lost residual, and of what a root had counted but not sent down when it resumed from a replica.
+    """The norm of each lost residual, and of what a root had counted but not yet sent down when it had to resume from
+    another node's copy of its checkpoint.
     """
     returned: int
     """The number of updates that were not counted, but reached the model through a residual."""
@@ -71,6 +77,11 @@ class Balance(NamedTuple):
 
 
 class CodedTreeOracle(VectorOracle):
+    """Serves as the job's backend, records how each update and mean was made, and checks the balance.
+
+    A reference is the approximate model that a head's members receive in place of its exact weights.
+    """
+
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size)
         self._root = ""
@@ -90,7 +101,7 @@ class CodedTreeOracle(VectorOracle):
         parts = () if inputs.get("sum") is None else self._sums.get((task, self._key(inputs["sum"])), ())
         outputs, metrics = super().run(op, task, inputs, params)
         match op:
-            case "first_reference":
+            case "first_reference":  # the root is the first to make the initial model
                 self._root = self._root or task
             case "code_update":
                 update = self._trace_update(task, inputs, params, outputs)
@@ -106,13 +117,18 @@ class CodedTreeOracle(VectorOracle):
                 self._averages.setdefault(task, {})[self._key(outputs["weights"])] = TracedAverage(
                     self._key(inputs["weights"]), parts
                 )
-            case "code_change":
+            case "code_change":  # a head compresses its change of the model, which gives the next reference
                 self._reference_sources[self._key(outputs["reference"])] = self._key(inputs["weights"])
         return outputs, metrics
 
     def _trace_update(
         self, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any], outputs: Mapping[str, Any]
     ) -> TracedCodedUpdate:
+        """Describe a run of the op that compresses an update.
+
+        Among its inputs, `rest` is the residual, back0, back1 … are earlier updates that return to the residual or
+        leave it again, and `known` is the last change of the model, which some codecs need.
+        """
         weights, round_number = self._key(inputs["weights"]), int(params.get("round", 0))
         previous = self._by_residual[task, self.encode(inputs["rest"])] if "rest" in inputs else None
         returned_codes = {self.encode(value) for name, value in inputs.items() if name.startswith("back")}
@@ -157,11 +173,12 @@ class CodedTreeOracle(VectorOracle):
         rounds, key, averages = [], self._key(self.decode(weights)), self._averages[self._root]
         while (average := averages.get(key)) is not None:
             start, change = self._vector(average.start), self._vector(key) - self._vector(average.start)
+            # The round may have started from a reference, which stands for the weights that it approximates.
             key = (
                 average.start
                 if average.start in averages
                 else self._reference_sources.get(average.start, average.start)
-            )  # it may be a reference model
+            )
             dropped = float(np.linalg.norm(self._vector(key) - start))
             rounds.append((change, average.parts, dropped if dropped > TOLERANCE else 0.0))
         return rounds[::-1]
@@ -220,6 +237,7 @@ def _with_nested_updates(parts: Iterable[tuple[TracedCodedUpdate, float]]) -> li
 
 
 def _retained_change(update: TracedCodedUpdate) -> Array:
+    """Return what the sender still held back after this update: its residual and its pending updates."""
     return sum((each.sent for each in update.pending), update.residual)
 
 

@@ -1,10 +1,13 @@
-"""The test oracle of federated distillation, in which nodes keep their models and exchange only outputs.
+"""The test oracle that checks federated distillation after a simulation with injected faults.
 
-The outputs are per label, or for a regression they are predictions, of which the server takes the median. The server's
-aggregate is called the consensus, and its ops are the real ones. A node first digests the consensus (trains towards it)
-and then revisits its own data.
+Nodes keep their models and exchange only outputs. The outputs are per label, or for a regression they are predictions,
+of which the server takes the median. The server's aggregate is called the consensus. As in FedMD (Li and Wang 2019), a
+node first digests the consensus (trains towards it) and then revisits its own data. A node is identified by its slot,
+the number of its part of the data.
 
-Here a node's model is simply the list of its trainings, each as (round, checksum of the consensus that it digested).
+The oracle runs the server's real ops (named tensor computations), and replaces those of the nodes. In an op's inputs
+and outputs, `weights` is the consensus or a node's outputs, and `own` is the node's model. Here that model is simply
+the list of its trainings (`past`), each as (round, checksum of the consensus that it digested).
 """
 
 from __future__ import annotations
@@ -38,6 +41,8 @@ class OutputsUpdate(NamedTuple):
 
 
 class DistillationOracle(VectorOracle):
+    """Serves as the job's backend, and records which updates went into each consensus."""
+
     outputs = CLASSES
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
@@ -50,9 +55,8 @@ class DistillationOracle(VectorOracle):
         """Maps (slot, checksum of a consensus) to the model that last digested it."""
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
-        checksums = {
-            name: _checksum(value) for name, value in inputs.items() if value is not None
-        }  # an op may change its inputs
+        # Take the checksums first, because an op may change its inputs.
+        checksums = {name: _checksum(value) for name, value in inputs.items() if value is not None}
         match op:
             case "digest":
                 trainings = self._digesting_models[int(params["slot"]), checksums["weights"]] = _trainings_of(
@@ -75,7 +79,7 @@ class DistillationOracle(VectorOracle):
                 *self._sums[checksums.get("sum", 0)],
                 self._updates[checksums["add"]],
             )
-        elif op == "next_consensus" and "rule" in params:
+        elif op == "next_consensus" and "rule" in params:  # a robust rule, here the median
             updates = tuple(self._updates[name] for key, name in checksums.items() if key != "before")
             self._consensus_sources[_checksum(outputs["weights"])] = checksums["before"], updates
             if not np.allclose(
@@ -103,6 +107,7 @@ class DistillationOracle(VectorOracle):
         outputs = (
             np.random.default_rng([slot, *np.ravel(trainings)]).dirichlet(np.ones(CLASSES), CLASSES).astype(self.dtype)
         )
+        # One row stands for a label that the slot lacks, or in a regression for an outlier.
         outputs[slot % CLASSES] = -1.0 if self.job.regression else 0.0
         update = Arrays({"outputs": outputs})
         self._updates[_checksum(update)] = OutputsUpdate(slot, trainings, outputs)

@@ -1,8 +1,9 @@
-"""The test oracle of multi-task learning by dual ascent. It runs the real ops of server and nodes on a few rows.
+"""The test oracle that checks federated multi-task learning after a simulation with injected faults.
 
-Each node keeps dual variables for its rows and sends their sum, weighted by the features. The server's state is these
-sums and the matrix Ω that relates the nodes' tasks. A call is the message that opens a round for a node. The oracle
-checks that:
+The method is dual ascent as in MOCHA (Smith et al. 2017). Each node keeps dual variables for its rows (training
+examples) and sends their sum, weighted by the features. The server's state is these sums and the relation, a matrix Ω
+that relates the nodes' learning tasks. A call is the message that opens a round for a node, and a slot is the number of
+a node's part of the data. The oracle runs the real ops (named tensor computations) on a few rows, and checks that:
 
 - the model in each call follows from the sums that the server has counted, and each sum comes from feasible duals;
 - an update counts only for the round and the state of its call, and the history names exactly the counted slots;
@@ -48,6 +49,8 @@ class RoundClosing(NamedTuple):
 
 
 class DualAscentOracle(VectorOracle):
+    """Serves as the job's backend, and records every call, local ascent and closing of a round."""
+
     untrained_tensors: frozenset[str] = frozenset()
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
@@ -67,13 +70,13 @@ class DualAscentOracle(VectorOracle):
             return self._ascend(
                 inputs["weights"], inputs.get("own"), int(params["slot"]), int(params["round"]), int(params["steps"])
             )
-        if op == "rate_last_layer":
+        if op == "rate_last_layer":  # an evaluation
             return {}, {"accuracy": 0.5, "loss": 0.5, "examples": 1.0}
         outputs, metrics = super().run(op, task, inputs, params)
         match op:
             case "first_relation":
                 self._initial_states.add(self._state_key(outputs))
-            case "own_calls":
+            case "own_calls":  # the server makes a personalised call for each slot
                 self._check_calls(inputs, outputs)
             case "take_sums":
                 self._check_closing(inputs, outputs)
@@ -103,6 +106,7 @@ class DualAscentOracle(VectorOracle):
     def _ascend(
         self, call: Arrays, previous_state: Arrays | None, slot: int, round_number: int, steps: int
     ) -> OpResult:
+        """Run a node's local ascent on made-up rows. Its duals and their sum stay on the node as the output `own`."""
         rng, count = np.random.default_rng([3, slot]), examples(slot)
         x = np.column_stack([rng.normal(size=(count, FEATURES)), np.ones(count)])
         targets = np.eye(CLASSES)[(x[:, :CLASSES].argmax(1) + slot % 2) % CLASSES]
@@ -145,6 +149,10 @@ class DualAscentOracle(VectorOracle):
                 self.violations.append(f"slot {slot} is called with a model that is not that of the counted sums")
 
     def _check_closing(self, inputs: Mapping[str, Any], outputs: Mapping[str, Any]) -> None:
+        """Check the op with which the server takes a round's new sums.
+
+        Its input `argument` lists the slots that answered, and `like` is the call for a slot that has none of its own.
+        """
         before, old_sums, new_sums = self._state_key(inputs), inputs["sums"]["sums"], outputs["sums"]["sums"]
         calls, default_call, slots = self._calls[before], self.encode(inputs["like"]), frozenset(inputs["argument"])
         ascents_by_slot = [
@@ -178,6 +186,7 @@ class DualAscentOracle(VectorOracle):
             self.violations.append(f"round {min(round_numbers)}: the dual objective has fallen")
 
     def _models(self, sums: Array, relation: Arrays) -> Array:
+        """Return each slot's linear model, as it follows from the sums and Ω."""
         method = self.job.method
         return np.tensordot(
             np.linalg.inv(2 * method["coupling"] * relation["omega"] + 2 * method["ridge"] * np.eye(len(sums))), sums, 1

@@ -1,10 +1,12 @@
-"""The test oracle of error feedback in any method: computed = counted by the root + residuals + reported losses.
+"""The test oracle that checks error feedback, in any compressed method, after a simulation with injected faults.
 
-Values are identified by their content, so the oracle can follow a task through crashes and moves. A training counts as
-computed once a checkpoint holds its residual, since any other is repeated.
+For each sender this must hold: computed = counted by the root (the server) + residuals + reported losses. Values are
+identified by the digest of their content, so the oracle can follow a sender's task through crashes and moves to other
+nodes. A training counts as computed once a checkpoint holds its residual, since any other is repeated.
 
-A chain is a sequence of such residuals that starts from zero, and a lost disk ends it. An update is stranded if it was
-neither counted nor returned to the residual, and the sender no longer has it.
+A chain is a sequence of such residuals that starts from zero, and a lost disk ends it. A sender adds an update that the
+root did not count back to its residual. An update is stranded if it was neither counted nor returned in this way, and
+the sender no longer has it.
 """
 
 from __future__ import annotations
@@ -32,10 +34,11 @@ See `Residual.should_skip_training`.
 
 
 class EncodingRecord(NamedTuple):
-    """One run of the op `code_update`.
+    """One run of `code_update`, the computation that compresses an update.
 
     `base`, `previous_residual`, `new_residual` and `coded` are the digests of the model, the two residuals and the
-    compressed update. `previous_residual` is 0 if there was none.
+    compressed update. `previous_residual` is 0 if there was none. `computed` is the change that training made, and
+    `decoded` what the compressed update conveys.
     """
 
     task: str
@@ -63,6 +66,11 @@ class SavedResidual(NamedTuple):
 
 
 class ErrorFeedbackOracle:
+    """Records the senders' compressed updates and checkpoints, and checks each sender's balance.
+
+    `form` flattens a model into a vector, and `late_rounds` is how many rounds late an update may still count.
+    """
+
     def __init__(self, form: VectorLayout, late_rounds: int) -> None:
         self._form, self._late_rounds = form, late_rounds
         self.updates: dict[int, EncodingRecord] = {}
@@ -76,7 +84,11 @@ class ErrorFeedbackOracle:
     def record_encoding(
         self, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any], outputs: Mapping[str, Any]
     ) -> None:
-        """Record a run of `code_update` with error feedback."""
+        """Record a run of `code_update` with error feedback.
+
+        Among its inputs, `reference` is the model that training began with, `rest` the residual, and `known` the last
+        change of the model, which some codecs need.
+        """
         form = self._form
         known_vector = form.unpack(inputs["known"])[0] if "known" in inputs else None
         encoding = EncodingRecord(
@@ -93,7 +105,7 @@ class ErrorFeedbackOracle:
         self.updates[encoding.coded] = self._by_residual[encoding.new_residual] = encoding
 
     def record_checkpoint(self, task: str, residual: Residual, blobs: Mapping[str, memoryview]) -> None:
-        """Record a checkpoint that is on a disk together with these blobs."""
+        """Record a sender's checkpoint. `blobs` holds the stored tensors on its disk, by digest."""
 
         def decode_ref(ref: Ref) -> Arrays:
             assert isinstance(ref, Blob)
@@ -137,9 +149,8 @@ class ErrorFeedbackOracle:
                 counted_in_chain = unclaimed & {encoding.coded for encoding in chain}
                 unclaimed -= counted_in_chain
                 last, on_final_branch = checkpoints[chain[-1].new_residual], chain[-1].base in bases
-                if (
-                    age and not on_final_branch
-                ):  # the sender's disk and the root's past are both lost, so that no task can name the stranded updates
+                if age and not on_final_branch:
+                    # The sender lost its disk and the root rolled back, so no task can name the stranded updates.
                     last = last._replace(stranded=chain[-1].round)
                 violations += self._balance_violations(task, chain, last, counted_in_chain, on_final_branch)
                 lost_norms += [[encoding.residual_norm for encoding in chain]] if age else []

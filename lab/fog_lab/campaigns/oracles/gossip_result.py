@@ -1,6 +1,7 @@
-"""The test oracle of gossip's result.
+"""The test oracle that checks the result of gossip learning after a simulation with injected faults.
 
-The result must be the mean of the last models of the peers that the status names, weighted by their examples.
+Each peer has its own model, and an observer task collects them at the end. The result must be the mean of the last
+models of the peers that the job's status names, weighted by their examples.
 """
 
 from __future__ import annotations
@@ -32,8 +33,9 @@ def fingerprint_metrics(model: Any) -> dict[str, float]:
 
 
 class GossipResultOracle:
-    """Records the outputs of the peers' ops. It relies on nothing that the observer, which collects the result,
-    computes.
+    """Records the outputs of the peers' ops (named tensor computations), and trusts nothing that the observer computes.
+
+    The op `train` gives a peer's model after local training, and `settle` its model after an exchange with neighbours.
     """
 
     def __init__(self) -> None:
@@ -58,6 +60,8 @@ class GossipResultOracle:
         evaluate: Callable[[Any], Mapping[str, float]] = fingerprint_metrics,
     ) -> list[str]:
         """Compare a finished job's result with the peers' models. `evaluate` returns the metrics of a model."""
+        # A peer is named after its slot, the number of its part of the data. "part" says what became of its model:
+        # "silent" if it did not arrive in time, and "refused" if it was invalid.
         peer_outcomes = {f"peer-{each['slot']}": each["part"] for each in status.get("peer_models", ())}
         violations = [
             f"the result lacks the model of {peer} as {outcome}"

@@ -1,6 +1,8 @@
-"""The test oracle of a star in a radio cell whose scheduler grants uplink blocks.
+"""The test oracle that checks federated averaging in a radio cell after a simulation with injected faults.
 
-Only updates that had a grant and arrived without errors may count, and the budgets of time and energy must hold.
+In each round, the base station's scheduler grants uplink resource blocks to some nodes. A node is identified by its
+slot, the number of its part of the training data. Only updates that had a grant and were not garbled by transmission
+errors may count, and the budgets of time and energy must hold.
 """
 
 from __future__ import annotations
@@ -18,8 +20,10 @@ ROUNDING_MARGIN: Final = 1 + 1e-9
 
 
 class GrantedUplinkOracle(StarOracle):
+    """Adds the checks of grants to `StarOracle`, which traces the final weights back to the updates in them."""
+
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
-        """Verify the job as a star, skipping rounds without updates, which must leave the weights unchanged."""
+        """Verify the job as usual, skipping rounds without updates, which must leave the weights unchanged."""
         return super().verify(
             {**status, "history": [record for record in status["history"] if record["updates"]]}, weights, slots
         )

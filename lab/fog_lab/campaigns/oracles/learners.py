@@ -1,6 +1,9 @@
-"""The test oracle of jobs with a Learner.
+"""The test oracle that checks a job with a Learner (a user's training code) after a simulation with injected faults.
 
-It uses the real backend and its process, and records the state with which each training began.
+It runs the job's ops (named tensor computations) with the real backend and its subprocess, and records the state with
+which each training began. That state is the op's input `own`, which stays on the node from round to round. A node is
+identified by its slot, the number of its part of the training data. Each training reports a unique id, which appears in
+the job's history as the metric `train_slot{slot}`.
 """
 
 from __future__ import annotations
@@ -27,10 +30,11 @@ from fog_sim.replay import replay
 
 
 class LearnerOracle(LearnerBackend):
-    """Runs `TracedLearner`.
+    """Runs `TracedLearner`, whose state lists the (round, id) of its trainings.
 
-    Tasks outside `Method.learner_roles` get a backend that refuses to run it, like a node without the code. In a
-    compressed job, odd slots make different initial weights from even ones, as nodes with other libraries might.
+    A task's role, such as `server` or `trainer`, is the first part of its name. Roles that should not need the Learner
+    get a backend that refuses to run it, like a node without the code. In a compressed job, odd slots make different
+    initial weights from even ones, as nodes with other libraries might.
     """
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
@@ -43,6 +47,7 @@ class LearnerOracle(LearnerBackend):
         """(slot, round) of every training that ran."""
         self.violations: list[str] = []
         self._last_models = GossipResultOracle() if "peer" in self._roles else None
+        """The check of the result, if the method is gossip."""
 
     def assign(self, slots: Mapping[str, int], roster_size: int, inputs: Inputs | None = None) -> None:
         super().assign(slots, roster_size, inputs)
@@ -88,9 +93,8 @@ class LearnerOracle(LearnerBackend):
                 counted[slot].append((record["round"], training_id))
         for slot, trainings in counted.items():
             for (earlier, earlier_id), (later, later_id) in pairwise(trainings):
-                resent = (
-                    earlier_id == later_id and self.job.compression is not None
-                )  # a full residual leaves with the last training's metrics
+                # A trainer may skip training and send only its residual, with the last training's metrics.
+                resent = earlier_id == later_id and self.job.compression is not None
                 if not resent and earlier_id not in self._prior_trainings.get((slot, later_id), ()):
                     violations.append(
                         f"slot {slot} counts in round {later} with a state that lacks its training of round {earlier}"
@@ -118,15 +122,15 @@ class LearnerOracle(LearnerBackend):
         if record.get("loss") is not None:
             violations.append("it has a loss, and the Learner reports none")
         total = sum(map(traced_learner.examples, training_ids))
-        if (
-            self.job.method.get("period") and 0 < total < record["examples"]
-        ):  # the metrics are those of the last in-block round
+        if self.job.method.get("period") and 0 < total < record["examples"]:
+            # With `period`, a cluster runs several inner rounds per round, and reports only the last one's metrics.
             return violations
         if total != record["examples"]:
             return [
                 *violations,
                 f"it has {record['examples']} examples, and metrics of the slots {sorted(training_ids)}",
             ]
+        # Each training also reports its slot's number as a metric, to test how metrics are averaged.
         mean = sum(slot * traced_learner.examples(slot) for slot in training_ids) / max(1, total)
         if training_ids and not math.isclose(record["train_slot"], mean, abs_tol=1e-9):
             violations.append(f"its metric is {record['train_slot']}, and the weighted mean is {mean}")

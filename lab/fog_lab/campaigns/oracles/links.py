@@ -1,6 +1,7 @@
-"""Test oracles for jobs behind bad links: when a job must have ended, and which bytes crossed a link twice.
+"""Test oracles for simulated jobs behind slow or flapping links.
 
-Neither knows the transfer protocol. One works from the link's schedule, and the other looks at the bytes themselves.
+They say when a job must have ended, and which bytes crossed a link twice. Neither knows the protocol that transfers
+models in chunks. One works from the link's schedule of outages, and the other looks at the bytes themselves.
 """
 
 from __future__ import annotations
@@ -14,9 +15,9 @@ from fog_sim.network import Packet
 MAX_SLOWDOWN: Final = 1.5
 """A transfer may take this many times as long as its bytes need at the link's rate."""
 STEP_OVERHEAD_S: Final = 15.0
-"""The uptime allowed for the offers, acknowledgements and checkpoints of one step of a job."""
+"""The uptime allowed for the control messages and checkpoints of one step of a job, such as sending a model."""
 REJOIN_S: Final = 4.0
-"""The time after a handshake in which no progress is expected. It covers the retry and the new placement table."""
+"""The time after reconnecting in which no progress is expected, while the node retries and learns where tasks run."""
 BREAK_COST_S: Final = 1.0
 MIN_BREAK_COST_BYTES: Final = 8 * 1024
 """A broken connection may cost what the link carries in BREAK_COST_S, or this much if that is more."""
@@ -25,16 +26,17 @@ ALLOWED_REPEAT_SHARE: Final = 0.005
 one.
 """
 RUN_SEPARATOR: Final = b"\x7b"
+"""An arbitrary byte at which messages are cut into runs, as in content-defined chunking."""
 MIN_RUN_BYTES: Final = 48
 """Shorter runs of bytes may be equal by chance."""
 MIN_REPEAT_BYTES: Final = 4096
-"""Half of the smallest chunk. Smaller repeats, such as a model's header or the body of an offer, are ignored."""
+"""Half of the smallest chunk. Smaller repeats, such as a model's header or a transfer's announcement, are ignored."""
 
 
 def transfer_deadline(schedule: LinkSchedule, start: float, up_bytes: float, down_bytes: float) -> float:
-    """Return the time by which a step that begins at `start` must have moved these bytes, one direction after the other.
+    """Return when a step that begins at `start` must have moved these bytes, one direction after the other.
 
-    Times are seconds since the first cycle began.
+    Times are seconds since the link's schedule began.
     """
     needed_s = STEP_OVERHEAD_S + MAX_SLOWDOWN * (
         up_bytes / schedule.link.up_bytes_s + down_bytes / schedule.link.down_bytes_s

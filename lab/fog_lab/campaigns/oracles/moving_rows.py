@@ -1,6 +1,10 @@
-"""The test oracles of jobs in which training rows move between nodes.
+"""The test oracles that check network-aware learning (Tu et al. 2020) after a simulation with injected faults.
 
-A model is the list of the rows that it has learned from, so any duplicated or lost row is visible.
+In that method, rows (training examples) arrive at the nodes over time, in several intervals per round. A plan says
+which rows a node trains on, sends to another node, or discards. A node is identified by its slot number.
+
+The oracles replace the job's ops (named tensor computations). A model is the list of the rows that it has learned from,
+so any duplicated or lost row is visible.
 """
 
 from __future__ import annotations
@@ -32,7 +36,8 @@ COUNTS_TENSOR = "rows.weight"
 class MovingRowsOracle(SharesOracle):
     """Tracks every row, which is named `slot.interval.k`.
 
-    With a plan, each row is kept, sent to another slot or discarded. Without a plan it is kept.
+    With a plan (the input `flows`), each row is kept, sent to another slot or discarded. Without a plan it is kept.
+    `run` executes each op by the method of the same name, such as `_receive_rows` for `receive_rows`.
     """
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
@@ -41,9 +46,9 @@ class MovingRowsOracle(SharesOracle):
         self.destinations = [
             [rng.choice([slot, *others]) for _ in range(ROWS_PER_INTERVAL)] for slot in range(roster_size)
         ]
-        """`destinations[slot][k]` is the slot that processes the k-th row of each interval, or -1 if it is discarded.
-        """
+        """`destinations[slot][k]` is the slot that processes the k-th row of each interval, or -1 to discard it."""
         self.intervals = int(job.method["local_steps"])
+        """The number of intervals in a round."""
         self.arrived: set[str] = set()
         """The rows that have arrived and were not discarded."""
         self.processed: set[str] = set()
@@ -63,6 +68,7 @@ class MovingRowsOracle(SharesOracle):
         }
 
     def _receive_rows(self, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> tuple[dict[str, Any], Metrics]:
+        """Divide the rows of the intervals `first` to `last` into the outputs `kept`, and to{slot} for each receiver."""
         slot, intervals = int(params["slot"]), range(int(params["first"]), int(params["last"]) + 1)
         destinations = self.destinations[slot] if "flows" in inputs else [slot] * ROWS_PER_INTERVAL
         rows = [
@@ -91,6 +97,11 @@ class MovingRowsOracle(SharesOracle):
         return {}, {}
 
     def _train_interval(self, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> tuple[dict[str, Any], Metrics]:
+        """Learn from the rows that are due in an interval.
+
+        They are the slot's `kept` rows since the interval `first`, and the rows of each transfer from{name} that
+        arrived at their sender in the intervals since{name} to last{name}, but before this one.
+        """
         current_interval, first = int(params["interval"]), int(params["first"])
         self.trainings.add((int(params["slot"]), (current_interval - 1) // self.intervals + 1))
         rows = [row for row in inputs["kept"] if first <= _interval_of(row) <= current_interval]
@@ -101,6 +112,7 @@ class MovingRowsOracle(SharesOracle):
         return {"weights": inputs["weights"] + rows}, {"examples": params.get("examples", 0) + len(rows), "loss": 0.0}
 
     def _accumulate(self, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> tuple[dict[str, Any], Metrics]:
+        """Add to `sum` the rows that the update `add` has beyond `like`, the model with which the round began."""
         template = inputs["like"]
         learned = (Counter(inputs["add"]) - Counter(template)).elements()
         return {"sum": (inputs.get("sum") or template) + list(learned)}, {}
@@ -164,6 +176,7 @@ class CodedMovingRowsOracle(MovingRowsOracle):
             return {"weights": Arrays({COUNTS_TENSOR: counts})}, metrics
         if op in ("plan_rows", "receive_rows", "check_rows", "evaluate"):
             return super().run(op, task, inputs, params)
+        # With all example counts set to 1, the server's weighted mean becomes a plain sum.
         if op == "apply_sum" and inputs.get("sum") is not None:
             inputs = {**inputs, "sum": Arrays({**inputs["sum"], EXAMPLE_COUNT_KEY: np.ones(())})}
         return run_numpy_op(
@@ -171,6 +184,7 @@ class CodedMovingRowsOracle(MovingRowsOracle):
         )
 
     def encode(self, value: Any) -> bytes:
+        # The prefix tells tensors from lists of rows.
         return b"A" + value.encode() if isinstance(value, Arrays) else super().encode(value)
 
     def decode(self, content: Any) -> Any:

@@ -1,6 +1,8 @@
-"""The test oracle of a star with over-the-air aggregation, in which the radio channel itself sums the updates.
+"""The test oracle that checks over-the-air aggregation after a simulation with injected faults.
 
-The history and the channel's random draws must reproduce the final weights.
+All nodes transmit at once, so that the radio channel itself sums their updates. A node whose channel gain is below a
+cutoff stays silent. The job's history names the nodes in each round by slot, the number of their part of the training
+data. That history and the channel's random draws of fading and noise must reproduce the final weights.
 """
 
 from __future__ import annotations
@@ -24,7 +26,10 @@ TOLERANCE: Final = 1e-9
 
 
 class OverTheAirOracle(VectorOracle):
-    """Checks a job in float64 on nodes that do not move."""
+    """Checks a job in float64 on nodes that do not move.
+
+    The model has the trained tensors in SHAPES, which go over the air, and one untrained tensor, BUFFER_NAME.
+    """
 
     world: Simulation
     """The simulation, which the caller must set before `verify`."""
@@ -79,6 +84,7 @@ class OverTheAirOracle(VectorOracle):
                 for name in (*SHAPES, BUFFER_NAME)
             }
         )
+        # Each complex symbol carries two values.
         symbols = sum(model[name].size for name in SHAPES) // 2
         squares = {
             slot: sum(np.square(examples(slot) * (trained[slot][name] - model[name])).sum() for name in SHAPES)
@@ -93,5 +99,6 @@ class OverTheAirOracle(VectorOracle):
 
 
 def _gain(air: AirUplink, slot: int, round_number: int) -> float:
+    """Return the power gain of a slot's channel in a round."""
     node = air.channel.nodes[slot]
     return abs(air.channel.coefficient(round_number, node.node, node.distance_m)) ** 2

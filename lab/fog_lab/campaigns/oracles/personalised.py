@@ -1,6 +1,10 @@
-"""The test oracles of stars, synchronous or not, whose nodes keep personalised state and adapt the result.
+"""The test oracles that check personalised federated learning after a simulation with injected faults.
 
-In ops and in the status, "own" is the personalised state and "rating" is an evaluation.
+Nodes may keep personalised state between rounds, and at the end each adapts (fine-tunes) the result and evaluates it. A
+node is identified by its slot, the number of its part of the data. Held-out slots never train, and only adapt.
+
+The oracles replace the job's ops (named tensor computations). In ops and in the job's status, "own" is the personalised
+state and "rating" is an evaluation. `op_spec.tells` is the kind of statistic that an op reports.
 """
 
 from __future__ import annotations
@@ -22,7 +26,7 @@ from fog_sim.standins.integers import Value
 
 
 class EvaluationInputs(NamedTuple):
-    """The inputs of an evaluation."""
+    """The inputs of an evaluation. `steps` counts the steps of adaptation, and `weights` is the id of the model."""
 
     slot: int
     steps: int
@@ -34,14 +38,15 @@ class EvaluationInputs(NamedTuple):
 class PersonalisedOracle(StarOracle):
     """The oracle for synchronous rounds.
 
-    A slot's personalised state is the list of its trainings. The n-th evaluation reports the accuracy 1/n, so that its
-    inputs can be looked up from the status.
+    A slot's personalised state is the list of its trainings, flattened to [round, id of the starting weights, …].
+    The n-th evaluation reports the accuracy 1/n, so that its inputs can be looked up from the status.
     """
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size)
         self._method, plan = plan_of(job)
         self._keeps_state = self._method.own(plan) == "held"
+        """Whether nodes keep a personalised model, instead of deriving one from the result."""
         self._evaluations: list[EvaluationInputs] = []
 
     def run(
@@ -75,7 +80,7 @@ class PersonalisedOracle(StarOracle):
         ), metrics
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
-        """Verify the job as a star, and check the evaluations that the status shows.
+        """Trace the result back to its updates, and check the evaluations that the status shows.
 
         Each must have used the result, and a personalised state that contains every counted training of its slot.
         """
@@ -114,13 +119,15 @@ class PersonalisedOracle(StarOracle):
 class PersonalisedBufferedOracle(BufferedOracle):
     """The oracle for asynchronous rounds.
 
-    The shared model is that of `fedavg`, and a slot's personalised state is the list of its local rounds.
+    The shared model is that of `fedavg`. A slot's personalised state is the list of its local rounds ("turns"), which
+    number the slot's own trainings.
     """
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(replace(job, method={"name": "fedavg"}), slots, roster_size)
         self._method, plan = plan_of(job)
         self._keeps_state = self._method.own(plan) == "held"
+        """Whether nodes keep a personalised model, instead of deriving one from the result."""
         self._evaluations: list[tuple[int, int, list[int]]] = []
         """The (slot, adaptation steps, local rounds in the state) of each evaluation. The n-th has the accuracy 1/n."""
 
@@ -134,11 +141,12 @@ class PersonalisedBufferedOracle(BufferedOracle):
             self._evaluations.append((int(params["slot"]), int(params.get("adapt_steps", -1)), local_rounds))
             return {}, super().run("evaluate_local", task, inputs, params)[1] | {"accuracy": 1 / len(self._evaluations)}
         if not op_spec.steps(params):
-            return super().run(op, task, inputs, {**params, "layers": ""})  # the small model has no blocks
+            return super().run(op, task, inputs, {**params, "layers": ""})  # the small model has no layers to select
         slot, local_round = int(params["slot"]), int(params["round"])
         if slot < self.job.held_out:
             self.violations += (f"slot {slot} is held out, and trains",)
-        if task and self._keeps_state and local_rounds != list(range(1, local_round)):  # a replay has no task
+        # `task` is empty while `verify` replays the history.
+        if task and self._keeps_state and local_rounds != list(range(1, local_round)):
             self.violations += (
                 f"slot {slot} begins turn {local_round} with a state that has the turns {local_rounds}",
             )

@@ -1,13 +1,21 @@
-"""The test oracle of jobs with secure aggregation or differential privacy.
+"""The test oracle that checks secure aggregation and differential privacy after a simulation with injected faults.
 
-It records everything that an aggregating head could have seen, and every training that has read rows. It checks that:
+In secure aggregation (Bonawitz et al. 2017), members send masked updates to a head, the server that sums them. They
+then reveal Shamir shares that remove the masks: for each other member, of its seed or of its mask key. A member is
+identified by its slot, the number of its part of the data. An `Attempt` identifies one try at a sum, and begins with
+the round.
+
+The oracle runs the job's ops (named tensor computations). It records everything that a head could have seen, and every
+training that has read rows (examples). It checks that:
 
 - no mask is used for two inputs, no two sums of one round can be unmasked, and no node reveals both of its secret
   shares for another node;
-- a node's answer is on its disk before it is sent, and a masked sum has a replica before shares are revealed for it;
+- a node's answer is on its disk before it is sent, and a masked sum is on two nodes' disks before shares are revealed
+  for it;
 - no sum that can be unmasked contains a metric from fewer than 3 nodes;
 - each unmasked sum is the mean of the updates of the nodes that it names;
-- each ledger records every training and evaluation of its node and stays within the job's ε, and no noise is reused.
+- each node's privacy ledger records all its trainings and evaluations and stays within the job's ε, and no noise is
+  reused.
 """
 
 from __future__ import annotations
@@ -42,8 +50,10 @@ from fog_sim.world import Simulation
 
 
 class PrivacyOracle(VectorOracle):
-    """Runs the ops and makes these checks. Its training is not deterministic, as on a GPU, so no two
-    updates are equal."""
+    """Runs the ops and makes these checks.
+
+    Its training is not deterministic, as on a GPU, so no two updates are equal.
+    """
 
     world: Simulation | None = None
 
@@ -59,17 +69,21 @@ class PrivacyOracle(VectorOracle):
         self._revealed_shares: dict[tuple[int, bytes], bytes] = {}
         """The share that was revealed for each (holder, owner's mask key)."""
         self._revealing_slots: dict[tuple[Attempt, tuple[int, ...]], set[int]] = defaultdict(set)
+        """The members that have revealed shares for each sum, which is identified by (attempt, slots in it)."""
         self._unmasked_sums: dict[tuple[int, int], tuple[Attempt, tuple[int, ...]]] = {}
         """For each (round, slot), the sum with that update for which enough shares were revealed."""
         self._checkpoints: dict[str, list[tuple[str, bytes]]] = defaultdict(list)
+        """For each task, the (node, encoded state) of every checkpoint that reached a disk."""
         self._used_noise_keys: set[str] = set()
         self._training_counts: Counter[tuple[int, int]] = Counter()
         """(slot, round) -> trainings that have read rows."""
         self._evaluated_models: dict[int, set[bytes]] = defaultdict(set)
         """slot -> the models that were evaluated on its rows."""
         self._models: dict[int, bytes] = {}
+        """The model from which each round's trainings began."""
 
     def poisson_schedule(self, slot: int) -> tuple[float, int]:
+        """Return DP-SGD's sampling rate and its number of steps in a round."""
         return 0.1, 5
 
     def data_sets(self, slot: int) -> list[str]:
@@ -144,6 +158,10 @@ class PrivacyOracle(VectorOracle):
             self.violations.append(violation)
 
     def _check_training(self, slot: int, round_number: int, inputs: Mapping[str, Any]) -> None:
+        """Count a training, and check that it has fresh noise (per-row DP) or its round's only model (per-node DP).
+
+        The input `mechanism` holds DP-SGD's sampling rate and the key from which its noise is drawn.
+        """
         mechanism = inputs.get("mechanism")
         self._training_counts[slot, round_number] += mechanism is None or mechanism.rate > 0
         if self.job.privacy.per_row_dp:
@@ -159,6 +177,11 @@ class PrivacyOracle(VectorOracle):
             )
 
     def _check_answer(self, slot: int, head: str, inputs: Mapping[str, Any], outputs: Mapping[str, Any]) -> None:
+        """Check a member's answer to one of the head's requests.
+
+        The input `argument` is (request, the member's update), and `log` is the member's secret state on its disk. A
+        masked update is the output `masked`, and any other answer is the output `result`.
+        """
         request, answer, saved = inputs["argument"][0], outputs.get("result"), load_state(inputs["log"])
         attempt, subject = request.attempt, f"slot {slot} in round {request.attempt[0]}"
         if isinstance(answer, KeyOffer):
@@ -245,6 +268,7 @@ class FewEvaluatorsOracle(PrivacyOracle):
 
 
 def _weight_change(new: Mapping[str, Any], old: Mapping[str, Any]) -> Array:
+    """Return `new["weights"]` minus `old["like"]`, the round's initial weights, as one vector."""
     template = old.get("like", {})
     return np.concatenate(
         [np.empty(0), *((new["weights"][name].astype(float) - template[name]).ravel() for name in sorted(template))]

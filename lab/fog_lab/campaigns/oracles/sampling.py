@@ -1,4 +1,7 @@
-"""An additional check for jobs with client sampling: exactly the sampled slots train, and they are counted."""
+"""An additional check of a simulated job with client sampling: exactly the sampled slots train, and they are counted.
+
+A slot is one node's numbered part of the training data. Each round samples the slots with the lowest seeded draws.
+"""
 
 from __future__ import annotations
 
@@ -12,19 +15,18 @@ from fog_learning.job.sections import JobFile
 def sampling_violations(
     job: JobFile, slots: int, trainings: Collection[tuple[int, int]], rounds: Iterable[Mapping[str, Any]]
 ) -> list[str]:
-    """Check rounds during which all tasks were live.
+    """Check rounds during which the coordinator considered no node to be gone.
 
-    `trainings` holds the (slot, round) of every training that ran, and `rounds` holds the records as fogctl prints
-    them.
+    `slots` is the number of slots, and `trainings` holds the (slot, round) of every training that ran. `rounds` holds
+    the rounds' records from the job's status.
     """
     assert job.participation is not None
     violations = []
     for record in rounds:
         round_number = record["round"]
         draws = sorted((random_draw(job.seed, round_number, slot), slot) for slot in range(slots))
-        all_must_train = (
-            job.data.arrive is not None and round_number == job.train.rounds
-        )  # rows must not be left waiting
+        # If examples arrive over time, all slots train in the last round, so that no example is left unused.
+        all_must_train = job.data.arrive is not None and round_number == job.train.rounds
         sampled_slots = sorted(
             slot for _, slot in draws[: slots if all_must_train else job.participation.sample_size(slots)]
         )

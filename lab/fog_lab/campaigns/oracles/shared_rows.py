@@ -1,4 +1,9 @@
-"""The test oracle of jobs in which nodes share samples of their rows through a task called the keeper."""
+"""The test oracle that checks the sharing of training examples after a simulation with injected faults.
+
+Each node owns a slot, a numbered part of the rows (examples). It sends a sample of them to a task called the keeper,
+which passes them on to the other trainers as far as the nodes' policies allow. The oracle replaces the job's ops (named
+tensor computations) with stand-ins on integers.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +35,7 @@ class SharedRowsOracle(StarOracle):
         match op:
             case "sample_rows":
                 return {"rows": Value(array("q", [int(params["slot"])])), "labels": Value(array("q"))}, {}
-            case "check_samples":
+            case "check_samples":  # the params `owners` here and `to` below are sets of slots, as bit masks in hex
                 if Slots.of(*inputs["rows"].values).bits().hex() != params["owners"]:
                     raise OpError("rows of other slots came than the message says")
                 return {}, {}
@@ -64,7 +69,8 @@ class SharedRowsOracle(StarOracle):
 
         violations = []
         for node, slot in slots.items():
-            keeper_may_send = may_move(keeper, node)  # if not, it may still have rows from an earlier keeper
+            # If the keeper may not send to this node, the node may still have rows from an earlier keeper.
+            keeper_may_send = may_move(keeper, node)
             expected_owners = {
                 slots[owner]
                 for owner in slots

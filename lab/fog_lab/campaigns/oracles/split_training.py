@@ -1,7 +1,11 @@
-"""The test oracle of the methods `fcddt` (split training) and `centralized`.
+"""The test oracle that checks split and centralised training after a simulation with injected faults.
 
-Its stand-in weights are just a count of the steps taken. It checks that each step is taken once, and that each
-evaluation uses the model of its own round.
+The method `fcddt` is split learning (Qian and Barzegaran 2021). In its U-shaped form, each node runs the front (the
+first layers) and the head (the last layers and the loss), and a server runs the trunk between them. With the method
+`centralized`, nodes send their samples to a server that trains on all of them. A slot is the number of a node's data.
+
+The oracle replaces the job's ops (named tensor computations). Every weight, activation and gradient is just a count of
+the steps taken. It checks that each step is taken once, and that each evaluation uses the model of its own round.
 """
 
 from __future__ import annotations
@@ -20,7 +24,7 @@ Counts = dict[str, Sequence[int]]
 
 
 class SplitTrainingOracle(StandinBackend):
-    """The oracle for U-shaped `fcddt` with `sync_every: 1`, and for `centralized`.
+    """The oracle for U-shaped `fcddt` whose nodes synchronise their layers at every step, and for `centralized`.
 
     An accuracy is the evaluated model's number of steps divided by 1000.
     """
@@ -44,7 +48,11 @@ class SplitTrainingOracle(StandinBackend):
     def _run(
         self, op: str, steps_taken: int, inputs: Mapping[str, Any], params: Mapping[str, Any]
     ) -> tuple[Counts, Metrics]:
-        """Compute an op's outputs. `steps_taken` is the step count that its inputs carry."""
+        """Compute an op's outputs, under the names that the real op uses.
+
+        `steps_taken` is the step count that its inputs carry. `local` stands for a node's layers, and `opt` for an
+        optimiser's state. An input that comes from one node has that node's slot as the last digit of its name.
+        """
 
         def unchanged(*names: str) -> Counts:
             return dict.fromkeys(names, (steps_taken,))

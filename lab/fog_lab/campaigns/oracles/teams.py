@@ -1,6 +1,9 @@
-"""The test oracle of multi-agent reinforcement learning. It runs the real ops on small networks and short episodes.
+"""The test oracle that checks multi-agent reinforcement learning after a simulation with injected faults.
 
-All episodes have the same length. A crash can make a round's episodes be played more than once. The oracle checks that:
+Each agent is a task with a slot (its number), a network and a replay buffer. A further task may train a mixing network,
+which combines the agents' values. The oracle runs the real ops (named tensor computations) of all tasks on small
+networks and short episodes, which all have the same length. A crash can make a round's episodes be played more than
+once, and each time is called a play. The oracle checks that:
 
 - in all tasks, the replay buffer holds the transitions of the same play of each earlier round, and none twice;
 - a network has learned from each round at most once and in order, and its optimiser has counted just those updates;
@@ -48,11 +51,17 @@ class MarlTeamOracle:
         self._open_episodes: dict[int, tuple[int, list[Array]]] = {}
         """Identity of an open environment -> (its round, the actions so far)."""
         self._played_episodes: dict[int, list[dict[int, tuple[Array, ...]]]] = defaultdict(list)
-        """The plays of each round. A play maps a slot, or -1 for the mixing network, to the columns of its transitions.
+        """The plays of each round.
+
+        A play maps a slot, or -1 for the mixing network, to its (observations, next observations, actions, rewards).
         """
         self._consistent_episodes: dict[tuple[tuple[int, ...], int], set[int]] = {}
-        """For each (cursor, round), the plays that match the replay buffers of all tasks."""
+        """For each (cursor, round), the plays that match the replay buffers of all tasks.
+
+        A cursor identifies the end of a replay buffer, and begins with the buffer's last round.
+        """
         self._rounds_in_training: WeakKeyDictionary[Any, tuple[int, ...]] = WeakKeyDictionary()
+        """For each training in progress, the rounds that its network will have learned from."""
         self._rounds_by_optimizer: dict[bytes, tuple[int, ...]] = {b"": ()}
         """State of an optimiser -> the rounds in it."""
         self._last_checkpoints: dict[str, tuple[bytes, tuple[int, ...]]] = {}
@@ -62,6 +71,8 @@ class MarlTeamOracle:
         return getattr(self._backend, name)
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
+        # `playing` is an environment in mid-episode, `practice` a training in progress, `opt` an optimiser's state, and
+        # `first` the id of the oldest transition to train on.
         starts_training = "replay" in inputs and "first" in params
         earlier_rounds = self._rounds_by_optimizer[_tensor_bytes(inputs.get("opt", {}))] if starts_training else ()
         outputs, metrics = self._backend.run(op, task, inputs, params)
@@ -81,6 +92,7 @@ class MarlTeamOracle:
         return outputs, metrics
 
     def on_checkpoint(self, task: str, machine: Any, blobs: Mapping[str, memoryview]) -> None:
+        """Record the network in a task's checkpoint. `machine` is the task's state, and `blobs` its stored tensors."""
         weights, opt = (
             _tensor_bytes(self.decode(blobs[ref.digest])) if ref else b""
             for ref in (machine.network_state.weights, machine.network_state.opt)
@@ -89,6 +101,7 @@ class MarlTeamOracle:
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
         """Check a finished job, given its status and its final weights."""
+        # In the reference run, `numbers` holds a round's metrics, and `own` each agent's final network.
         history, reference = status["history"], _undisturbed_run(msgspec.json.encode(self._job))
         violations = [
             f"{total} is not the sum of the rounds' {each}"
@@ -141,6 +154,7 @@ class MarlTeamOracle:
         )
 
     def _check_replay(self, task: str, replay: Any, first: int) -> None:
+        """Check that a replay buffer, from the transition `first` on, holds the same plays as those of other tasks."""
         transitions_per_round, slot = self._plan.episodes * self._plan.environment.steps, self._slots.get(task, -1)
         if replay.end_id != transitions_per_round * replay.cursor[0]:
             self.violations.append(f"{task} has transitions up to {replay.end_id} after round {replay.cursor[0]}")

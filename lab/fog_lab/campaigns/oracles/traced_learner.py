@@ -1,6 +1,7 @@
-"""The Learner of the fault campaign.
+"""A Learner (a node's training code) and a Strategy (the server's aggregation) for tests under injected faults.
 
-Its state lists its trainings and its metrics identify them, so that a job's history can be checked against both.
+The Learner's state lists its trainings and its metrics identify them, so that a job's history can be checked against
+both. A node is identified by its slot, the number of its part of the training data.
 """
 
 from __future__ import annotations
@@ -18,7 +19,11 @@ def examples(slot: int) -> int:
 
 
 class TracedLearner(Learner):
-    """Gradient steps with momentum towards a noisy target of the slot. It reports no loss."""
+    """Takes gradient steps with momentum towards a noisy target of the slot. It reports no loss.
+
+    `round.state` stays on the node between rounds. `round.extras` holds tensors that travel beside the weights in both
+    directions, and `round.config` the strategy's settings for the round.
+    """
 
     def num_examples(self) -> int:
         return examples(self.context.slot)
@@ -44,7 +49,10 @@ class TracedLearner(Learner):
 
 
 class TracedStrategy(Strategy):
-    """Server momentum, with a config and extras for the Learner. It fails if its state skips or repeats a round."""
+    """Applies server momentum, and fails if its state skips or repeats a round.
+
+    To exercise configs and extras, it sends the nodes' last mean gradient as `drift`, and its coefficient as `pull`.
+    """
 
     def configure(self, round: int, state: Arrays) -> dict[str, float]:
         return {"pull": 1 / (1 + round)}

@@ -1,6 +1,8 @@
-"""The base of the oracles of compressed jobs.
+"""The base of the test oracles that need real tensors, such as those that check compressed jobs under injected faults.
 
-It runs the real NumPy ops, including the codecs, on a tiny model whose training is a formula.
+An oracle is the backend of a simulated job, and runs its ops (named tensor computations). This one runs the real NumPy
+ops, including the codecs, on a tiny model whose training is a formula of the round and the slot, which is the number of
+a node's part of the data.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from fog_sim.standins.shares_ops import examples
 
 SHAPES: Final = {"a.weight": (12, 10), "a.bias": (12,)}
 BUFFER_NAME: Final = "a.running_mean"
+"""The model's only tensor that is not trained, like the running mean of a batch norm."""
 TOLERANCE: Final = 1e-6
 """The relative error that an oracle accepts."""
 
@@ -34,6 +37,7 @@ class VectorOracle(SharesOracle):
         super().__init__(job, slots, roster_size)
         self.method, self.dtype = method_of(job), np.dtype(job.train.dtype)
         self.form = VectorLayout(self.initial_arrays(), self.untrained_tensors)
+        """Converts between the model's trained tensors and one flat vector."""
 
     def initial_arrays(self) -> Arrays:
         rng = np.random.default_rng(0)
