@@ -8,6 +8,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 from itertools import cycle
+from math import ceil
 from pathlib import Path
 from typing import Any, Final, Literal
 
@@ -59,7 +60,7 @@ class Plot(Struct, frozen=True, forbid_unknown_fields=True):
 def draw_plot(source: Path) -> None:
     panels = config.load(source, Plot).panels
     columns = min(len(panels), 2)
-    rows = -(-len(panels) // columns)
+    rows = ceil(len(panels) / columns)
     max_bar_count = max(
         sum(len(series.x) for series in panel.series.values()) if panel.kind == "bar" else 0 for panel in panels
     )
@@ -68,12 +69,15 @@ def draw_plot(source: Path) -> None:
             figsize=(7 if columns == 1 else 9, rows * max(3.2, 1.2 + 0.2 * max_bar_count)), layout="constrained"
         )
         legend: dict[str, Any] = {}
-        colours = dict(zip(dict.fromkeys(name for panel in panels for name in panel.series), cycle(COLOURS)))
+        series_names = dict.fromkeys(name for panel in panels for name in panel.series)
+        colours = dict(zip(series_names, cycle(COLOURS)))
         for index, panel in enumerate(panels, 1):
             axes = figure.add_subplot(rows, columns, index, title=panel.title)
-            (_draw_bars if panel.kind == "bar" else _draw_points)(axes, panel, colours)
+            draw_panel = _draw_bars if panel.kind == "bar" else _draw_points
+            draw_panel(axes, panel, colours)
             handles, names = axes.get_legend_handles_labels()
-            legend |= zip(names, handles, strict=True) if len(names) > 1 else ()
+            if len(names) > 1:
+                legend.update(zip(names, handles, strict=True))
         if legend:
             figure.legend(legend.values(), legend, loc="outside lower center", ncols=min(len(legend), 3), frameon=False)
         figure.savefig(source.with_suffix(".svg"), metadata={"Date": None, "Creator": None})
@@ -109,7 +113,10 @@ def _draw_points(axes: Any, panel: Panel, colours: dict[str, str]) -> None:
         for text, x, y in zip(series.labels, series.x, series.y, strict=False):
             axes.annotate(text, (x, y), xytext=(4, 3), textcoords="offset points", fontsize=8)
     axes.set(xlabel=panel.x.label, ylabel=panel.y.label)
-    axes.set(**{f"{name}scale": "log" for name, axis in (("x", panel.x), ("y", panel.y)) if axis.log})
+    if panel.x.log:
+        axes.set(xscale="log")
+    if panel.y.log:
+        axes.set(yscale="log")
     axes.margins(0.1 if panel.kind == "scatter" else 0.05)
     axes.grid(alpha=0.25)
     _use_decimal_ticks(axes.xaxis)

@@ -47,21 +47,17 @@ def page() -> Iterator[str]:
 
 def _program_sections(commands: list[Command]) -> Iterator[str]:
     program, *subcommands = commands
-    shared_options = [
-        option
-        for option, count in Counter(option for each in subcommands for option in each.options).items()
-        if count >= MIN_COMMANDS_FOR_SHARED
-    ]
+    option_counts = Counter(option for command in subcommands for option in command.options)
+    shared_options = [option for option, count in option_counts.items() if count >= MIN_COMMANDS_FOR_SHARED]
     yield from (f"## {program.name}", *_paragraphs(program.help), _parameter_table(program.options))
-    yield from ("Many commands share these options:", _parameter_table(shared_options)) if shared_options else ()
+    if shared_options:
+        yield from ("Many commands share these options:", _parameter_table(shared_options))
     for command in subcommands:
         yield f"### {command.name}"
         yield from _paragraphs(command.help)
-        usage = [
-            command.name,
-            *(argument.usage for argument in command.arguments),
-            *["[OPTIONS]"] * bool(command.options),
-        ]
+        usage = [command.name, *(argument.usage for argument in command.arguments)]
+        if command.options:
+            usage.append("[OPTIONS]")
         yield f"```text\n{' '.join(usage)}\n```"
         yield _parameter_table(
             [*command.arguments, *(option for option in command.options if option not in shared_options)]
@@ -79,23 +75,22 @@ def _paragraphs(help: str) -> list[str]:
 def _parameter_table(parameters: list[Parameter]) -> str:
     return markdown.table(
         ("Argument or option", "Description"),
-        ((f"`{each.usage}`", markdown.escape_text(each.help)) for each in parameters),
+        ((f"`{parameter.usage}`", markdown.escape_text(parameter.help)) for parameter in parameters),
     )
 
 
 def _typer_commands(name: str, command: Any) -> Iterator[Command]:
     """Yield a command and all visible commands below it. `name` is the full command, such as "fogctl job list"."""
-    subcommands = {
-        subcommand_name: each for subcommand_name, each in getattr(command, "commands", {}).items() if not each.hidden
-    }
-    if not subcommands or " " not in name:  # a group within a program has nothing of its own to show
-        visible_params = [each for each in command.params if not each.hidden]
+    subcommands = {key: child for key, child in getattr(command, "commands", {}).items() if not child.hidden}
+    is_program = " " not in name
+    if not subcommands or is_program:  # a group of commands within a program has nothing of its own to show
+        visible_params = [param for param in command.params if not param.hidden]
         arguments = [
-            Parameter(each.metavar or each.name.upper(), each.help or "")
-            for each in visible_params
-            if each.param_type_name == "argument"
+            Parameter(param.metavar or param.name.upper(), param.help or "")
+            for param in visible_params
+            if param.param_type_name == "argument"
         ]
-        options = [_describe_option(each) for each in visible_params if each.param_type_name == "option"]
+        options = [_describe_option(param) for param in visible_params if param.param_type_name == "option"]
         yield Command(name, f"{command.help or ''}\n\n{command.epilog or ''}", arguments, options)
     for subcommand_name in sorted(subcommands):
         yield from _typer_commands(f"{name} {subcommand_name}", subcommands[subcommand_name])
@@ -103,14 +98,21 @@ def _typer_commands(name: str, command: Any) -> Iterator[Command]:
 
 def _describe_option(option: Any) -> Parameter:
     value = "" if option.is_flag else f" {option.metavar or 'VALUE'}"
-    notes = [option.help or "", "Required." * option.required, f"Environment: `{option.envvar}`." * bool(option.envvar)]
-    if option.default and not option.required and "default" not in notes[0].lower():
+    help_text = option.help or ""
+    notes = [
+        help_text,
+        "Required." if option.required else "",
+        f"Environment: `{option.envvar}`." if option.envvar else "",
+    ]
+    if option.default and not option.required and "default" not in help_text.lower():
         notes.append(f"Default: `{getattr(option.default, 'value', option.default)}`.")
     return Parameter(", ".join((*option.opts, *option.secondary_opts)) + value, " ".join(notes))
 
 
 def _argparse_commands(name: str, parser: argparse.ArgumentParser) -> Iterator[Command]:
-    arguments, options, subcommands = [], [], {}
+    arguments = []
+    options = []
+    subcommands = {}
     for action in parser._actions:
         value = str(action.metavar or action.dest.upper())
         if isinstance(action, argparse._SubParsersAction):
@@ -118,9 +120,10 @@ def _argparse_commands(name: str, parser: argparse.ArgumentParser) -> Iterator[C
         elif not action.option_strings:
             arguments.append(Parameter(value, action.help or ""))
         elif action.dest != "help":
-            options.append(
-                Parameter(", ".join(action.option_strings) + f" {value}" * (action.nargs != 0), action.help or "")
-            )
+            usage = ", ".join(action.option_strings)
+            if action.nargs != 0:
+                usage += f" {value}"
+            options.append(Parameter(usage, action.help or ""))
     yield Command(name, parser.description or "", arguments, options)
-    for subcommand_name, each in subcommands.items():
-        yield from _argparse_commands(f"{name} {subcommand_name}", each)
+    for subcommand_name, subparser in subcommands.items():
+        yield from _argparse_commands(f"{name} {subcommand_name}", subparser)

@@ -21,7 +21,8 @@ from tools.reference.keys import key_table, walk_keys
 
 INTRODUCTION: Final = """# Configuration
 
-Every key of the programs' and the simulator's YAML files. They are as strict as [the job file](job-file.md), and the tables read the same way."""
+Every key of the programs' and the simulator's YAML files. They are as strict as [the job file](job-file.md), and the \
+tables read the same way."""
 
 FILES: Final[dict[str, tuple[type[Struct], str]]] = {
     "agent": (

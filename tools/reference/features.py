@@ -24,13 +24,16 @@ Spec = dict[str, Any]
 
 INTRODUCTION: Final = """# Methods and features
 
-Each cell is the answer of `fogctl validate` for a small job with that method and that one feature. The [method's page](../methods/index.md) says
+Each cell is the answer of `fogctl validate` for a small job with that method and that one feature. The [method's \
+page](../methods/index.md) says
 which forms of a feature it has. Some features also [exclude each other](#conflicts).
 `marl` learns from an environment instead of a data set, and has none of these."""
 CONFLICTS_INTRODUCTION: Final = """## Conflicts
 
-`fogctl validate` refuses a job that has a feature together with one of the settings in its table. Some rows hold only for certain values, or beside
-a further key. A conflict is listed under one of its two features. A [method](../methods/index.md) may have further limits."""
+`fogctl validate` refuses a job that has a feature together with one of the settings in its table. Some rows hold \
+only for certain values, or beside
+a further key. A conflict is listed under one of its two features. A [method](../methods/index.md) may have further \
+limits."""
 
 _BASE_JOB: Final[Spec] = {
     "name": "pair",
@@ -102,14 +105,8 @@ def _deep_merge(spec: Spec, changes: Spec) -> Spec:
 def validation_error(method: str, changes: Spec) -> str:
     """Return why a small job with this method and these changes is refused, or '' if it is valid."""
     try:
-        check_startable(
-            job_from(
-                _deep_merge(
-                    _deep_merge({**_BASE_JOB, "method": {"name": method}}, _METHOD_REQUIREMENTS.get(method, {})),
-                    changes,
-                )
-            )
-        )
+        method_job = _deep_merge({**_BASE_JOB, "method": {"name": method}}, _METHOD_REQUIREMENTS.get(method, {}))
+        check_startable(job_from(_deep_merge(method_job, changes)))
     except ConfigError as error:
         return str(error)
     return ""
@@ -142,11 +139,14 @@ def page() -> Iterator[str]:
     for name, row in errors_by_method.items():
         for column, error in row.items():
             if error:
-                reason = error.partition(": ")[2].rpartition("; ")[0].replace(f"method {name} ", "It ", 1)
+                # An error has the form "KEY: REASON; REMEDY".
+                _, _, reason_and_remedy = error.partition(": ")
+                reason, _, _ = reason_and_remedy.rpartition("; ")
+                reason = reason.replace(f"method {name} ", "It ", 1)
                 reasons.setdefault((name, reason), []).append(column.lower().replace("learner", "Learner"))
     rows = [
-        (f"`{name}`", ", ".join(columns), markdown.escape_text(f"{error[:1].upper()}{error[1:]}."))
-        for (name, error), columns in reasons.items()
+        (f"`{name}`", ", ".join(columns), markdown.escape_text(f"{reason[:1].upper()}{reason[1:]}."))
+        for (name, reason), columns in reasons.items()
     ]
     yield markdown.table(("Method", "Lacks", "Reason"), rows)
     yield from _conflict_sections()
@@ -157,9 +157,8 @@ def _conflict_sections() -> Iterator[str]:
     settings: dict[str, dict[str, list[str]]] = {}  # title -> reason -> settings
     for feature in table.FEATURES:
         for conflict in feature.conflicts:
-            settings.setdefault(feature.title, {}).setdefault(_conflict_reason(conflict), []).append(
-                f"`{conflict.setting}`"
-            )
+            by_reason = settings.setdefault(feature.title, {})
+            by_reason.setdefault(_conflict_reason(conflict), []).append(f"`{conflict.setting}`")
     for title, by_reason in sorted(settings.items()):
         yield f"### {title}"
         yield markdown.table(

@@ -23,20 +23,25 @@ INTRODUCTION: Final = """# Job file
 
 Every key of a job file. [Train a model](../how-to/train.md) shows how they work together.
 
-A file may be in UTF-8, UTF-16 or Windows-1252. A boolean may be written `on`, `off`, `yes` or `no`, and a name may be a number.
-Otherwise the file is strict: an unknown key or an impossible value is refused with its line. `fogctl validate FILE` checks a file, and
-`--set train.lr=0.05` changes a key without editing it. In the tables, `a.b` is the key `b` in the section `a`, `[]` is an item of a list,
+A file may be in UTF-8, UTF-16 or Windows-1252. A boolean may be written `on`, `off`, `yes` or `no`, and a name may \
+be a number.
+Otherwise the file is strict: an unknown key or an impossible value is refused with its line. `fogctl validate FILE` \
+checks a file, and
+`--set train.lr=0.05` changes a key without editing it. In the tables, `a.b` is the key `b` in the section `a`, `[]` \
+is an item of a list,
 `NAME` is a name that you choose, and `[x]` marks the keys of the variant `x`."""
 
 
 def page() -> Iterator[str]:
     yield INTRODUCTION
-    for section, (section_key, *nested_keys) in (
-        (name, list(rows)) for name, rows in groupby(walk_keys(JobFile), _top_level_section)
-    ):
+    for section, keys in groupby(walk_keys(JobFile), _top_level_section):
+        section_key, *nested_keys = keys
         yield f"## {section}"
         yield key_table([section_key, *(_model_keys() if section == "model" else nested_keys)])
-        yield from _method_sections() if section == "method" else _model_sections() if section == "model" else ()
+        if section == "method":
+            yield from _method_sections()
+        elif section == "model":
+            yield from _model_sections()
 
 
 def _top_level_section(key: Key) -> str:
@@ -44,7 +49,7 @@ def _top_level_section(key: Key) -> str:
 
 
 def _model_keys() -> Iterator[Key]:
-    """Yield the keys of `model` that belong to no particular model: early exits, and using a model from the registry."""
+    """Yield the keys of `model` that belong to no particular model: those for early exits and for the registry."""
     yield from walk_keys(ExitKeys, "model.")
     yield from (
         key._replace(default="") if key.default == "required" else key for key in walk_keys(RegisteredModel, "model.")
@@ -63,25 +68,21 @@ def _method_sections() -> Iterator[str]:
             continue
         yield f"### method: {name}"
         sections = ", ".join(f"[`{section}`](#{section.partition('.')[0]})" for section in method.sections)
-        yield f"{_as_sentence(method.title)} Source: {markdown.escape_text(method.source)}." + (
-            f" It supports the sections {sections}." if sections else ""
-        )
-        rows = list(walk_keys(method.plan))
-        inherited_keys = [key for key in rows if key in fedavg_keys and name != "fedavg"]
-        yield key_table(key for key in rows if key not in inherited_keys)
-        yield (
-            f"As in [`fedavg`](#method-fedavg): {', '.join(f'`{key.path}`' for key in inherited_keys)}."
-            if inherited_keys
-            else ""
-        )
+        sections_text = f" It supports the sections {sections}." if sections else ""
+        yield f"{_as_sentence(method.title)} Source: {markdown.escape_text(method.source)}.{sections_text}"
+        method_keys = list(walk_keys(method.plan))
+        inherited_keys = [key for key in method_keys if key in fedavg_keys and name != "fedavg"]
+        yield key_table(key for key in method_keys if key not in inherited_keys)
+        inherited_names = ", ".join(f"`{key.path}`" for key in inherited_keys)
+        yield f"As in [`fedavg`](#method-fedavg): {inherited_names}." if inherited_keys else ""
 
 
 def _model_sections() -> Iterator[str]:
-    for name, entry in (MODELS | NON_ZOO_MODELS).items():
+    for name, model in (MODELS | NON_ZOO_MODELS).items():
         yield f"### model: {name}"
-        yield _as_sentence(entry.title)
+        yield _as_sentence(model.title)
         # `base` records a pretrained model's file, and is filled in on submission, not by the user.
-        yield key_table(key for key in walk_keys(entry.parameters) if not key.path.startswith("base."))
+        yield key_table(key for key in walk_keys(model.parameters) if not key.path.startswith("base."))
 
 
 def _as_sentence(title: str) -> str:

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any, Final, NamedTuple
 
 import msgspec
-import msgspec.inspect as kinds
+import msgspec.inspect as introspection
 import yaml
 from msgspec import NODEFAULT, UNSET, Struct
 
@@ -49,10 +49,13 @@ def walk_keys(
         default = getattr(defaults, field.name, default)
         nested = [
             (path_suffix, type_info)
-            for path_suffix, type_info in _nested_structs(kinds.type_info(field.type))
+            for path_suffix, type_info in _nested_structs(introspection.type_info(field.type))
             if type_info.cls not in (*ancestors, struct)
         ]
-        description = descriptions.get(field.name) or (docstring_summary(nested[0][1].cls) if nested else "")
+        description = descriptions.get(field.name)
+        if not description and nested:
+            _, first_struct = nested[0]
+            description = docstring_summary(first_struct.cls)
         if not description:
             raise ValueError(
                 f"{struct.__module__}.{struct.__qualname__}.{field.name} needs a docstring, "
@@ -60,11 +63,14 @@ def walk_keys(
             )
         if description.startswith(INTERNAL_FIELD_PREFIX):
             continue
-        type_text = describe_type(field.type).replace(
-            "a mapping (key: value)", "a section" if nested and not nested[0][0] else "a mapping"
-        )
+        # Without a path suffix, the value is itself a struct, not a list or a mapping of structs.
+        path_suffixes = [path_suffix for path_suffix, _ in nested]
+        is_section = bool(path_suffixes) and not path_suffixes[0]
+        mapping_text = "a section" if is_section else "a mapping"
+        type_text = describe_type(field.type).replace("a mapping (key: value)", mapping_text)
         yield Key(path, type_text, _format_default(default), description)
         for path_suffix, type_info in nested:
+            # The variants of a tagged union are told apart by their tag.
             tag = "" if type_info.tag_field is None else f"[{type_info.tag}]"
             if tag:
                 yield Key(
@@ -98,18 +104,20 @@ def key_table(rows: Iterable[Key]) -> str:
     return markdown.table(("Key", "Default", "Description"), cells)
 
 
-def _nested_structs(type_info: kinds.Type, path_suffix: str = "") -> Iterator[tuple[str, kinds.StructType]]:
+def _nested_structs(
+    type_info: introspection.Type, path_suffix: str = ""
+) -> Iterator[tuple[str, introspection.StructType]]:
     """Yield the structs that a value may hold, each with its path: `[]` enters a list, and `.NAME` a mapping."""
     match type_info:
-        case kinds.StructType():
+        case introspection.StructType():
             yield path_suffix, type_info
-        case kinds.DictType():
+        case introspection.DictType():
             yield from _nested_structs(type_info.value_type, f"{path_suffix}.NAME")
-        case kinds.CollectionType():
+        case introspection.CollectionType():
             yield from _nested_structs(type_info.item_type, f"{path_suffix}[]")
-        case kinds.UnionType():
+        case introspection.UnionType():
             yield from (entry for option in type_info.types for entry in _nested_structs(option, path_suffix))
-        case kinds.Metadata():
+        case introspection.Metadata():
             yield from _nested_structs(type_info.type, path_suffix)
 
 
@@ -118,6 +126,7 @@ def _format_default(value: Any) -> str:
         return "required"
     if value is UNSET or isinstance(value, Struct):
         return ""
+    # The value is wrapped in a list, whose brackets are then cut off, so that even a scalar comes out as one line.
     as_yaml_list = yaml.safe_dump(
         [msgspec.json.decode(msgspec.json.encode(value))], default_flow_style=True, sort_keys=False, width=10_000
     )

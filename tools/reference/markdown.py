@@ -22,4 +22,5 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 def _escape_cell(cell: str) -> str:
     """Escape the bars. MkDocs would show the backslash inside a code span, so the span is closed around each bar."""
-    return "`".join(part.replace("|", "`\\|`" if index % 2 else "\\|") for index, part in enumerate(cell.split("`")))
+    parts = cell.split("`")  # those at odd positions lie inside code spans
+    return "`".join(part.replace("|", "`\\|`" if index % 2 else "\\|") for index, part in enumerate(parts))

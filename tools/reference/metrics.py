@@ -10,8 +10,10 @@ from tools.reference import markdown
 
 INTRODUCTION: Final = """# Prometheus metrics
 
-Every metric that the coordinator exports. An agent exports those of its own node and workers. [Monitor a fleet](../how-to/monitor.md) shows how
-to scrape them. Units are seconds, bytes, joules, watts, and ratios from 0 to 1. A value that is not known is absent, never 0."""
+Every metric that the coordinator exports. An agent exports those of its own node and workers. [Monitor a \
+fleet](../how-to/monitor.md) shows how
+to scrape them. Units are seconds, bytes, joules, watts, and ratios from 0 to 1. A value that is not known is absent, \
+never 0."""
 
 PREFIXES_BY_GROUP: Final = {
     "Nodes": ("fog_node_", "fog_link_"),

@@ -58,4 +58,6 @@ def parse_v1_options(trained_on: str, scale: str, model: str) -> SuppliedDetails
         raise ConfigError(
             f"--model: expected keys as in a job file, such as '{{input_shape: [1, 8, 8]}}', got {model[:40]!r}"
         )
-    return SuppliedDetails(trained_on, scale_values if isinstance(scale_values, dict) else scale or None, model_section)
+    if isinstance(scale_values, dict):
+        return SuppliedDetails(trained_on, scale_values, model_section)
+    return SuppliedDetails(trained_on, scale or None, model_section)

@@ -32,7 +32,9 @@ def validate(
     from foglearn.jobfile import read_document
 
     session.allow_methods()  # lets this process load the plug-in learning methods that the settings name
-    if "job" in (document := read_document(file)).root and "method" not in document.root and not (name or sets):
+    document = read_document(file)
+    is_loop_file = "job" in document.root and "method" not in document.root
+    if is_loop_file and not (name or sets):
         _validate_loop(session, document)
         return
     job, warnings = validate_job(document, name=name, overrides=sets)
@@ -46,19 +48,19 @@ def validate(
         f"{rounds_of(job)} rounds"
     )
     if job.learner is not UNSET:
-        code_location = (
-            f"in {job.learner.project}"
-            if job.learner.project
-            else "not beside the job file, so the nodes must have it installed"
-        )
+        if job.learner.project:
+            code_location = f"in {job.learner.project}"
+        else:
+            code_location = "not beside the job file, so the nodes must have it installed"
         line = (
             f"{file}: ok: {job.name}, {job.method['name']} over {job.learner.reference} ({code_location}), "
             f"{rounds_of(job)} rounds"
         )
     if job.strategy is not UNSET:
-        code_location = (
-            f"in {job.strategy.project}" if job.strategy.project else "the node that aggregates must have it installed"
-        )
+        if job.strategy.project:
+            code_location = f"in {job.strategy.project}"
+        else:
+            code_location = "the node that aggregates must have it installed"
         line += f", strategy {job.strategy.title} ({code_location})"
     if "registry" in job.model:
         line = (

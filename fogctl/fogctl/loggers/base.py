@@ -49,7 +49,8 @@ class RoundLogger(ABC):
     """
 
     def __init__(self, location: str, last_logged_round: int) -> None:
-        self.location, self.last_logged_round = location, last_logged_round
+        self.location = location
+        self.last_logged_round = last_logged_round
 
     def log(self, status: JobStatus) -> None:
         """Write the rounds that are new in this status.
@@ -57,27 +58,18 @@ class RoundLogger(ABC):
         It stops at the first round whose `counted` is "pending", which means that some node has not yet reported the
         bytes and the energy that it used in that round.
         """
-        new_rounds = list(
-            takewhile(
-                lambda entry: entry.counted != "pending",
-                (entry for entry in status.history if entry.round > self.last_logged_round),
-            )
-        )
+        unlogged_rounds = (round_info for round_info in status.history if round_info.round > self.last_logged_round)
+        new_rounds = list(takewhile(lambda round_info: round_info.counted != "pending", unlogged_rounds))
         if not new_rounds:
             return
         started_at = status.started_at or status.submitted_at
-        values = (
-            (entry, name, value)
-            for entry in new_rounds
-            for name, value in round_metrics(entry).items()
-            if value is not None
-        )
-        self.write(
-            [
-                Scalar(name, value, entry.round, min(started_at + entry.wall_s, status.now))
-                for entry, name, value in values
-            ]
-        )
+        scalars = []
+        for round_info in new_rounds:
+            timestamp = min(started_at + round_info.wall_s, status.now)
+            for name, value in round_metrics(round_info).items():
+                if value is not None:
+                    scalars.append(Scalar(name, value, round_info.round, timestamp))
+        self.write(scalars)
         self.last_logged_round = new_rounds[-1].round
 
     @abstractmethod

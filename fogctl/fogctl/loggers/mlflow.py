@@ -24,10 +24,11 @@ from fogctl.loggers.base import RoundLogger, Scalar, run_name
 from fogctl.show.comparison import flatten_settings
 
 RUN_STATUS_BY_STATE: Final = {FINISHED: "FINISHED", FAILED: "FAILED", CANCELLED: "KILLED"}
-RUN_TAG, LAST_ROUND_TAG, ENERGY_SOURCE_TAG = "foglearn.run", "foglearn.round", "foglearn.energy_source"
-"""The MLflow tags for the run's name, its last logged round, and how its energy values were obtained (measured,
-fitted or modelled).
-"""
+RUN_TAG: Final = "foglearn.run"
+"""The tag that holds the run's unique name."""
+LAST_ROUND_TAG: Final = "foglearn.round"
+ENERGY_SOURCE_TAG: Final = "foglearn.energy_source"
+"""The tag that says whether the energy values were measured, fitted or modelled."""
 
 
 @contextmanager
@@ -40,11 +41,9 @@ def _redacted_errors(uri: str) -> Iterator[None]:
 
     def redacting_factory(*arguments: Any, **options: Any) -> logging.LogRecord:
         log_record = original_factory(*arguments, **options)
-        log_record.msg, log_record.args, log_record.exc_info = (
-            redact_url_secrets(logging.Formatter().format(log_record), uri),
-            None,
-            None,
-        )
+        log_record.msg = redact_url_secrets(logging.Formatter().format(log_record), uri)
+        # The message now includes the arguments and the traceback, whose originals may hold the password.
+        log_record.args = log_record.exc_info = None
         log_record.exc_text = log_record.stack_info = None
         return log_record
 
@@ -69,31 +68,23 @@ class MlflowLogger(RoundLogger):
         # With MLflow's default number of retries, a wrong address would cause minutes of silence.
         os.environ.setdefault("MLFLOW_HTTP_REQUEST_MAX_RETRIES", "2")
         with _redacted_errors(uri):
-            client, experiment_name, name = (
-                MlflowClient(uri),
-                os.environ.get("MLFLOW_EXPERIMENT_NAME", "foglearn"),
-                run_name(status),
-            )
+            client = MlflowClient(uri)
+            experiment_name = os.environ.get("MLFLOW_EXPERIMENT_NAME", "foglearn")
+            name = run_name(status)
             existing = client.get_experiment_by_name(experiment_name)
             experiment_id = client.create_experiment(experiment_name) if existing is None else existing.experiment_id
             runs = client.search_runs([experiment_id], f"tags.`{RUN_TAG}` = '{name}'", max_results=1)
-            run = (
-                runs[0]
-                if runs
-                else client.create_run(experiment_id, int(1000 * status.submitted_at), {RUN_TAG: name}, status.job)
-            )
-            self._client, self._run_id = client, run.info.run_id
-            client.log_batch(
-                self._run_id,
-                params=[
-                    Param(key, value)
-                    for key, value in flatten_settings(status.spec).items()
-                    if key not in run.data.params
-                ],
-            )
-        super().__init__(
-            f"MLflow run {self._run_id} of experiment {experiment_name}", int(run.data.tags.get(LAST_ROUND_TAG, 0))
-        )
+            if runs:
+                run = runs[0]
+            else:
+                run = client.create_run(experiment_id, int(1000 * status.submitted_at), {RUN_TAG: name}, status.job)
+            self._client = client
+            self._run_id = run.info.run_id
+            settings = flatten_settings(status.spec)
+            new_params = [Param(key, value) for key, value in settings.items() if key not in run.data.params]
+            client.log_batch(self._run_id, params=new_params)
+        last_logged_round = int(run.data.tags.get(LAST_ROUND_TAG, 0))
+        super().__init__(f"MLflow run {self._run_id} of experiment {experiment_name}", last_logged_round)
 
     def write(self, scalars: Sequence[Scalar]) -> None:
         with _redacted_errors(self._uri):
@@ -107,6 +98,5 @@ class MlflowLogger(RoundLogger):
         with _redacted_errors(self._uri):
             self._client.set_tag(self._run_id, ENERGY_SOURCE_TAG, status.energy_j.source or "unknown")
             if status.state in RUN_STATUS_BY_STATE:
-                self._client.set_terminated(
-                    self._run_id, RUN_STATUS_BY_STATE[status.state], int(1000 * (status.ended_at or status.now))
-                )
+                ended_at_ms = int(1000 * (status.ended_at or status.now))
+                self._client.set_terminated(self._run_id, RUN_STATUS_BY_STATE[status.state], ended_at_ms)

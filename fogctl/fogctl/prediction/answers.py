@@ -79,51 +79,41 @@ def predict_from_result(
             f"{result_file} stores no column names, so they are taken in the order of the file, "
             "which must be that of the training data"
         )
-    if (
-        model.card.version1
-        and not (model.card.inputs and model.card.inputs.classes)
-        and not all(map(str.isdecimal, filter(None, samples.labels)))
-    ):
+    lacks_class_names = model.card.version1 and not (model.card.inputs and model.card.inputs.classes)
+    if lacks_class_names and not all(label.isdecimal() for label in samples.labels if label):
         notes.append(
             f"{result_file} stores no class names, so the answers are their numbers, in alphabetical order; "
             "--trained-on gives the names"
         )
         samples = replace(samples, labels=())
-    outputs = _run_model(
-        model,
-        {name: each.x for name, each in samples_by_source.items()},
-        dict(zip(samples_by_source, row_indices, strict=True)),
-    )
-    samples, source_info = (
-        replace(samples, notes=tuple(notes)),
-        {"result": str(result_file), "file": " ".join(samples_by_file)},
-    )
+    rows_by_source = {name: source_samples.x for name, source_samples in samples_by_source.items()}
+    outputs = _run_model(model, rows_by_source, dict(zip(samples_by_source, row_indices, strict=True)))
+    samples = replace(samples, notes=tuple(notes))
+    file_names = {"result": str(result_file), "file": " ".join(samples_by_file)}
     if model.threshold is not None:  # only an anomaly detector has a threshold
-        return source_info | anomaly_answers(samples, outputs.numpy(), model.is_anomaly(outputs).numpy())
-    return source_info | row_answers(samples, outputs.numpy(), model.classes)
+        return file_names | anomaly_answers(samples, outputs.numpy(), model.is_anomaly(outputs).numpy())
+    return file_names | row_answers(samples, outputs.numpy(), model.classes)
 
 
 def _load_samples(path: Path, model: LoadedModel, source: str, format: TableFormat) -> PredictionInputs:
     """Load the rows of one source from the body of an HTTP inference request, media files, a table or an array."""
-    shape, features = (
-        (model.shape, model.features)
-        if source == ALL_SOURCES
-        else (model.sources[source].shape, model.sources[source].features)
-    )
+    if source == ALL_SOURCES:
+        shape = model.shape
+        features = model.features
+    else:
+        shape = model.sources[source].shape
+        features = model.sources[source].features
     inputs = model.card.inputs if source == ALL_SOURCES else model.sources[source]
     # These describe how a table's columns are encoded. There are none if the model takes only plain numbers.
     raw_columns = (inputs and inputs.columns) or ()
     signature = served_signature(features, shape, raw_columns)
     if (request := read_request_file(path, signature)) is not None:
         if raw_columns:
-            return _require_finite(
-                path, rows_from_request(path, request.inputs, request.has_named_columns, signature, raw_columns)
-            )
+            samples = rows_from_request(path, request.inputs, request.has_named_columns, signature, raw_columns)
+            return _require_finite(path, samples)
         request_tensors = request.inputs
-        tensor = next(
-            (each for each in request_tensors if each.name == source),
-            request_tensors[0] if len(request_tensors) == 1 else None,
-        )
+        only_tensor = request_tensors[0] if len(request_tensors) == 1 else None
+        tensor = next((candidate for candidate in request_tensors if candidate.name == source), only_tensor)
         if tensor is None:
             raise ConfigError(
                 f"{path} is a request with {len(request_tensors)} inputs; "
@@ -134,14 +124,9 @@ def _load_samples(path: Path, model: LoadedModel, source: str, format: TableForm
                 f"{path} has an input of shape {list(tensor.shape)}, "
                 f"but {source or 'the model'} takes one or more samples of shape {shape}"
             )
-        return _require_finite(
-            path,
-            PredictionInputs(
-                to_torch_compatible(path, tensor_array(tensor).copy()),
-                (),
-                assumed_column_order=() if request.has_named_columns else features,
-            ),
-        )
+        rows = to_torch_compatible(path, tensor_array(tensor).copy())
+        assumed_order = () if request.has_named_columns else features
+        return _require_finite(path, PredictionInputs(rows, names=(), assumed_column_order=assumed_order))
     load_options = LoadOptions(
         model.card.label,
         features,
@@ -150,17 +135,14 @@ def _load_samples(path: Path, model: LoadedModel, source: str, format: TableForm
         by_position=bool(model.card.version1),
         windows=(inputs and inputs.windows) or None,
     )
-    load_options = load_options if model.threshold is None else replace(load_options, regression=False, labelled=False)
+    if model.threshold is not None:
+        load_options = replace(load_options, regression=False, labelled=False)
     if not model.sources and (media := load_media_samples(path, load_options, model.image, model.text)):
         return media
-    load_options = (
-        replace(load_options, image_input=inputs.image)
-        if inputs and inputs.image and inputs.image.shape == shape
-        else load_options
-    )
-    if (
-        model.card.version1 and model.card.model.get("name") == "mlp" and len(shape) == 1
-    ):  # the weights give only the number of values
+    if inputs and inputs.image and inputs.image.shape == shape:
+        load_options = replace(load_options, image_input=inputs.image)
+    # The weights of an old MLP tell only how many values a sample has, so any shape of that size is flattened.
+    if model.card.version1 and model.card.model.get("name") == "mlp" and len(shape) == 1:
         samples = load_prediction_inputs(path, load_options, shape)
         if samples.x[0].size == shape[0]:
             return _require_finite(path, replace(samples, x=samples.x.reshape(-1, *shape)))
@@ -181,24 +163,23 @@ def _run_model(model: LoadedModel, x: Mapping[str, Array], row_indices: Mapping[
     """
     if ALL_SOURCES in x and x[ALL_SOURCES].dtype == object:  # paths of images, or texts
         examples = x[ALL_SOURCES][row_indices[ALL_SOURCES]].tolist()
+        batch_starts = range(0, len(examples), MEDIA_BATCH_SIZE)
         with torch.no_grad():
-            return torch.cat(
-                [
-                    model(examples[start : start + MEDIA_BATCH_SIZE])
-                    for start in range(0, len(examples), MEDIA_BATCH_SIZE)
-                ]
-            )
-    has_source = np.stack([each >= 0 for each in row_indices.values()], axis=1)
-    order, outputs = [], []
+            return torch.cat([model(examples[start : start + MEDIA_BATCH_SIZE]) for start in batch_starts])
+    has_source = np.stack([indices >= 0 for indices in row_indices.values()], axis=1)
+    order = []
+    outputs = []
     with torch.no_grad():
         for source_mask in np.unique(has_source, axis=0):
             group_indices = np.flatnonzero((has_source == source_mask).all(axis=1))
             for start in range(0, len(group_indices), BATCH_SIZE):
-                order.append(group_indices[start : start + BATCH_SIZE])
+                batch_indices = group_indices[start : start + BATCH_SIZE]
+                order.append(batch_indices)
                 batch = {
-                    name: torch.from_numpy(x[name][row_indices[name][order[-1]]])
+                    name: torch.from_numpy(x[name][row_indices[name][batch_indices]])
                     for name, is_present in zip(row_indices, source_mask, strict=True)
                     if is_present
                 }
+                # The model takes one tensor for all sources, or a dictionary of tensors by source.
                 outputs.append(model(batch.get(ALL_SOURCES, batch)))
     return torch.cat(outputs)[np.concatenate(order).argsort()]

@@ -40,12 +40,13 @@ class LocalModel:
         from fog_learning.serving.inference.onnx_sessions import CpuGraph, runtime_session
         from fog_learning.serving.inference.session import ModelSession
 
-        self.route, self.signature, self.notes = _Route(name), files.export.signature, files.export.notes or ()
+        self.route = _Route(name)
+        self.signature = files.export.signature
+        self.notes = files.export.notes or ()
         if self.signature.text:
             raise ConfigError(f"{name} is the export of a text model; give the job's .safetensors file")
-        self._session = ModelSession(
-            CpuGraph(runtime_session(files.full_model_bytes)), Release(1, files.export), DEFAULT_MAX_BATCH
-        )
+        graph = CpuGraph(runtime_session(files.full_model_bytes))
+        self._session = ModelSession(graph, Release(version=1, export=files.export), DEFAULT_MAX_BATCH)
 
     def signature_of(self, version: int) -> Signature:
         return self.signature
@@ -63,7 +64,9 @@ class LocalModel:
             raise ConfigError(problem)
         outputs = run_requests(self._session, [tuple(inputs)], self._session.begin_batch(1))[0]
         if isinstance(outputs, InferRefusal):
-            raise (JobFailed if outputs.reason == "failed" else ConfigError)(outputs.detail)
+            if outputs.reason == "failed":
+                raise JobFailed(outputs.detail)
+            raise ConfigError(outputs.detail)
         return "", InferAnswer(outputs, 1)
 
 
@@ -94,24 +97,23 @@ def load_learner_model(result: Path, card: ModelCard, project: Path | None, allo
     from fog_learning.serving.export.learner import write_and_check_export, write_in_process
     from fog_learning.training.process.parent import LearnerProcess
 
-    section = card_learner(card)
-    assert section is not None
+    learner_section = card_learner(card)
+    assert learner_section is not None
     if project is not None and not project.is_dir():
         raise ConfigError(
-            f"--project: {project} is not a folder; give the one that holds the code of {section.reference}"
+            f"--project: {project} is not a folder; give the one that holds the code of {learner_section.reference}"
         )
     with closing(
-        LearnerProcess(section, project=project and project.resolve(), allow_models=allow_models, seed=card.seed or 0)
+        LearnerProcess(
+            learner_section, project=project and project.resolve(), allow_models=allow_models, seed=card.seed or 0
+        )
     ) as process:
         try:
             # The result leaves out the frozen base weights, so the Learner must have the same ones as in training.
-            check_base_digest(
-                str(result), card, process.call_function("fog_learning.training.learner:describe", {})[1]["base"]
-            )
-            return LocalModel(
-                str(result),
-                write_and_check_export(partial(write_in_process, process, Arrays.decode(result.read_bytes()))),
-            )
+            _, description = process.call_function("fog_learning.training.learner:describe", {})
+            check_base_digest(str(result), card, description["base"])
+            files = write_and_check_export(partial(write_in_process, process, Arrays.decode(result.read_bytes())))
+            return LocalModel(str(result), files)
         except OpError as error:
             raise ConfigError(f"{result}: {error}") from None
 

@@ -38,11 +38,8 @@ def load_media_samples(
     Returns None if `path` is not of the kind that the model takes. Raises ConfigError if it cannot be read.
     """
     if image is not None and (path.is_dir() or path.suffix.lower() in IMAGE_SUFFIXES):
-        samples = load_prediction_inputs(
-            path,
-            replace(load_options, image=ImageSection(cache_mb=0), image_input=image, read_mode="lazy"),
-            image.shape,
-        )
+        lazy_options = replace(load_options, image=ImageSection(cache_mb=0), image_input=image, read_mode="lazy")
+        samples = load_prediction_inputs(path, lazy_options, image.shape)
         return replace(samples, x=np.array([path / name if path.is_dir() else path for name in samples.names], object))
     try:
         if text is not None and path.suffix.lower() == ".txt":
@@ -62,23 +59,19 @@ def _load_text_lines(file: Path) -> PredictionInputs:
     except UnicodeError:
         decoded = content.decode("cp1252", "replace")
     numbered_lines = enumerate(decoded.replace("\r\n", "\n").replace("\r", "\n").split("\n"), 1)
-    if not (texts := {str(line_number): line for line_number, line in numbered_lines if line.strip()}):
+    texts = {str(line_number): line for line_number, line in numbered_lines if line.strip()}
+    if not texts:
         raise ConfigError(f"{file} is empty; write one text on each line")
     return PredictionInputs(np.array([*texts.values()], object), tuple(texts))
 
 
 def _load_text_column(file: Path, load_options: LoadOptions) -> PredictionInputs:
     """Load the texts in the one column of `load_options.features`, with the ids and labels if the table has them."""
-    source, (name,) = open_table_part([file], load_options), load_options.features
-    column_indices = named_column_positions(file, source.names)
-    name = next(
-        (
-            candidate
-            for candidate in (name, *column_indices)
-            if candidate in column_indices and candidate.casefold() == name.casefold()
-        ),
-        name,
-    )
+    table_files = open_table_part([file], load_options)
+    (name,) = load_options.features
+    column_indices = named_column_positions(file, table_files.names)
+    if name not in column_indices:  # accept a column whose name differs only in case
+        name = next((column for column in column_indices if column.casefold() == name.casefold()), name)
     if name not in column_indices:
         raise ConfigError(
             f"{file} has no column {name}, which holds the model's text (found: "
@@ -87,27 +80,22 @@ def _load_text_column(file: Path, load_options: LoadOptions) -> PredictionInputs
     label = load_options.label or next(
         (candidate for candidate in column_indices if candidate.lower() in LABEL_COLUMNS), ""
     )
+    id_column = find_id_column(file, column_indices, label, load_options) or ""
     selection = ColumnSelection(
-        column_indices.get(label),
-        {name: column_indices[name]},
-        id=column_indices.get(find_id_column(file, column_indices, label, load_options) or ""),
+        column_indices.get(label), {name: column_indices[name]}, id=column_indices.get(id_column)
     )
     # The kind "word" keeps the values as strings, even if they look like numbers.
-    table = read_selected_columns(source, selection, replace(load_options, kinds=((name, "word"),)))
-    if "" in (texts := column_texts(table.columns[column_indices[name]])):
+    table = read_selected_columns(table_files, selection, replace(load_options, kinds=((name, "word"),)))
+    texts = column_texts(table.columns[column_indices[name]])
+    if "" in texts:
         raise ConfigError(
             f"{table.locate_row(texts.index(''))}, column {name}: the text is missing; complete or remove the row"
         )
-    samples = PredictionInputs(
-        np.array(texts, object),
-        () if selection.id is None else column_texts(table.columns[selection.id]),
-        notes=table.notes,
-    )
+    row_names = () if selection.id is None else column_texts(table.columns[selection.id])
+    samples = PredictionInputs(np.array(texts, object), row_names, notes=table.notes)
     if selection.label is None:
         return samples
     labels = table.columns[selection.label]
-    return (
-        replace(samples, targets=labels.values)
-        if load_options.regression
-        else replace(samples, labels=tuple(map(normalise_label, column_texts(labels))))
-    )
+    if load_options.regression:
+        return replace(samples, targets=labels.values)
+    return replace(samples, labels=tuple(map(normalise_label, column_texts(labels))))

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from msgspec.structs import replace as changed
+from msgspec.structs import replace as replace_struct
 
 from fog_common.errors import ConfigError
 from fog_common.wire.data.inputs import InputColumn
@@ -45,25 +45,26 @@ def load_raw_rows(file: Path, load_options: LoadOptions, signature: Signature) -
 
     The values are not encoded, because only the ONNX graph knows the vocabulary and how to fill in missing values.
     """
-    signature_columns = signature.columns or column_inputs(signature)[0][1]
-    inputs = [InputColumn(each.name, each.kind, fill=0.0 if each.optional else None) for each in signature_columns]
+    if signature.columns:
+        signature_columns = signature.columns
+    else:
+        _, signature_columns = column_inputs(signature)[0]
+    # A fill value only permits missing values here. The values that are sent come from `raw_columns`.
+    inputs = [
+        InputColumn(column.name, column.kind, fill=0.0 if column.optional else None) for column in signature_columns
+    ]
     samples = load_prediction_inputs(file, load_options, (-1,), inputs)
-    if signature.columns and (
-        missing_markers := [marker for column in samples.raw_columns for marker in column.missing_markers]
-    ):  # NA may be a word of the vocabulary
-        reloaded = load_prediction_inputs(
-            file,
-            replace(
-                load_options,
-                format=changed(load_options.format, not_missing=(*load_options.format.not_missing, *missing_markers)),
-            ),
-            (-1,),
-            inputs,
-        )
-        samples = replace(samples, raw_columns=reloaded.raw_columns, notes=reloaded.notes)
+    if signature.columns:
+        # A marker of missing values, such as NA, may be a word of the model's vocabulary, so read it again as a word.
+        missing_markers = [marker for column in samples.raw_columns for marker in column.missing_markers]
+        if missing_markers:
+            not_missing = (*load_options.format.not_missing, *missing_markers)
+            table_format = replace_struct(load_options.format, not_missing=not_missing)
+            reloaded = load_prediction_inputs(file, replace(load_options, format=table_format), (-1,), inputs)
+            samples = replace(samples, raw_columns=reloaded.raw_columns, notes=reloaded.notes)
     values = {
-        each.name: column_texts(column) if each.kind == "word" else column.values
-        for each, column in zip(signature_columns, samples.raw_columns, strict=True)
+        declared.name: column_texts(column) if declared.kind == "word" else column.values
+        for declared, column in zip(signature_columns, samples.raw_columns, strict=True)
     }
     return samples, input_arrays(values, signature)
 
@@ -73,14 +74,13 @@ def load_rows_by_input(
 ) -> tuple[PredictionInputs, list[Array]]:
     """Do the same as `load_raw_rows` for a model that has a separate input for each column."""
     inputs = [InputColumn(spec.name, "word" if spec.datatype == "BYTES" else "number") for spec in signature.inputs]
-    samples = load_prediction_inputs(
-        file, replace(load_options, features=tuple(each.name for each in inputs)), (-1,), inputs
-    )
+    column_names = tuple(column.name for column in inputs)
+    samples = load_prediction_inputs(file, replace(load_options, features=column_names), (-1,), inputs)
     values = (
         np.array(column_texts(column), object) if column.kind == "word" else column.values
         for column in samples.raw_columns
     )
-    return samples, input_arrays({each.name: x[:, None] for each, x in zip(inputs, values, strict=True)}, signature)
+    return samples, input_arrays({name: x[:, None] for name, x in zip(column_names, values, strict=True)}, signature)
 
 
 def served_signature(features: tuple[str, ...], shape: tuple[int, ...], inputs: Sequence[InputColumn]) -> Signature:
@@ -89,15 +89,14 @@ def served_signature(features: tuple[str, ...], shape: tuple[int, ...], inputs: 
     `inputs` describes its raw columns, and is empty if it takes only numbers.
     """
     if not inputs:
-        return Signature((TensorSpec("input", "FP64", (-1, *shape)),), (), features=features)
-    word_column_count = sum(each.kind == "word" for each in inputs)
+        return Signature((TensorSpec("input", "FP64", (-1, *shape)),), outputs=(), features=features)
+    word_column_count = sum(column.kind == "word" for column in inputs)
     specs = (
         TensorSpec("input", "FP64", (-1, len(inputs) - word_column_count)),
         TensorSpec("words", "BYTES", (-1, word_column_count)),
     )
-    return Signature(
-        tuple(spec for spec in specs if spec.shape[1]), (), features=features, columns=served_columns(inputs)
-    )
+    nonempty_specs = tuple(spec for spec in specs if spec.shape[1])
+    return Signature(nonempty_specs, outputs=(), features=features, columns=served_columns(inputs))
 
 
 def rows_from_request(
@@ -115,12 +114,12 @@ def rows_from_request(
                 f"{file}: the request needs an input {spec.name!r} of shape [rows, {len(columns)}], "
                 "or an input for each column"
             )
-        values |= zip(
-            (column.name for column in columns), tensor_array(tensors_by_name[spec.name]).T.tolist(), strict=True
-        )
+        column_values = tensor_array(tensors_by_name[spec.name]).T.tolist()
+        values.update(zip((column.name for column in columns), column_values, strict=True))
     rows = [
         [None if isinstance(value, float) and isnan(value) else value for value in row]
         for row in zip(*(values[name] for name in signature.features), strict=True)
     ]
-    samples = inputs_from_values(file, rows, True, LoadOptions(features=signature.features), (-1,), inputs)
+    options = LoadOptions(features=signature.features)
+    samples = inputs_from_values(file, rows, has_names=True, options=options, shape=(-1,), inputs=inputs)
     return samples if by_name else replace(samples, assumed_column_order=tuple(values))

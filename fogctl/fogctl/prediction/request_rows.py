@@ -86,9 +86,11 @@ def predict_with_stdin(
     uses_stdin = list(file_args) == ["-"]
     with _stdin_as_file(text) if uses_stdin else nullcontext("") as file:
 
-        def in_user_terms(text: str) -> str:
+        def in_user_terms(message: str) -> str:
             """Replace the temporary file's name, and name the option --format in place of the job file's key."""
-            return (text.replace(file, "standard input") if uses_stdin else text).replace("data.format.", "--format ")
+            if uses_stdin:
+                message = message.replace(file, "standard input")
+            return message.replace("data.format.", "--format ")
 
         try:
             predictions = predict([file] if uses_stdin else file_args)
@@ -96,11 +98,10 @@ def predict_with_stdin(
             if in_user_terms(str(error)) == str(error):
                 raise
             raise ConfigError(in_user_terms(str(error))) from None
-    return (
-        predictions
-        | {"notes": [*map(in_user_terms, predictions["notes"])]}
-        | ({"file": "-"} if uses_stdin and "file" in predictions else {})
-    )
+    reworded = predictions | {"notes": [*map(in_user_terms, predictions["notes"])]}
+    if uses_stdin and "file" in predictions:
+        reworded["file"] = "-"
+    return reworded
 
 
 @contextmanager
@@ -109,11 +110,10 @@ def _stdin_as_file(text: TextInput | None) -> Iterator[str]:
     if not content.strip():
         raise ConfigError("standard input is empty; pipe samples into it, or name a FILE")
     with tempfile.TemporaryDirectory() as folder:
-        file = Path(
-            folder,
-            "stdin" + next(suffix for pattern, suffix in SUFFIX_BY_MAGIC_BYTES.items() if re.match(pattern, content)),
-        )
-        header = re.split("[,;\t]", content.partition(b"\n")[0].decode("utf-8-sig", "replace").replace('"', "").strip())
+        suffix = next(suffix for pattern, suffix in SUFFIX_BY_MAGIC_BYTES.items() if re.match(pattern, content))
+        file = Path(folder, "stdin" + suffix)
+        first_line = content.partition(b"\n")[0].decode("utf-8-sig", "replace")
+        header = re.split("[,;\t]", first_line.replace('"', "").strip())
         if text is not None and file.suffix == ".csv" and text.column not in header:
             file = file.with_suffix(".txt")
         file.write_bytes(content)
@@ -151,14 +151,15 @@ def load_rows_of_shape(
     """
     channels_last = len(shape) == 3 and shape[2] in (1, 3) and shape[0] not in (1, 3)
     is_image = path.is_dir() or path.suffix.lower() in IMAGE_SUFFIXES
-    samples = load_prediction_inputs(
-        path, load_options, (shape[2], *shape[:2]) if channels_last and is_image else shape, inputs
-    )
-    if samples.x.ndim == 4 and ((channels_last and is_image) or not shape_matches(samples.x.shape[1:], shape)):
-        transposed = samples.x[:, 0] if len(shape) == 2 and samples.x.shape[1] == 1 else samples.x.transpose(0, 2, 3, 1)
-        samples = (
-            replace(samples, x=transposed) if channels_last or shape_matches(transposed.shape[1:], shape) else samples
-        )
+    # Images are always loaded as (channels, height, width).
+    must_transpose = channels_last and is_image
+    load_shape = (shape[2], *shape[:2]) if must_transpose else shape
+    samples = load_prediction_inputs(path, load_options, load_shape, inputs)
+    if samples.x.ndim == 4 and (must_transpose or not shape_matches(samples.x.shape[1:], shape)):
+        drops_channel_axis = len(shape) == 2 and samples.x.shape[1] == 1
+        rearranged = samples.x[:, 0] if drops_channel_axis else samples.x.transpose(0, 2, 3, 1)
+        if channels_last or shape_matches(rearranged.shape[1:], shape):
+            samples = replace(samples, x=rearranged)
     if not shape_matches(samples.x.shape[1:], shape):
         raise ConfigError(
             f"{path} has samples of shape {samples.x.shape[1:]}, but {source or 'the model'} takes {shape}"
@@ -203,14 +204,12 @@ def row_answers(
     """
     with np.errstate(all="ignore"):
         if classes:
-            predictions = _classification_answers(
-                samples,
-                classes,
-                *(
-                    model_classification
-                    or ([classes[class_index] for class_index in outputs.argmax(1).tolist()], softmax(outputs))
-                ),
-            )
+            if model_classification:
+                predicted_classes, probabilities = model_classification
+            else:
+                predicted_classes = [classes[class_index] for class_index in outputs.argmax(1).tolist()]
+                probabilities = softmax(outputs)
+            predictions = _classification_answers(samples, classes, predicted_classes, probabilities)
         else:
             predictions = _regression_answers(samples, outputs)
     return _with_row_info(samples, predictions)
@@ -238,18 +237,16 @@ def _with_row_info(samples: PredictionInputs, predictions: dict[str, Any]) -> di
 
 
 def _match_labels_to_classes(labels: Sequence[str], classes: tuple[str, ...]) -> tuple[dict[str, str], list[str]]:
-    """Map labels to the classes from which they differ only in case. Also return notes on this and on unknown labels."""
+    """Map labels to the classes from which they differ only in case. Also return notes, such as on unknown labels."""
     casefold_counts = Counter(map(str.casefold, classes))
     class_by_casefold = {name.casefold(): name for name in classes if casefold_counts[name.casefold()] == 1}
     unmatched_labels = sorted({*labels} - {"", *classes})
-    class_by_label, notes = (
-        {
-            label: class_by_casefold[label.casefold()]
-            for label in unmatched_labels
-            if label.casefold() in class_by_casefold
-        },
-        [],
-    )
+    class_by_label = {
+        label: class_by_casefold[label.casefold()]
+        for label in unmatched_labels
+        if label.casefold() in class_by_casefold
+    }
+    notes = []
     if class_by_label:
         notes.append(
             "the labels are taken whatever their letter case: "
@@ -267,11 +264,11 @@ def _classification_answers(
     samples: PredictionInputs, classes: tuple[str, ...], predicted_classes: list[str], probabilities: Array | None
 ) -> dict[str, Any]:
     """Return each row's class, with the probability of every class if those are known."""
-    scores = (
-        [{} for _ in predicted_classes]
-        if probabilities is None
-        else [dict(zip(classes, row_scores, strict=True)) for row_scores in probabilities.tolist()]
-    )
+    scores: list[dict[str, float]]
+    if probabilities is None:
+        scores = [{} for _ in predicted_classes]
+    else:
+        scores = [dict(zip(classes, row_scores, strict=True)) for row_scores in probabilities.tolist()]
     answers = [
         {"row": row, "answer": name, "scores": row_scores}
         for row, name, row_scores in zip(samples.names, predicted_classes, scores, strict=True)
@@ -301,9 +298,7 @@ def _regression_answers(samples: PredictionInputs, outputs: Array) -> dict[str, 
             f"the file has {samples.targets[0].size} target values per sample, "
             f"but the model outputs {outputs.shape[1]}; leave them out"
         )
-    labelled = int((~np.isnan(samples.targets.reshape(len(values), -1))).any(1).sum())
-    return {
-        "answers": answers,
-        "rmse": float(np.sqrt(np.nanmean(np.square(values - samples.targets.reshape(values.shape))))),
-        "labelled": labelled,
-    }
+    has_target = ~np.isnan(samples.targets.reshape(len(values), -1))
+    labelled_count = int(has_target.any(1).sum())
+    squared_errors = np.square(values - samples.targets.reshape(values.shape))
+    return {"answers": answers, "rmse": float(np.sqrt(np.nanmean(squared_errors))), "labelled": labelled_count}

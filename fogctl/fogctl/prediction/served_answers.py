@@ -53,7 +53,8 @@ def query_served_model(
     `node` is the node to ask, or empty for any. `id` identifies the request, and `format` holds the --format options.
     """
     inference_client = InferenceClient(client, model, node=node)
-    if inference_client.signature.own_scale and not node:
+    scales_per_node = inference_client.signature.own_scale
+    if scales_per_node and not node:
         raise ConfigError(
             f"{model} scales its inputs differently on each node (data.scale: per_node); "
             "pass --node to name the node that these samples come from"
@@ -77,32 +78,28 @@ def served_answers(
     samples, arrays = _load_inputs(file_args, model.signature, format)
     prediction = predict(model, arrays, id, deadline_s)
     first_output = prediction.output
-    if first_output.shape[:1] != (len(samples.names),):  # not one answer for each row
-        samples, first_output = (
-            PredictionInputs(
-                samples.x, ("all",), notes=samples.notes, assumed_column_order=samples.assumed_column_order
-            ),
-            first_output[None],
+    if first_output.shape[:1] != (len(samples.names),):
+        # The output does not have one answer for each row, so it is shown as a single answer for all of them.
+        samples = PredictionInputs(
+            samples.x, names=("all",), notes=samples.notes, assumed_column_order=samples.assumed_column_order
         )
+        first_output = first_output[None]
     is_ragged = first_output.size > 0 and isinstance(first_output.flat[0], np.ndarray)  # the rows differ in length
     first_output = first_output.reshape(len(first_output), first_output.size // len(first_output))
-    if (
-        samples.targets is not None and samples.targets.size != first_output.size
-    ):  # classes of a model that does not name them
+    if samples.targets is not None and samples.targets.size != first_output.size:
+        # A classifier without class names was taken for a regression, so its labels cannot be scored as targets.
         samples = dataclasses.replace(samples, targets=None)
-    classes, predicted_classes = prediction.classes, prediction.labels
+    classes = prediction.classes
+    predicted_classes = prediction.labels
+    # `signature.label` is set for a model that outputs each row's class itself, and lists the possible values.
     if prediction.signature and (label := prediction.signature.label):
-        classes, predicted_classes = (
-            classes or label.values,
-            predicted_classes or [str(value) for value in first_output.ravel().tolist()],
-        )
+        classes = classes or label.values
+        predicted_classes = predicted_classes or [str(value) for value in first_output.ravel().tolist()]
         if not {*samples.labels} <= {"", *classes}:  # a file may have the model's own labels in place of their names
             samples = dataclasses.replace(samples, labels=tuple(label.class_names(samples.labels, classes)))
-    model_classification = (
-        (predicted_classes, prediction.probabilities)
-        if predicted_classes and len(predicted_classes) == len(first_output)
-        else None
-    )
+    model_classification = None
+    if predicted_classes and len(predicted_classes) == len(first_output):
+        model_classification = (predicted_classes, prediction.probabilities)
     if (
         prediction.signature
         and _is_anomaly_detector(prediction.signature)
@@ -111,8 +108,9 @@ def served_answers(
         answers = anomaly_answers(samples, prediction.outputs[SCORE_OUTPUT], prediction.outputs[ANOMALY_OUTPUT])
     else:
         answers = row_answers(samples, first_output, classes if model_classification else (), model_classification)
-    for answer in answers["answers"] if is_ragged else ():
-        answer["answer"] = answer["answer"].ravel().tolist()
+    if is_ragged:
+        for answer in answers["answers"]:
+            answer["answer"] = answer["answer"].ravel().tolist()
     return {
         "model": prediction.model,
         "version": prediction.version,
@@ -142,22 +140,23 @@ def _load_inputs(
     """Return the names and labels of the rows, and an array for each input of the model."""
     specs = signature.inputs
     has_raw_rows = takes_raw_rows(signature)
-    paths = parse_source_files(file_args, [spec.name for spec in specs] if len(specs) > 1 and not has_raw_rows else ())
+    takes_file_per_input = len(specs) > 1 and not has_raw_rows
+    paths = parse_source_files(file_args, [spec.name for spec in specs] if takes_file_per_input else ())
     if ALL_SOURCES in paths and (from_request := _load_request_file(paths[ALL_SOURCES], signature)):
-        return align_sources({ALL_SOURCES: from_request[0]})[0], from_request[1]
+        samples, arrays = from_request
+        return _with_row_names(samples), arrays
     load_options = LoadOptions(
         regression=not (signature.classes or signature.label or _is_anomaly_detector(signature)), format=format
     )
     if ALL_SOURCES in paths and (media := _load_media(paths[ALL_SOURCES], load_options, signature)):
-        return align_sources({ALL_SOURCES: media})[0], [media.x]
+        return _with_row_names(media), [media.x]
     if has_raw_rows or (ALL_SOURCES in paths and inputs_are_columns(signature)):
         load_options = LoadOptions(
             features=signature.features, regression=not (signature.classes or signature.label), format=format
         )
-        samples, arrays = (load_raw_rows if has_raw_rows else load_rows_by_input)(
-            paths[ALL_SOURCES], load_options, signature
-        )
-        return align_sources({ALL_SOURCES: samples})[0], arrays
+        load_rows = load_raw_rows if has_raw_rows else load_rows_by_input
+        samples, arrays = load_rows(paths[ALL_SOURCES], load_options, signature)
+        return _with_row_names(samples), arrays
     if len(paths) != len(specs):
         raise ConfigError(f"the model takes a file for each input: {' '.join(f'{spec.name}=FILE' for spec in specs)}")
     samples_by_file = {}
@@ -170,17 +169,13 @@ def _load_inputs(
             format=format,
             windows=signature.windows or None,
         )
-        load_options = (
-            dataclasses.replace(load_options, regression=False, labelled=False)
-            if _is_anomaly_detector(signature)
-            else load_options
-        )
-        samples_by_file[f"{source}={paths[source]}".removeprefix("=")] = _load_tensor_rows(
-            paths[source], load_options, spec, source
-        )
+        if _is_anomaly_detector(signature):
+            load_options = dataclasses.replace(load_options, regression=False, labelled=False)
+        file_argument = f"{source}={paths[source]}".removeprefix("=")  # NAME=FILE, or just FILE for ALL_SOURCES
+        samples_by_file[file_argument] = _load_tensor_rows(paths[source], load_options, spec, source)
     samples, row_indices = align_sources(samples_by_file)
     for file, file_rows in zip(samples_by_file, row_indices, strict=True):
-        if file_rows.min() < 0:
+        if file_rows.min() < 0:  # -1 marks an example that this file lacks
             raise ConfigError(
                 f"{file} has no row {samples.names[file_rows.argmin()]}; a served model needs all its inputs"
             )
@@ -188,6 +183,12 @@ def _load_inputs(
         cast_to_input_type(file, samples_by_file[file].x[file_rows], spec)
         for file, file_rows, spec in zip(samples_by_file, row_indices, specs, strict=True)
     ]
+
+
+def _with_row_names(samples: PredictionInputs) -> PredictionInputs:
+    """Return the names and labels of one file's rows, without their values. Unnamed rows are numbered from 1."""
+    named_samples, _ = align_sources({ALL_SOURCES: samples})
+    return named_samples
 
 
 def _load_media(path: Path, load_options: LoadOptions, signature: Signature) -> PredictionInputs | None:
@@ -232,19 +233,14 @@ def _load_request_file(file: Path, signature: Signature) -> tuple[PredictionInpu
     if problem := request_problem(InferRequest(request.inputs), signature):
         raise ConfigError(f"{file}: {problem}")
     if is_media(request.inputs, signature):
-        examples = np.array(
-            (unpack_bytes if signature.takes_files else unpack_texts)(
-                request.inputs[0].data, request.inputs[0].shape[0]
-            ),
-            object,
-        )
-        return PredictionInputs(examples, ()), [examples]
+        unpack = unpack_bytes if signature.takes_files else unpack_texts
+        media_tensor = request.inputs[0]
+        examples = np.array(unpack(media_tensor.data, media_tensor.shape[0]), object)
+        return PredictionInputs(examples, names=()), [examples]
     arrays = [
         tensor_array(tensor) for spec in signature.inputs for tensor in request.inputs if tensor.name == spec.name
     ]
-    order = (
-        ()
-        if request.has_named_columns
-        else tuple(column.name for _, columns in column_inputs(signature) for column in columns)
-    )
-    return PredictionInputs(np.atleast_1d(arrays[0]), (), assumed_column_order=order), arrays
+    order: tuple[str, ...] = ()
+    if not request.has_named_columns:
+        order = tuple(column.name for _, columns in column_inputs(signature) for column in columns)
+    return PredictionInputs(np.atleast_1d(arrays[0]), names=(), assumed_column_order=order), arrays

@@ -62,12 +62,10 @@ def _sounds_in(folder: Path) -> list[Path]:
 def _sound_samples(files: dict[str, Path], labels: tuple[str, ...], sound: SoundInput) -> PredictionInputs:
     max_duration_s = sound.length / sound.rate
     truncated_files = [name for name, file in files.items() if _wav_duration_s(file) > max_duration_s + 1 / sound.rate]
-    others = f" and of {len(truncated_files) - 1} more" if len(truncated_files) > 1 else ""
-    notes = (
-        (f"the model takes {max_duration_s:.3g} s, so it got only the start of {truncated_files[0]}{others}",)
-        if truncated_files
-        else ()
-    )
+    notes: tuple[str, ...] = ()
+    if truncated_files:
+        others = f" and of {len(truncated_files) - 1} more" if len(truncated_files) > 1 else ""
+        notes = (f"the model takes {max_duration_s:.3g} s, so it got only the start of {truncated_files[0]}{others}",)
     return PredictionInputs(np.array([*files.values()], object), tuple(files), labels, notes=notes)
 
 

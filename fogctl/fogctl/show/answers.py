@@ -27,18 +27,19 @@ def answer_lines(predictions: dict[str, Any]) -> list[Any]:
         footer_lines.append(f"{predictions['anomalies']} of {predictions['rows']} samples are anomalies")
     if order := predictions["column_order"]:
         footer_lines.append(printable(f"the values have no names, and were taken in the order {', '.join(order)}"))
-    extra_columns = ("probability",) if "accuracy" in predictions else ("score",) if "anomalies" in predictions else ()
+    score_columns: tuple[str, ...] = ()
+    if "accuracy" in predictions:
+        score_columns = ("probability",)
+    elif "anomalies" in predictions:
+        score_columns = ("score",)
     if not _needs_output_table(predictions):
-        return [
-            *format_full_table(("row", "answer", *extra_columns), [*map(_answer_cells, predictions["answers"])]),
-            *footer_lines,
-        ]
-    class_table = (
-        [*format_full_table(("row", "answer", *extra_columns), [*map(_answer_cells, predictions["answers"])]), ""]
-        if extra_columns
-        else []
-    )
+        return [*_answer_table(predictions, score_columns), *footer_lines]
+    class_table = [*_answer_table(predictions, score_columns), ""] if score_columns else []
     return [*class_table, *_output_lines(predictions), *footer_lines]
+
+
+def _answer_table(predictions: dict[str, Any], score_columns: tuple[str, ...]) -> list[str]:
+    return format_full_table(("row", "answer", *score_columns), [*map(_answer_cells, predictions["answers"])])
 
 
 def _needs_output_table(predictions: dict[str, Any]) -> bool:
@@ -51,17 +52,21 @@ def _needs_output_table(predictions: dict[str, Any]) -> bool:
 
 def _output_lines(predictions: dict[str, Any]) -> list[str]:
     """Return a table of each row's outputs by name, followed by the outputs that belong to no single row."""
-    rows, outputs = [answer["row"] for answer in predictions["answers"]], predictions["outputs"]
+    row_names = [answer["row"] for answer in predictions["answers"]]
+    outputs = predictions["outputs"]
     per_row_outputs = [
-        name for name, values in outputs.items() if isinstance(values, list) and len(values) == len(rows)
+        name for name, values in outputs.items() if isinstance(values, list) and len(values) == len(row_names)
     ]
-    entries = [(row, name, outputs[name][index]) for index, row in enumerate(rows) for name in per_row_outputs]
+    entries = [
+        (row_name, name, outputs[name][index]) for index, row_name in enumerate(row_names) for name in per_row_outputs
+    ]
     entries += [("all", name, values) for name, values in outputs.items() if name not in per_row_outputs]
-    table, any_shortened = [("row", "output", "shape", "values")], False
-    for row, name, values in entries:
+    table = [("row", "output", "shape", "values")]
+    any_shortened = False
+    for row_name, name, values in entries:
         lines = value_lines(values)
         table += [
-            (printable(row), printable(name), str(shape_of(values) or ""), lines[0]),
+            (printable(row_name), printable(name), str(shape_of(values) or ""), lines[0]),
             *(("", "", "", line) for line in lines[1:]),
         ]
         any_shortened |= is_shortened(lines)

@@ -22,19 +22,21 @@ def class_metric_lines(metrics: ClassMetrics | Mapping[str, Any] | UnsetType | N
     if not metrics:
         return []
     class_metrics = metrics if isinstance(metrics, ClassMetrics) else msgspec.convert(metrics, ClassMetrics)
-    classes, heading = class_metrics.classes, f"classes in the evaluation of round {class_metrics.round}"
+    classes = class_metrics.classes
+    heading = f"classes in the evaluation of round {class_metrics.round}"
     if len(classes) > MAX_CLASSES_SHOWN:
-        classes = tuple(sorted(classes, key=lambda entry: (entry.recall is None, entry.recall))[:MAX_CLASSES_SHOWN])
+        by_recall = sorted(classes, key=lambda class_info: (class_info.recall is None, class_info.recall))
+        classes = tuple(by_recall[:MAX_CLASSES_SHOWN])
         heading += f", the {MAX_CLASSES_SHOWN} of {len(class_metrics.classes)} with the lowest recall (--json has all)"
     rows = [
         (
-            entry.name,
-            str(entry.examples),
-            format_number(entry.recall),
-            format_number(entry.precision),
-            format_number(entry.f1),
+            class_info.name,
+            str(class_info.examples),
+            format_number(class_info.recall),
+            format_number(class_info.precision),
+            format_number(class_info.f1),
         )
-        for entry in classes
+        for class_info in classes
     ]
     return [
         "",
@@ -48,17 +50,19 @@ def _confusion_matrix_lines(metrics: ClassMetrics) -> list[str]:
     """Format the matrix. Columns are headed by class names if the screen has room, and otherwise by class numbers."""
     if not metrics.confusion:
         return []
-    names, labels = [entry.name for entry in metrics.classes], [str(entry.label) for entry in metrics.classes]
+    names = [class_info.name for class_info in metrics.classes]
+    labels = [str(class_info.label) for class_info in metrics.classes]
     numbered_names = [label if label == name else f"{label} {name}" for label, name in zip(labels, names, strict=True)]
-    for columns, rows in ((names, names), (labels, numbered_names)):
+    for column_titles, row_titles in ((names, names), (labels, numbered_names)):
         widths = [
             max(len(title), *(len(str(count)) for count in column))
-            for title, *column in zip(columns, *metrics.confusion, strict=True)
+            for title, *column in zip(column_titles, *metrics.confusion, strict=True)
         ]
         table = [
             (title, *(str(cell).rjust(width) for cell, width in zip(cells, widths, strict=True)))
-            for title, cells in (("", columns), *zip(rows, metrics.confusion, strict=True))
+            for title, cells in (("", column_titles), *zip(row_titles, metrics.confusion, strict=True))
         ]
-        if len((lines := align_columns(table))[0]) + MARGIN <= screen_width():
+        lines = align_columns(table)
+        if len(lines[0]) + MARGIN <= screen_width():
             return ["", "confusion matrix (rows: true class, columns: predicted):", *lines]
     return ["", "confusion matrix: too wide for this screen; `| cat` or --json shows it"]

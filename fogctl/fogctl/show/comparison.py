@@ -81,17 +81,15 @@ def compare_jobs(statuses: Sequence[JobStatus], target: float | None = None) -> 
         metric.name
         for metric in primary_metrics
         for status in statuses
-        for of_this_job in status.headline
-        if _have_opposite_directions(of_this_job, metric)
+        for job_metric in status.headline
+        if _have_opposite_directions(job_metric, metric)
     }
-    ranking_metric = next(
-        (
-            metric
-            for metric in primary_metrics
-            if metric.name not in ambiguous_metrics and all(_metric_curve(status, metric) for status in statuses)
-        ),
-        None,
+    comparable_metrics = (
+        metric
+        for metric in primary_metrics
+        if metric.name not in ambiguous_metrics and all(_metric_curve(status, metric) for status in statuses)
     )
+    ranking_metric = next(comparable_metrics, None)
     # After multiplying by `sign`, a larger value is always better.
     sign = -1.0 if ranking_metric is not None and ranking_metric.better == "less" else 1.0
     curves = [_metric_curve(status, ranking_metric) if ranking_metric is not None else [] for status in statuses]
@@ -102,9 +100,9 @@ def compare_jobs(statuses: Sequence[JobStatus], target: float | None = None) -> 
     differing_keys = sorted(
         {
             key
-            for of_this_job in settings
-            for key in of_this_job
-            if key != "name" and any(other.get(key) != of_this_job[key] for other in settings)
+            for job_settings in settings
+            for key in job_settings
+            if key != "name" and any(other.get(key) != job_settings[key] for other in settings)
         }
     )
     jobs = tuple(
@@ -119,11 +117,12 @@ def compare_jobs(statuses: Sequence[JobStatus], target: float | None = None) -> 
             bytes=status.bytes.total,
             energy_j=status.energy_j,
             reached=next(
-                (entry for entry, value in curve if target is not None and sign * value >= sign * target), None
+                (round_info for round_info, value in curve if target is not None and sign * value >= sign * target),
+                None,
             ),
-            settings={key: of_this_job.get(key) for key in differing_keys},
+            settings={key: job_settings.get(key) for key in differing_keys},
         )
-        for status, curve, best, of_this_job in zip(statuses, curves, best_values, settings, strict=True)
+        for status, curve, best, job_settings in zip(statuses, curves, best_values, settings, strict=True)
     )
     return JobComparison(headline=primary_metrics, by=ranking_metric, target=target, jobs=jobs)
 
@@ -133,12 +132,15 @@ def _have_opposite_directions(first: MetricInfo, second: MetricInfo) -> bool:
 
 
 def _metric_curve(status: JobStatus, metric: MetricInfo) -> list[tuple[RoundInfo, float]]:
-    return [(entry, value) for entry in status.history if (value := entry.numbers.get(metric.name)) is not None]
+    """Return the rounds in which the metric was measured, each with its value."""
+    values = ((round_info, round_info.numbers.get(metric.name)) for round_info in status.history)
+    return [(round_info, value) for round_info, value in values if value is not None]
 
 
 def comparison_lines(comparison: JobComparison) -> list[str]:
     """Return a table with a column for each job, followed by the settings that differ."""
-    jobs, ranking_metric = comparison.jobs, comparison.by
+    jobs = comparison.jobs
+    ranking_metric = comparison.by
 
     def until_target_row(
         title: str, format_cell: Callable[[RoundInfo], str], unreached_text: str = "-"
@@ -151,13 +153,7 @@ def comparison_lines(comparison: JobComparison) -> list[str]:
         ("rounds", *(str(job.rounds) for job in jobs)),
         ("wall time", *(format_duration(job.wall_s) for job in jobs)),
         ("bytes in all", *(format_bytes(job.bytes) for job in jobs)),
-        (
-            "energy of training",
-            *(
-                "-" if job.energy_j.value is None else f"{joules_text(job.energy_j.value)} ({job.energy_j.source})"
-                for job in jobs
-            ),
-        ),
+        ("energy of training", *(_energy_text(job.energy_j) for job in jobs)),
         *(
             (f"last {metric_label(metric)}", *(format_metric(job.last, metric) for job in jobs))
             for metric in comparison.headline
@@ -180,9 +176,12 @@ def comparison_lines(comparison: JobComparison) -> list[str]:
         ]
     names = [job.job for job in jobs]
     setting_rows = [(key, *(job.settings[key] or "-" for job in jobs)) for key in jobs[0].settings]
-    differences = (
-        format_table(("the files differ in", *names), setting_rows)
-        if setting_rows
-        else ["the job files have the same settings"]
-    )
+    if setting_rows:
+        differences = format_table(("the files differ in", *names), setting_rows)
+    else:
+        differences = ["the job files have the same settings"]
     return [*format_table(("job", *names), rows), "", *differences]
+
+
+def _energy_text(energy: Energy) -> str:
+    return "-" if energy.value is None else f"{joules_text(energy.value)} ({energy.source})"

@@ -23,7 +23,7 @@ def contribution_lines(report: ContributionReport) -> list[str]:
     rows = [
         (
             contribution.node,
-            f"{'~' * bool(contribution.pooled_rounds)}{contribution.gain:+.4g}",
+            f"{'~' if contribution.pooled_rounds else ''}{contribution.gain:+.4g}",
             "-" if contribution.share is None else f"{100 * contribution.share:.1f} %",
             str(contribution.rounds),
             format_bytes(contribution.sent_bytes),
@@ -32,19 +32,15 @@ def contribution_lines(report: ContributionReport) -> list[str]:
         )
         for contribution in report.nodes
     ]
-    pooled_note = ["~ the members of a cluster share its value by their examples"] * any(
-        contribution.pooled_rounds for contribution in report.nodes
-    )
-    table = format_table(("node", "gain", "share", "rounds", "sent", "received", "J, with idle"), rows)
-    caveat = ["a node that does not train can get a large share; see `fogctl docs contributions`"] * (
-        report.by == "shapley"
-    )
-    return [
+    lines = [
         f"how much each node has improved the {report.metric}, by {RULE_TITLES.get(report.by, report.by)}",
-        *table,
-        *caveat,
-        *pooled_note,
+        *format_table(("node", "gain", "share", "rounds", "sent", "received", "J, with idle"), rows),
     ]
+    if report.by == "shapley":
+        lines.append("a node that does not train can get a large share; see `fogctl docs contributions`")
+    if any(contribution.pooled_rounds for contribution in report.nodes):
+        lines.append("~ the members of a cluster share its value by their examples")
+    return lines
 
 
 def contribution_csv(report: ContributionReport) -> list[str]:

@@ -24,41 +24,33 @@ MAX_COLUMNS_SHOWN: Final = 40
 MAX_FINDINGS_PER_KIND: Final = 10
 BARS: Final = "▁▂▃▄▅▆▇█"
 BAR_WIDTH: Final = 40
+_MAX_TIMESTAMP_S: Final = 1e11
+"""A larger Unix time is shown as a number, not as a date."""
 
 
 def stats_lines(stats: DataStats) -> list[str]:
     """Return the overview: a table of the columns, a table of the nodes, and the findings."""
     reporting_nodes = sum(bool(node.columns) for node in stats.nodes)
     total_text = f" of {len(stats.nodes)}" if reporting_nodes < len(stats.nodes) else ""
-    lines = [
-        (
-            f"{stats.data}: "
-            f"{stats.rows} rows on {reporting_nodes}{total_text} {'node' if len(stats.nodes) == 1 else 'nodes'}"
-        )
+    node_word = "node" if len(stats.nodes) == 1 else "nodes"
+    lines = [f"{stats.data}: {stats.rows} rows on {reporting_nodes}{total_text} {node_word}"]
+    shown_columns = [
+        column for index, column in enumerate(stats.columns) if index < MAX_COLUMNS_SHOWN or column.name == stats.label
     ]
-    if shown_columns := [
-        each for index, each in enumerate(stats.columns) if index < MAX_COLUMNS_SHOWN or each.name == stats.label
-    ]:
+    if shown_columns:
         rows = [
             [
-                each.name,
-                "label" if each.name == stats.label else each.kind,
-                *_statistic_cells(each),
-                _distribution_text(each),
+                column.name,
+                "label" if column.name == stats.label else column.kind,
+                *_statistic_cells(column),
+                _distribution_text(column),
             ]
-            for each in shown_columns
+            for column in shown_columns
         ]
-        lines += [
-            "",
-            *format_table(
-                ("COLUMN", "KIND", "MISSING", "MEAN", "DEVIATION", "MEDIAN", "VALUES"), rows, ("MEDIAN", "KIND")
-            ),
-        ]
-        lines += (
-            [f"and {more} more columns; --column or --json shows them"]
-            if (more := len(stats.columns) - len(shown_columns))
-            else []
-        )
+        titles = ("COLUMN", "KIND", "MISSING", "MEAN", "DEVIATION", "MEDIAN", "VALUES")
+        lines += ["", *format_table(titles, rows, optional_columns=("MEDIAN", "KIND"))]
+        if hidden_count := len(stats.columns) - len(shown_columns):
+            lines.append(f"and {hidden_count} more columns; --column or --json shows them")
     rows = [
         [node.node, str(node.rows or "-"), _format_distance(node.distance), node.farthest or "-"]
         for node in stats.nodes
@@ -76,33 +68,28 @@ def column_lines(stats: DataStats, name: str) -> list[str]:
     """Describe one column in detail. Raises ConfigError if no node has it."""
     if not stats.columns:
         return stats_lines(stats)
-    column = next((each for each in stats.columns if each.name == name), None)
+    column = next((candidate for candidate in stats.columns if candidate.name == name), None)
     if column is None:
-        raise ConfigError(
-            f"--column: {name!r}: {unknown_name_message(name, [each.name for each in stats.columns], 'column')}"
-        )
+        known_names = [candidate.name for candidate in stats.columns]
+        raise ConfigError(f"--column: {name!r}: {unknown_name_message(name, known_names, 'column')}")
     bars = list(column.counts.items())
     if column.histogram is not None:
         edges = [_format_value(column, edge) for edge in column.histogram.edges]
-        bars = list(
-            zip((f"below {edges[0]}", *(f"from {edge}" for edge in edges)), column.histogram.counts, strict=True)
-        )
+        bin_titles = (f"below {edges[0]}", *(f"from {edge}" for edge in edges))
+        bars = list(zip(bin_titles, column.histogram.counts, strict=True))
         nonempty_bins = [index for index, (_, count) in enumerate(bars) if count] or [0]
         bars = bars[nonempty_bins[0] : nonempty_bins[-1] + 1]
     max_count = max((count for _, count in bars), default=0) or 1
-    lines = (
-        format_table(
-            (name, "COUNT", ""), [[text, str(count), "█" * ceil(BAR_WIDTH * count / max_count)] for text, count in bars]
-        )
-        if bars
-        else [name]
-    )
-    node_columns = [(node.node, each) for node in stats.nodes for each in node.columns if each.name == name]
-    rows = [
-        [node, *_statistic_cells(each), _format_distance(each.distance), _distribution_text(each)]
-        for node, each in node_columns
+    bar_rows = [[text, str(count), "█" * ceil(BAR_WIDTH * count / max_count)] for text, count in bars]
+    lines = format_table((name, "COUNT", ""), bar_rows) if bars else [name]
+    node_columns = [
+        (node.node, node_column) for node in stats.nodes for node_column in node.columns if node_column.name == name
     ]
-    findings = [each for each in stats.findings if each.column in ("", name)]
+    rows = [
+        [node, *_statistic_cells(node_column), _format_distance(node_column.distance), _distribution_text(node_column)]
+        for node, node_column in node_columns
+    ]
+    findings = [finding for finding in stats.findings if finding.column in ("", name)]
     return [
         *lines,
         "",
@@ -113,16 +100,15 @@ def column_lines(stats: DataStats, name: str) -> list[str]:
 
 
 def _finding_lines(findings: Sequence[DataFinding]) -> list[str]:
-    count_by_kind, lines = Counter[str](), []
+    count_by_kind = Counter[str]()
+    lines = []
     for finding in findings:
         count_by_kind[finding.kind] += 1
-        lines += [finding.text] if count_by_kind[finding.kind] <= MAX_FINDINGS_PER_KIND else []
-    more = (
-        [f"and {len(findings) - len(lines)} more findings of these kinds; --json shows them"]
-        if len(lines) < len(findings)
-        else []
-    )
-    return [*lines, *more] or ["nothing stands out"]
+        if count_by_kind[finding.kind] <= MAX_FINDINGS_PER_KIND:
+            lines.append(finding.text)
+    if hidden_count := len(findings) - len(lines):
+        lines.append(f"and {hidden_count} more findings of these kinds; --json shows them")
+    return lines or ["nothing stands out"]
 
 
 def _statistic_cells(column: ColumnStats) -> list[str]:
@@ -131,20 +117,19 @@ def _statistic_cells(column: ColumnStats) -> list[str]:
     Nodes do not disclose counts below MIN_REPORTED_COUNT, so the number of missing values may be shown as a bound.
     `few_missing` is the number of nodes that withheld such a count, and `missing` is the sum over the others.
     """
-    missing = (
-        f"<{column.missing + (MIN_REPORTED_COUNT - 1) * column.few_missing + 1}"
-        if column.few_missing
-        else str(column.missing)
-    )
-    if column.missing and column.few_missing:
+    if not column.few_missing:
+        missing = str(column.missing)
+    elif column.missing:
         missing = f">{column.missing}"
-    deviation = (
-        "-"
-        if column.deviation is None
-        else f"{column.deviation / 3600:.3g} h"
-        if column.kind == "time"
-        else f"{column.deviation:.4g}"
-    )
+    else:
+        max_withheld = (MIN_REPORTED_COUNT - 1) * column.few_missing
+        missing = f"<{max_withheld + 1}"
+    if column.deviation is None:
+        deviation = "-"
+    elif column.kind == "time":
+        deviation = f"{column.deviation / 3600:.3g} h"
+    else:
+        deviation = f"{column.deviation:.4g}"
     return [
         missing,
         _format_value(column, column.mean),
@@ -156,12 +141,14 @@ def _statistic_cells(column: ColumnStats) -> list[str]:
 def _format_value(column: ColumnStats, value: float | None) -> str:
     if value is None:
         return "-"
-    if column.kind == "time" and 0 <= value < 1e11:
+    if column.kind == "time" and 0 <= value < _MAX_TIMESTAMP_S:
         return format_utc(value).removesuffix(" UTC")
     magnitude = floor(log10(abs(value))) if value else 0
     # Show enough digits for the deviation to be visible: 101325 ± 8 needs more than 20 ± 8.
     extra_digits = magnitude - floor(log10(column.deviation)) if column.deviation else 0
-    return f"{value:.{min(12, max(4, magnitude + 1 if magnitude < 9 else 0, extra_digits + 2))}g}"
+    integer_digits = magnitude + 1 if magnitude < 9 else 0  # from a billion on, an exponent is easier to read
+    significant_digits = min(12, max(4, integer_digits, extra_digits + 2))
+    return f"{value:.{significant_digits}g}"
 
 
 def _distribution_text(column: ColumnStats) -> str:

@@ -8,7 +8,7 @@ of nodes that share a local network.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from html import escape as escaped
+from html import escape as escape_html
 from typing import Final
 
 from fog_common.wire.api.fleet import TreeEntry
@@ -18,16 +18,19 @@ from fog_common.wire.text import printable
 MAX_UNFOLDED_LEAVES: Final = 12
 """The most similar leaves under one parent that are listed one by one. A larger group is folded into one line."""
 TIER_COLOURS: Final = {"cloud": "#cfe2f3", "fog": "#d9ead3", "edge": "#fff2cc", "thing": "#f4f4f4"}
-ROW_HEIGHT, COLUMN_WIDTH, BOX_WIDTH, BOX_HEIGHT = 26, 230, 190, 20
+# The layout of the SVG, in pixels.
+ROW_HEIGHT: Final = 26
+COLUMN_WIDTH: Final = 230
+BOX_WIDTH: Final = 190
+BOX_HEIGHT: Final = 20
 
 
 def entry_label(entry: TreeEntry) -> str:
     """Return a label such as 'aggregator-1-1 on gate-1'. A task that holds data is labelled with its node alone."""
-    node, role = entry.node, entry.role
     # `slot` numbers the task's part of the training data, and is -1 if it has none.
-    if entry.slot >= 0 or entry.id == node:
-        return node
-    return f"{entry.id} on {node}" if role else node
+    if entry.slot >= 0 or entry.id == entry.node:
+        return entry.node
+    return f"{entry.id} on {entry.node}" if entry.role else entry.node
 
 
 def entry_details(entry: TreeEntry) -> str:
@@ -67,7 +70,9 @@ def _fold_leaves(
     """Return the children, with each large group of leaves that have the same details replaced by one line of text."""
     groups: dict[str, list[TreeEntry]] = {}
     for child in children:
-        groups.setdefault(entry_details(child) if child.id not in children_by_parent else child.id, []).append(child)
+        is_leaf = child.id not in children_by_parent
+        group_key = entry_details(child) if is_leaf else child.id
+        groups.setdefault(group_key, []).append(child)
     folded: list[TreeEntry | str] = []
     for details, group in groups.items():
         if len(group) > MAX_UNFOLDED_LEAVES:
@@ -94,9 +99,8 @@ def render_dot(entries: Sequence[TreeEntry], title: str) -> str:
     for entry in entries:
         style = "" if entry.state == ONLINE else ", style=dashed"
         colour = TIER_COLOURS.get(entry.tier, "#ffffff")
-        lines.append(
-            f'  "{_escape_dot(entry.id)}" [label="{_escape_dot(entry_label(entry))}\\n{_escape_dot(entry_details(entry))}", fillcolor="{colour}"{style}];'
-        )
+        label = f"{_escape_dot(entry_label(entry))}\\n{_escape_dot(entry_details(entry))}"
+        lines.append(f'  "{_escape_dot(entry.id)}" [label="{label}", fillcolor="{colour}"{style}];')
     lines += [
         f'  "{_escape_dot(entry.id)}" -> "{_escape_dot(entry.parent)}";'
         for entry in entries
@@ -125,7 +129,8 @@ def render_svg(entries: Sequence[TreeEntry], title: str) -> str:
         if children:
             row[entry.id] = sum(row[child.id] for child in (children[0], children[-1])) / 2
         else:
-            row[entry.id], leaf_count = leaf_count, leaf_count + 1
+            row[entry.id] = leaf_count
+            leaf_count += 1
     width = COLUMN_WIDTH * (max(depth.values(), default=0) + 1) + 20
     height = ROW_HEIGHT * max(1.0, leaf_count) + 50
 
@@ -133,32 +138,37 @@ def render_svg(entries: Sequence[TreeEntry], title: str) -> str:
         return 20 + COLUMN_WIDTH * depth[entry.id], 40 + ROW_HEIGHT * row[entry.id]
 
     parts = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" width="{width:g}" height="{height:g}" viewBox="0 0 {width:g} {height:g}" '
-        'font-family="sans-serif" font-size="11">',
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="{width:g}" height="{height:g}" '
+        f'viewBox="0 0 {width:g} {height:g}" font-family="sans-serif" font-size="11">',
         f"<title>{escape_svg(title)}</title>",
         f'<text x="20" y="20" font-size="14">{escape_svg(title)}</text>',
     ]
     for siblings in children_by_parent.values():
-        if len(siblings) > 1 and len({each.site for each in siblings}) == 1 and siblings[0].parent is not None:
-            (x, top), (_, bottom) = position(siblings[0]), position(siblings[-1])
+        if len(siblings) > 1 and len({sibling.site for sibling in siblings}) == 1 and siblings[0].parent is not None:
+            x, top = position(siblings[0])
+            _, bottom = position(siblings[-1])
             parts.append(
-                f'<rect x="{x - 6:g}" y="{top - 4:g}" width="{BOX_WIDTH + 12}" height="{bottom - top + BOX_HEIGHT + 8:g}" rx="6" fill="none" '
+                f'<rect x="{x - 6:g}" y="{top - 4:g}" width="{BOX_WIDTH + 12}" '
+                f'height="{bottom - top + BOX_HEIGHT + 8:g}" rx="6" fill="none" '
                 f'stroke="#999999" stroke-dasharray="4 3"><title>site {escape_svg(siblings[0].site)}</title></rect>'
             )
     by_id = {entry.id: entry for entry in entries}
     for entry in entries:
         if entry.parent in by_id:
-            (x, y), (px, py) = position(entry), position(by_id[entry.parent])
-            middle = BOX_HEIGHT / 2
-            parts.append(
-                f'<path d="M{px + BOX_WIDTH:g} {py + middle:g} C{x - 20:g} {py + middle:g} {px + BOX_WIDTH + 20:g} {y + middle:g} {x:g} {y + middle:g}" '
-                'fill="none" stroke="#666666"/>'
-            )
+            x, y = position(entry)
+            parent_x, parent_y = position(by_id[entry.parent])
+            # A curve from the middle of the parent's right edge to the middle of the child's left edge.
+            start_x = parent_x + BOX_WIDTH
+            start_y = parent_y + BOX_HEIGHT / 2
+            end_y = y + BOX_HEIGHT / 2
+            curve = f"M{start_x:g} {start_y:g} C{x - 20:g} {start_y:g} {start_x + 20:g} {end_y:g} {x:g} {end_y:g}"
+            parts.append(f'<path d="{curve}" fill="none" stroke="#666666"/>')
     for entry in entries:
         x, y = position(entry)
         dashed = "" if entry.state == ONLINE else ' stroke-dasharray="3 2"'
         parts.append(
-            f'<g><title>{escape_svg(entry_details(entry))}</title><rect x="{x:g}" y="{y:g}" width="{BOX_WIDTH}" height="{BOX_HEIGHT}" rx="3" '
+            f"<g><title>{escape_svg(entry_details(entry))}</title>"
+            f'<rect x="{x:g}" y="{y:g}" width="{BOX_WIDTH}" height="{BOX_HEIGHT}" rx="3" '
             f'fill="{TIER_COLOURS.get(entry.tier, "#ffffff")}" stroke="#444444"{dashed}/>'
             f'<text x="{x + 6:g}" y="{y + 14:g}">{escape_svg(_truncate(entry_label(entry)))}</text></g>'
         )
@@ -167,7 +177,7 @@ def render_svg(entries: Sequence[TreeEntry], title: str) -> str:
 
 def escape_svg(text: str) -> str:
     """Escape text, which may come from other nodes, for use in SVG."""
-    return escaped(printable(text))
+    return escape_html(printable(text))
 
 
 def _truncate(text: str, max_chars: int = 32) -> str:

@@ -22,22 +22,23 @@ def heat_map_lines(pairs: PairMatrixInfo | None) -> list[str]:
     """Draw the matrix, or return no lines if there is none. The shades divide the range of the values evenly."""
     if pairs is None:
         return []
-    heading, name_width = f"{pairs.title}, round {pairs.round}", max(map(len, pairs.nodes))
+    heading = f"{pairs.title}, round {pairs.round}"
+    name_width = max(map(len, pairs.nodes))
     cell_width = min(2, (screen_width() - name_width - MARGIN) // len(pairs.nodes))
     if cell_width < 1 or len(pairs.nodes) > MAX_ROWS:
         return [f"{heading}: too many for this screen; see `fogctl job plot`, or --json"]
-    grouped_pairs, (low, high) = order_by_clustering(pairs), value_range(pairs)
+    grouped_pairs = order_by_clustering(pairs)
+    low, high = value_range(pairs)
 
     def shade(value: float) -> str:
-        return (
-            SHADES[min(len(SHADES) - 1, int(len(SHADES) * (value - low) / (high - low)))]
-            if high > low
-            else SHADES[len(SHADES) // 2]
-        )
+        if high > low:
+            level = int(len(SHADES) * (value - low) / (high - low))
+            return SHADES[min(len(SHADES) - 1, level)]
+        return SHADES[len(SHADES) // 2]
 
     cells = [
-        "".join(("\\" if a == b else shade(value)) * cell_width for b, value in enumerate(row))
-        for a, row in enumerate(grouped_pairs.values)
+        "".join(("\\" if i == j else shade(value)) * cell_width for j, value in enumerate(row))
+        for i, row in enumerate(grouped_pairs.values)
     ]
     rows = [f"{node.ljust(name_width)}  {line}" for node, line in zip(grouped_pairs.nodes, cells, strict=True)]
     return [f"{heading}:", *rows, f"{low:.2f} {SHADES} {high:.2f}; columns in the order of the rows"]

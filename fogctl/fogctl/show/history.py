@@ -43,11 +43,11 @@ SINGLE_PEER_NOTE: Final = (
 
 def round_metrics(entry: RoundInfo) -> dict[str, float | None]:
     """Return a round's metrics and its COST_COLUMNS. A value is None if it is unknown or still incomplete."""
-    usage = (
-        (None,) * 4
-        if entry.counted == "pending"
-        else (entry.round_bytes, entry.bytes, entry.round_joules, entry.joules)
-    )
+    usage: tuple[float | None, ...]
+    if entry.counted == "pending":
+        usage = (None, None, None, None)
+    else:
+        usage = (entry.round_bytes, entry.bytes, entry.round_joules, entry.joules)
     names = (
         name for name in entry.numbers if SAFE_METRIC_NAME.fullmatch(name) and name not in ("round", *REMARK_COLUMNS)
     )
@@ -96,16 +96,12 @@ def arrival_order_lines(status: JobStatus) -> list[str]:
     that node's own training iteration, and "from round" is the round whose model it started from.
     """
     node_by_slot = {slot.slot: slot.node for slot in status.slots}
-    rows = [
-        tuple(
-            map(
-                str,
-                (entry.round, slot, node_by_slot.get(slot, "-"), local_round, base_round, entry.round - 1 - base_round),
-            )
-        )
-        for entry in status.history
-        for slot, local_round, base_round in entry.order
-    ]
+    rows = []
+    for entry in status.history:
+        for slot, local_round, base_round in entry.order:
+            staleness = entry.round - 1 - base_round
+            cells = (entry.round, slot, node_by_slot.get(slot, "-"), local_round, base_round, staleness)
+            rows.append(tuple(map(str, cells)))
     if not rows:
         return [
             (
@@ -113,7 +109,7 @@ def arrival_order_lines(status: JobStatus) -> list[str]:
                 "async}` keeps the order of its updates"
             )
         ]
-    return format_table(("round", "slot", "node", "turn", "from round", "staleness"), rows, ("node",))
+    return format_table(("round", "slot", "node", "turn", "from round", "staleness"), rows, optional_columns=("node",))
 
 
 def history_lines(status: JobStatus) -> list[str]:
@@ -148,18 +144,22 @@ def history_lines(status: JobStatus) -> list[str]:
         )
         for entry in status.history
     ]
-    if has_peer_evaluation := any(entry.evaluated_peer for entry in status.history):
+    has_peer_evaluation = any(entry.evaluated_peer for entry in status.history)
+    if has_peer_evaluation:
         columns = (*columns, "evaluated")
         rows = [(*row, _evaluated_peer_text(entry)) for row, entry in zip(rows, status.history, strict=True)]
     notes = [f"energy counts training only ({status.energy_j.source})"] if status.energy_j.source else []
-    notes += map(": ".join, error_bar_rows(status.metrics))
-    notes += [LOST_REPORTS_NOTE] if any(entry.counted == "spread" for entry in status.history) else []
+    notes += [f"{title}: {text}" for title, text in error_bar_rows(status.metrics)]
+    if any(entry.counted == "spread" for entry in status.history):
+        notes.append(LOST_REPORTS_NOTE)
+    if has_peer_evaluation:
+        notes.append(SINGLE_PEER_NOTE)
     return [
-        *format_table(columns, rows, ("energy so far", "bytes so far", "updates")),
+        *format_table(columns, rows, optional_columns=("energy so far", "bytes so far", "updates")),
         *notes,
-        *([SINGLE_PEER_NOTE] if has_peer_evaluation else []),
     ]
 
 
 def _evaluated_peer_text(entry: RoundInfo) -> str:
-    return f"{peer.node}, round {peer.round}" if (peer := entry.evaluated_peer) else "-"
+    peer = entry.evaluated_peer
+    return f"{peer.node}, round {peer.round}" if peer else "-"

@@ -27,24 +27,27 @@ def fit_table(table: Cells, width: int, optional_columns: Sequence[str] = ()) ->
     their order, then the rest from the right. The first column always stays. An optional column of long texts is
     dropped before any text is shortened.
     """
-    names, columns = table[0], list(zip(*table, strict=True))
+    names = table[0]
+    columns = list(zip(*table, strict=True))
+    # By column index. A column is dropped by removing it from here.
     widths = {i: max(map(len, column)) for i, column in enumerate(columns)}
     min_widths = {
         i: min(widths[i], max(MIN_PROSE_WIDTH, *(len(shorten_text(cell, 0)) for cell in columns[i]))) for i in widths
     }
-    empty_columns = [i for i in widths if i and {*columns[i][1:]} <= {"", "-"}]
-    for i in (
+    empty_columns = [i for i in widths if i > 0 and {*columns[i][1:]} <= {"", "-"}]
+    drop_order = (
         *reversed(empty_columns),
         *(names.index(name) for name in optional_columns if name in names),
         *range(len(names) - 1, 0, -1),
-    ):
+    )
+    for i in drop_order:
         is_optional_prose = names[i] in optional_columns and widths.get(i, 0) > MIN_PROSE_WIDTH
-        if (
-            _table_width([(widths if is_optional_prose else min_widths)[column_index] for column_index in widths])
-            > width
-        ):
+        needed_widths = widths if is_optional_prose else min_widths
+        if _table_width([needed_widths[column] for column in widths]) > width:
             widths.pop(i, None)
-    for _ in range(_table_width(list(widths.values())) - width):
+    # Take the remaining excess from the widest columns, one character at a time.
+    excess = _table_width(list(widths.values())) - width
+    for _ in range(excess):
         if shrinkable := [i for i in widths if widths[i] > min_widths[i]]:
             widths[max(shrinkable, key=widths.__getitem__)] -= 1
     hidden_names = [name for i, name in enumerate(names) if i not in widths and i not in empty_columns]
@@ -63,7 +66,8 @@ def split_table(table: Cells, width: int) -> list[Cells]:
     )
     groups: list[list[int]] = [[]]
     for i in range(key_column_count, len(widths)):
-        if groups[-1] and _table_width([widths[each] for each in (*range(key_column_count), *groups[-1], i)]) > width:
+        candidate_columns = (*range(key_column_count), *groups[-1], i)
+        if groups[-1] and _table_width([widths[column] for column in candidate_columns]) > width:
             groups.append([])
         groups[-1].append(i)
     return [
@@ -102,7 +106,8 @@ def _fill_lines(text: str, width: int, hanging_indent: int = 0) -> list[str]:
     """Fill lines with words. Every line but the first is shorter by `hanging_indent`."""
     lines = [""]
     for word in _WORD.findall(text):
-        if lines[-1] and len(lines[-1]) + len(word) > width - (hanging_indent if len(lines) > 1 else 0):
+        line_width = width - hanging_indent if len(lines) > 1 else width
+        if lines[-1] and len(lines[-1]) + len(word) > line_width:
             lines.append(word.lstrip(" "))
         else:
             lines[-1] += word

@@ -18,15 +18,14 @@ MAX_TRANSFERS_SHOWN: Final = 4
 
 def link_lines(link: LinkReport) -> list[str]:
     """Return the lines about a node's link for `fogctl node show`."""
-    facts = [
-        *(["metered"] if link.metered else []),
-        *([f"round trip {1000 * link.rtt_s:.0f} ms"] if link.rtt_s is not None else []),
-        *(
-            f"{name} {_format_bit_rate(rate)}" if rate else f"{name} not measured"
-            for name, rate in (("up", link.up_bytes_per_s), ("down", link.down_bytes_per_s))
-        ),
-        f"{link.reconnections} reconnection{'s' * (link.reconnections != 1)}",
-    ]
+    facts = []
+    if link.metered:
+        facts.append("metered")
+    if link.rtt_s is not None:
+        facts.append(f"round trip {1000 * link.rtt_s:.0f} ms")
+    for direction, rate in (("up", link.up_bytes_per_s), ("down", link.down_bytes_per_s)):
+        facts.append(f"{direction} {_format_bit_rate(rate)}" if rate else f"{direction} not measured")
+    facts.append(f"{link.reconnections} reconnection{'' if link.reconnections == 1 else 's'}")
     lines = [f"link: {', '.join(facts)}"]
     if link.month_bytes is not None:
         limit = f" of {format_bytes(link.max_month_bytes)}" if link.max_month_bytes else ""
@@ -55,20 +54,15 @@ def transfer_lines(status: JobStatus) -> list[str]:
 
 def link_rows(counts: LinkBytes) -> list[tuple[str, str]]:
     """Return the rows of a job's summary that count the bytes on the links."""
-    unreported_remark = (
-        f", without {counts.nodes_unreported} node(s) that do not count them" if counts.nodes_unreported else ""
-    )
-    rows = (
-        [
-            (
-                "bytes on the links",
-                f"{format_bytes(counts.sent)} sent, {format_bytes(counts.received)} received{unreported_remark}",
-            )
-        ]
-        if counts.sent
-        else []
-    )
-    return [*rows, ("bytes downloaded", format_bytes(counts.downloaded))] if counts.downloaded else rows
+    rows = []
+    if counts.sent:
+        text = f"{format_bytes(counts.sent)} sent, {format_bytes(counts.received)} received"
+        if counts.nodes_unreported:
+            text += f", without {counts.nodes_unreported} node(s) that do not count them"
+        rows.append(("bytes on the links", text))
+    if counts.downloaded:
+        rows.append(("bytes downloaded", format_bytes(counts.downloaded)))
+    return rows
 
 
 def _transfer_progress_text(transfer: TransferState | TransferInfo) -> str:
@@ -77,5 +71,5 @@ def _transfer_progress_text(transfer: TransferState | TransferInfo) -> str:
 
 
 def _format_bit_rate(bytes_per_s: float) -> str:
-    kbit = bytes_per_s / 125
+    kbit = bytes_per_s / 125  # 1 kbit is 125 bytes
     return f"{kbit:.0f} kbit/s" if kbit < 1000 else f"{kbit / 1000:.1f} Mbit/s"

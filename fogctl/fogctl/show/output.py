@@ -51,8 +51,9 @@ class Output:
         if self.json:
             write_line(json_envelope.success_json(reply_to_json(data) if isinstance(data, Struct) else data))
             return
+        write = write_wrapped if wrap else write_line
         for line in lines:
-            (write_wrapped if wrap else write_line)(line)
+            write(line)
 
     def table(
         self, data: Any, columns: Sequence[str], rows: Cells, empty_text: str, optional_columns: Sequence[str] = ()
@@ -75,7 +76,8 @@ class Output:
         elif isinstance(error, KeyboardInterrupt):  # a stop that the user asked for
             write_note(json_envelope.one_line(error))
         else:
-            for problem in getattr(error, "details", {}).get("problems") or [json_envelope.one_line(error)]:
+            problems = getattr(error, "details", {}).get("problems") or [json_envelope.one_line(error)]
+            for problem in problems:
                 write_note(f"error: {problem}")
 
 
@@ -105,7 +107,12 @@ def format_table(
 
 def format_full_table(columns: Sequence[str], rows: Cells) -> list[str]:
     """Return a table that loses nothing. Columns that do not fit follow below, with the first columns repeated."""
-    return [line for block in split_table([columns, *rows], screen_width()) for line in ("", *align_columns(block))][1:]
+    lines: list[str] = []
+    for part in split_table([columns, *rows], screen_width()):
+        if lines:
+            lines.append("")
+        lines += align_columns(part)
+    return lines
 
 
 def align_columns(rows: Sequence[Sequence[str]]) -> list[str]:
@@ -118,7 +125,7 @@ def format_bytes(byte_count: float | None) -> str:
     """Format 1536 as '1.5 KiB', and None as '-'."""
     if byte_count is None:
         return "-"
-    value, unit = float(byte_count), "B"
+    value = float(byte_count)
     for unit in ("B", "KiB", "MiB", "GiB", "TiB"):
         if abs(value) < 1024 or unit == "TiB":
             break
@@ -148,8 +155,10 @@ def node_state_text(state: str, draining: bool, stopped: bool = False, revoked: 
     It is 'draining' for an online node whose work is being moved away, 'stopped' after a clean shutdown, and 'revoked'
     if the node's access to the fleet has been withdrawn.
     """
-    if stopped or revoked:
-        return "revoked" if revoked else "stopped"
+    if revoked:
+        return "revoked"
+    if stopped:
+        return "stopped"
     return "draining" if draining and state == ONLINE else state
 
 
@@ -171,7 +180,11 @@ def format_metric_value(value: float | None, unit: str) -> str:
     """Format a metric for its unit, as in '0.9125', '1.5 KiB', '1 min 15 s' or '12 J'. None becomes '-'."""
     if value is None or not unit:
         return format_number(value)
-    return format_bytes(value) if unit == "B" else format_duration(value) if unit == "s" else f"{value:.4g} {unit}"
+    if unit == "B":
+        return format_bytes(value)
+    if unit == "s":
+        return format_duration(value)
+    return f"{value:.4g} {unit}"
 
 
 def format_metric(metrics: Mapping[str, float | None], metric: MetricInfo) -> str:

@@ -71,21 +71,22 @@ def build_figure(status: JobStatus) -> Picture:
     shown_metrics = [
         metric
         for index, metric in enumerate(status.headline)
-        if not index or any(value is not None for value in series[metric.name])
+        if index == 0 or any(value is not None for value in series[metric.name])
     ]
-    groups = (
-        [shown_metrics]
-        if len(shown_metrics) <= MAX_METRICS_PER_CHART
-        else [shown_metrics[first : first + 2] for first in range(0, len(shown_metrics), 2)]
-    )
-    figure = Figure(figsize=(16 if status.pairs else 8, 8 / 3 * (len(groups) + 2)), layout="constrained")
+    if len(shown_metrics) <= MAX_METRICS_PER_CHART:
+        groups = [shown_metrics]
+    else:
+        groups = [shown_metrics[first : first + 2] for first in range(0, len(shown_metrics), 2)]
+    chart_count = len(groups) + 2  # the last two are for bytes and energy
+    figure = Figure(figsize=(16 if status.pairs else 8, 8 / 3 * chart_count), layout="constrained")
     figure.suptitle(f"{status.job}: {status.method}, {status.line}")
     grid = figure.add_gridspec(1, 2 if status.pairs else 1)
     *metric_charts, traffic_axes, energy_axes = cast(
-        "Sequence[Axes]", grid[0].subgridspec(len(groups) + 2, 1).subplots(sharex=True)
+        "Sequence[Axes]", grid[0].subgridspec(chart_count, 1).subplots(sharex=True)
     )
 
     def plot_series(axes: Axes, name: str, style: str, label: str, scale: float = 1.0) -> bool:
+        """Plot the known values of a series, and return whether it has any."""
         points = [
             (x, y * scale)
             for x, y in zip(series["round"], series[name], strict=True)
@@ -99,17 +100,18 @@ def build_figure(status: JobStatus) -> Picture:
         handles = []
         for axes, (index, metric) in zip(_twin_axes(chart, len(group)), enumerate(group), strict=True):
             text = f"{metric.title} ({metric.unit})" if metric.unit else metric.title
-            if plot_series(axes, metric.name, f"C{index}{'o-' if index == 0 else '.--'}", text):
+            line_style = "o-" if index == 0 else ".--"
+            if plot_series(axes, metric.name, f"C{index}{line_style}", text):
                 handles += axes.get_legend_handles_labels()[0]
             axes.set_ylabel(text)
-            if metric.most is not None:
-                axes.set_ylim(axis_lower_limit(series[metric.name]), metric.most)
+            max_possible_value = metric.most
+            if max_possible_value is not None:
+                axes.set_ylim(axis_lower_limit(series[metric.name]), max_possible_value)
         if handles:
             chart.legend(handles=handles)
-    lost_reports_remark = (
-        ",\nspread where reports were lost" if any(entry.counted == "spread" for entry in status.history) else ""
-    )
-    plot_series(traffic_axes, "bytes", ".-", "bytes", 1e-6)
+    reports_were_lost = any(entry.counted == "spread" for entry in status.history)
+    lost_reports_remark = ",\nspread where reports were lost" if reports_were_lost else ""
+    plot_series(traffic_axes, "bytes", ".-", "bytes", scale=1e-6)
     # The planes are the routes of the messages: up, down, device to device and broadcast.
     traffic_axes.set_ylabel(f"MB per round, all planes{lost_reports_remark}")
     has_energy = plot_series(energy_axes, "joules", "C2.-", "joules")

@@ -50,29 +50,30 @@ class WorkProgress(Struct, frozen=True):
     """
 
     def with_progress(self, now: float, fraction: float, count: str, detail: str) -> WorkProgress:
-        first_advance = self.first_advance or ((now, fraction) if fraction > self.fraction else None)
+        first_advance = self.first_advance
+        if first_advance is None and fraction > self.fraction:
+            first_advance = (now, fraction)
         return replace(self, fraction=fraction, count=count, detail=detail, first_advance=first_advance)
 
     def remaining_s(self, now: float) -> float | None:
         """Estimate the seconds left from the mean pace. Returns None while the pace is unknown, and at the end."""
-        if (
-            self.first_advance is None
-            or now - self.first_advance[0] < MIN_ESTIMATE_WINDOW_S
-            or not self.first_advance[1] < self.fraction < 1
-        ):
+        if self.first_advance is None:
             return None
-        return (now - self.first_advance[0]) * (1 - self.fraction) / (self.fraction - self.first_advance[1])
+        first_time, first_fraction = self.first_advance
+        measured_s = now - first_time
+        if measured_s < MIN_ESTIMATE_WINDOW_S or not first_fraction < self.fraction < 1:
+            return None
+        return measured_s * (1 - self.fraction) / (self.fraction - first_fraction)
 
     def timing_text(self, now: float) -> str:
         """Return a text such as '12 s so far, about 36 s left'."""
-        elapsed, remaining_s = _format_rounded_duration(now - self.started_at), self.remaining_s(now)
+        elapsed = _format_rounded_duration(now - self.started_at)
+        remaining_s = self.remaining_s(now)
         if self.fraction >= 1:
             return f"took {elapsed}"
-        return (
-            f"{elapsed} so far"
-            if remaining_s is None
-            else f"{elapsed} so far, about {_format_rounded_duration(max(1.0, remaining_s))} left"
-        )
+        if remaining_s is None:
+            return f"{elapsed} so far"
+        return f"{elapsed} so far, about {_format_rounded_duration(max(1.0, remaining_s))} left"
 
     def line(self, now: float) -> str:
         return f"{self.title}: {self.count}, {self.timing_text(now)}" + (f" ({self.detail})" if self.detail else "")
@@ -112,12 +113,15 @@ class ProgressView:
 
         A new title, or progress after the end, starts a new piece of work. Its start and its end are drawn at once.
         """
-        now, previous = self._clock(), self._work
-        if previous is None or previous.title != title or fraction < 1 <= previous.fraction:
-            self._draw(now, work := WorkProgress(title, now, fraction, count, detail))
+        now = self._clock()
+        previous = self._work
+        if previous is None or previous.title != title or (previous.fraction >= 1 and fraction < 1):
+            work = WorkProgress(title, now, fraction, count, detail)
+            self._draw(now, work)
         else:
             work = previous.with_progress(now, fraction, count, detail)
-            if previous.fraction < 1 <= fraction:
+            has_just_finished = previous.fraction < 1 and fraction >= 1
+            if has_just_finished:
                 self._draw(now, work)
         self._work = work
 
@@ -136,7 +140,8 @@ class ProgressView:
 
     def tick(self) -> None:
         """Refresh the bar, or print a plain line if one is due."""
-        now, work = self._clock(), self._work
+        now = self._clock()
+        work = self._work
         if work is not None and work.fraction < 1 and (self._live is not None or now >= self._next_line_at):
             self._draw(now, work)
 
@@ -151,9 +156,8 @@ class ProgressView:
                 _render_bar(work, now, self._live.console.width) if work.fraction < 1 else "", refresh=True
             )
         if self._live is None or work.fraction >= 1:
-            self._next_line_at = now + min(
-                max(LINE_INTERVAL_RANGE_S[0], (now - work.started_at) / 10), LINE_INTERVAL_RANGE_S[1]
-            )
+            min_interval_s, max_interval_s = LINE_INTERVAL_RANGE_S
+            self._next_line_at = now + min(max(min_interval_s, (now - work.started_at) / 10), max_interval_s)
             write_note(work.line(now))
 
 

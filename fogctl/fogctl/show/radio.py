@@ -44,10 +44,8 @@ def radio_cells(report: RadioReport) -> dict[str, str]:
 
 def radio_lines(report: RadioReport) -> list[str]:
     rounds = report.rounds
-    granted_updates, counted_updates = (
-        sum(round_report.granted for round_report in rounds),
-        sum(round_report.counted for round_report in rounds),
-    )
+    granted_updates = sum(round_report.granted for round_report in rounds)
+    counted_updates = sum(round_report.counted for round_report in rounds)
     if not granted_updates:
         return [
             "",
@@ -56,21 +54,17 @@ def radio_lines(report: RadioReport) -> list[str]:
                 "raise the cell's budgets or its power, or lower air.cutoff"
             ),
         ]
-    send_s, train_s = (
-        sum(round_report.send_s for round_report in rounds) / len(rounds),
-        sum(round_report.train_s for round_report in rounds) / len(rounds),
-    )
-    send_j, empty_rounds = (
-        sum(round_report.send_j for round_report in rounds),
-        sum(not round_report.counted for round_report in rounds),
-    )
+    mean_send_s = sum(round_report.send_s for round_report in rounds) / len(rounds)
+    mean_train_s = sum(round_report.train_s for round_report in rounds) / len(rounds)
+    send_j = sum(round_report.send_j for round_report in rounds)
+    empty_rounds = sum(not round_report.counted for round_report in rounds)
     rows = [
         ("loss", f"{format_number(_loss_or_none(report))} on the held-out data"),
         (
             "convergence time",
             (
-                f"{format_duration(report.seconds)}: {len(rounds)} rounds, {format_step_time(send_s)} to send, "
-                f"{format_step_time(train_s)} to train"
+                f"{format_duration(report.seconds)}: {len(rounds)} rounds, {format_step_time(mean_send_s)} to send, "
+                f"{format_step_time(mean_train_s)} to train"
             ),
         ),
         ("energy", f"{report.joules:.3g} J: {send_j:.3g} J radiated, {report.joules - send_j:.3g} J to train"),
@@ -89,36 +83,21 @@ def _over_the_air_rows(report: RadioReport) -> list[tuple[str, str]]:
     A node is silent if its channel is too weak. `error` is the squared error of the received sum relative to the exact
     sum, and `formula` is the expected value of that error.
     """
-    rounds = [round_report.air for round_report in report.rounds if round_report.air is not None]
-    if not rounds:
+    air_rounds = [round_report.air for round_report in report.rounds if round_report.air is not None]
+    if not air_rounds:
         return []
-    silent_count = sum(round_report.silent for round_report in rounds)
+    silent_count = sum(air.silent for air in air_rounds)
+    channel_uses = sum(air.symbols for air in air_rounds)
+    scheduled_count = silent_count + sum(round_report.granted for round_report in report.rounds)
     rows = [
-        (
-            "over the air",
-            (
-                f"{sum(round_report.symbols for round_report in rounds)} channel uses; "
-                "the bytes above have reports in place of updates"
-            ),
-        ),
-        (
-            "silent",
-            (
-                f"{silent_count} of {silent_count + sum(round_report.granted for round_report in report.rounds)} times "
-                "that a node was scheduled"
-            ),
-        ),
+        ("over the air", f"{channel_uses} channel uses; the bytes above have reports in place of updates"),
+        ("silent", f"{silent_count} of {scheduled_count} times that a node was scheduled"),
     ]
-    if errors := [
-        (10 * math.log10(round_report.error), 10 * math.log10(round_report.formula))
-        for round_report in rounds
-        if round_report.error and round_report.formula
-    ]:
-        measured, formula = map(fmean, zip(*errors, strict=True))
-        rows.append(
-            (
-                "error of the sum",
-                f"{measured:.1f} dB of the exact sum on average over the rounds; {formula:.1f} dB by formula",
-            )
-        )
+    errors_db = [
+        (10 * math.log10(air.error), 10 * math.log10(air.formula)) for air in air_rounds if air.error and air.formula
+    ]
+    if errors_db:
+        measured_db, expected_db = map(fmean, zip(*errors_db, strict=True))
+        text = f"{measured_db:.1f} dB of the exact sum on average over the rounds; {expected_db:.1f} dB by formula"
+        rows.append(("error of the sum", text))
     return rows

@@ -14,20 +14,11 @@ def result_file_lines(written: dict[str, Any]) -> list[str]:
     `written` has the paths `weights` and `metrics`. Its `own_models` maps each node to the file of its personalised
     model, and `without_model` maps each node that has none to the reason.
     """
+    lines = [str(written[kind]) for kind in ("weights", "metrics") if written[kind]]
     personalised_files = list(written.get("own_models", {}).values())
-    folder_lines = (
-        [
-            (
-                f"{Path(personalised_files[0]).parent}/NODE.safetensors: "
-                f"the personalised models of {len(personalised_files)} node{'s' * (len(personalised_files) != 1)}"
-            )
-        ]
-        if personalised_files
-        else []
-    )
-    files = [str(written[kind]) for kind in ("weights", "metrics") if written[kind]]
-    return [
-        *files,
-        *folder_lines,
-        *(f"no model of {text}" for text in group_nodes_by_reason(written.get("without_model", {}))),
-    ]
+    if personalised_files:
+        folder = Path(personalised_files[0]).parent
+        node_word = "node" if len(personalised_files) == 1 else "nodes"
+        lines.append(f"{folder}/NODE.safetensors: the personalised models of {len(personalised_files)} {node_word}")
+    lines += [f"no model of {text}" for text in group_nodes_by_reason(written.get("without_model", {}))]
+    return lines

@@ -35,11 +35,9 @@ def planned_movement_lines(spec: dict[str, Any], dry_run: DryRun) -> Iterator[st
         return
     if plan is None:
         return
-    note = (
-        f", if each node has room for them (after {INSTALL_COMMAND}, the plan takes capacities into account)"
-        if plan.ignores_capacity
-        else ""
-    )
+    note = ""
+    if plan.ignores_capacity:
+        note = f", if each node has room for them (after {INSTALL_COMMAND}, the plan takes capacities into account)"
     yield (
         f"moving the samples saves {plan.saved_fraction:.0%} of their cost{note}; "
         "modelled, with the same number of samples on each node:"
@@ -50,13 +48,13 @@ def planned_movement_lines(spec: dict[str, Any], dry_run: DryRun) -> Iterator[st
     yield from (f"  {node} discards {fraction:.0%} of its samples" for fraction, node in plan.discarded)
     if not plan.flows and not plan.discarded:
         yield "  each node processes its own samples"
+    node_profiles = [(profile.sharer.node, profile) for profile in dry_run.rows]
     yield "  1000 samples take " + ", ".join(
-        f"{format_step_time(1000 * node_rows.row_s)} on {node_rows.sharer.node}" for node_rows in dry_run.rows
+        f"{format_step_time(1000 * profile.row_s)} on {node}" for node, profile in node_profiles
     )
     # What has not been measured on a node is guessed from its tier, the kind of node (such as edge or cloud).
-    if guessed := [
-        f"{node_rows.sharer.node} ({', '.join(node_rows.guessed)})" for node_rows in dry_run.rows if node_rows.guessed
-    ]:
+    guessed = [f"{node} ({', '.join(profile.guessed)})" for node, profile in node_profiles if profile.guessed]
+    if guessed:
         yield f"  not measured yet, guessed by tier: {'; '.join(guessed)}"
 
 
@@ -66,14 +64,13 @@ def movement_summary_rows(movement: RowMovementReport | None) -> list[tuple[str,
         return []
     flows = ", ".join(f"{flow.sender} -> {flow.receiver} {flow.rows:,}" for flow in movement.flows[:MAX_FLOWS_SHOWN])
     more = ", …" if len(movement.flows) > MAX_FLOWS_SHOWN else ""
-    lines = [
-        ("samples", f"{movement.sent:,} sent{f' ({flows}{more})' if flows else ''}, {movement.discarded:,} discarded")
-    ]
+    flows_text = f" ({flows}{more})" if flows else ""
+    lines = [("samples", f"{movement.sent:,} sent{flows_text}, {movement.discarded:,} discarded")]
     if movement.planned is None or movement.measured_since is None:
         return [*lines, ("cost of the samples", _format_costs(movement.measured))]
     return [
         *lines,
-        (f"their cost from round {movement.since}", f"{_format_costs(movement.measured_since)}"),
+        (f"their cost from round {movement.since}", _format_costs(movement.measured_since)),
         ("the same as planned", _format_costs(movement.planned)),
     ]
 

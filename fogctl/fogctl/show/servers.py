@@ -40,25 +40,11 @@ def server_lines(serving: ServingInfo, indent: str = "") -> list[str]:
         )
         for server in serving.nodes
     ]
-    table = (
-        format_table(("node", "state", "version", "URL", "requests", "errors"), rows, ("errors",), indent)
-        if rows
-        else []
-    )
+    columns = ("node", "state", "version", "URL", "requests", "errors")
+    table = format_table(columns, rows, optional_columns=("errors",), indent=indent) if rows else []
     more = [f"and {serving.nodes_hidden} more nodes"] if serving.nodes_hidden else []
-    return [
-        *table,
-        *(
-            indent + line
-            for line in (
-                *more,
-                *provider_lines(serving),
-                *cut_lines(serving),
-                *monitor_lines(serving),
-                *server_notes(serving),
-            )
-        ),
-    ]
+    notes = [*more, *provider_lines(serving), *cut_lines(serving), *monitor_lines(serving), *server_notes(serving)]
+    return [*table, *(indent + note for note in notes)]
 
 
 def _request_count_cells(server: ServingNodeInfo) -> tuple[str, str]:
@@ -67,10 +53,9 @@ def _request_count_cells(server: ServingNodeInfo) -> tuple[str, str]:
 
 
 def monitor_lines(serving: ServingInfo) -> list[str]:
-    """Describe data drift, and the requests that were captured (stored) for labelling, for the nodes that report any."""
-    return group_nodes_by_text(
-        (server.node, text) for server in serving.nodes if (text := "; ".join(_monitor_facts(server)))
-    )
+    """Describe data drift, and the requests that nodes have captured (stored) so that they can be labelled."""
+    node_texts = ((server.node, "; ".join(_monitor_facts(server))) for server in serving.nodes)
+    return group_nodes_by_text((node, text) for node, text in node_texts if text)
 
 
 def _monitor_facts(server: ServingNodeInfo) -> Iterator[str]:
@@ -120,7 +105,10 @@ def cut_lines(serving: ServingInfo) -> list[str]:
         )
         for early_exit in serving.exits
     ]
-    for node, cut in ((server.node, server.cut) for server in serving.nodes if server.cut is not None):
+    for server in serving.nodes:
+        cut = server.cut
+        if cut is None:
+            continue
         parts = [cut.taken or "no chain"]
         if cut.chosen not in ("", cut.taken):
             parts.append(f"chosen: {cut.chosen}")
@@ -131,7 +119,7 @@ def cut_lines(serving: ServingInfo) -> list[str]:
             )
         if serving.exits and cut.rows:
             parts.append(f"{cut.early_rows / cut.rows:.0%} of {cut.rows} samples exited early")
-        lines.append(f"{node}: {'; '.join(parts)}")
+        lines.append(f"{server.node}: {'; '.join(parts)}")
     return lines
 
 
@@ -152,7 +140,8 @@ def example_request_lines(serving: ServingInfo) -> list[str]:
     if server is None or serving.signature is None:
         return lines
     auth_option = "" if urlsplit(server.url).hostname in LOOPBACK else ' -H "Authorization: Bearer $TOKEN"'
-    model_url, body = f"{server.url}/v2/models/{serving.model}", _zero_request_body(serving.signature)
+    model_url = f"{server.url}/v2/models/{serving.model}"
+    body = _zero_request_body(serving.signature)
     if serving.signature.takes_media:
         media_description, curl_data = _MEDIA_EXAMPLES[serving.signature.media_noun]
         return [
@@ -178,19 +167,21 @@ def _zero_request_body(signature: Signature) -> str:
 
     The result is empty if the inputs are too large for that, or cannot be sent as JSON.
     """
-    input_jsons, value_count = [], 0
+    input_jsons = []
+    value_count = 0
     for spec in signature.inputs:
-        shape, zero = [abs(length) for length in spec.shape], {"BOOL": "false", "BYTES": '"0"'}.get(spec.datatype, "0")
-        value_count += (count := prod(shape))
+        shape = [abs(length) for length in spec.shape]  # an axis of any length is -1, and gets the length 1
+        zero = {"BOOL": "false", "BYTES": '"0"'}.get(spec.datatype, "0")
+        count = prod(shape)
+        value_count += count
         if value_count > MAX_ARGUMENT_VALUES or spec.datatype == "FP16":
             return ""
-        json_prefix = json.dumps({"name": spec.name, "datatype": spec.datatype, "shape": shape}, separators=(",", ":"))[
-            :-1
-        ].replace("'", r"\u0027")
-        data = (
-            ",".join([zero] * count)
-            if count <= MAX_INLINE_VALUES
-            else f"'$(yes {shlex.quote(zero)} | head -n {count} | paste -sd, -)'"
-        )
+        metadata = json.dumps({"name": spec.name, "datatype": spec.datatype, "shape": shape}, separators=(",", ":"))
+        # Leave the object open for the data, and escape single quotes, which would end the shell's quoting.
+        json_prefix = metadata.removesuffix("}").replace("'", r"\u0027")
+        if count <= MAX_INLINE_VALUES:
+            data = ",".join([zero] * count)
+        else:
+            data = f"'$(yes {shlex.quote(zero)} | head -n {count} | paste -sd, -)'"
         input_jsons.append(f'{json_prefix},"data":[{data}]}}')
     return "'" + f'{{"inputs":[{",".join(input_jsons)}]}}' + "'"

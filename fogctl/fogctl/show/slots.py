@@ -36,7 +36,7 @@ def slot_lines(status: JobStatus) -> list[str]:
     rows = [["-" if row[name] is None else str(row[name]) for name in columns] for row in cells]
     if "of round" in columns or "slot" in columns:
         notes = []
-    elif status.privacy and status.privacy.unit:
+    elif status.privacy and status.privacy.unit:  # the job has differential privacy
         notes = ["a job with privacy.dp shows no accuracy of a single node"]
     else:
         notes = [
@@ -45,7 +45,8 @@ def slot_lines(status: JobStatus) -> list[str]:
                 "federated` (see `fogctl docs manage-jobs`)"
             )
         ]
-    return [*format_table(columns, rows, ("of round", "not chosen", "rows")), *notes, *_adaptation_table(status)]
+    table = format_table(columns, rows, optional_columns=("of round", "not chosen", "rows"))
+    return [*table, *notes, *_adaptation_table(status)]
 
 
 def _adaptation_table(status: JobStatus) -> list[str]:
@@ -53,12 +54,15 @@ def _adaptation_table(status: JobStatus) -> list[str]:
 
     A held-out node took no part in the training.
     """
-    steps = sorted({each.steps for slot in status.slots for each in slot.adapted})
+    steps = sorted({evaluation.steps for slot in status.slots for evaluation in slot.adapted})
     if not steps:
         return []
-    metric, rows = status.headline[0], []
+    metric = status.headline[0]
+    rows = []
     for slot in status.slots:
-        evaluations = {each.steps: format_metric_value(each.rating, metric.unit) for each in slot.adapted}
+        evaluations = {
+            evaluation.steps: format_metric_value(evaluation.rating, metric.unit) for evaluation in slot.adapted
+        }
         rows.append([slot.node, "no" if slot.held_out else "yes", *(evaluations.get(count, "-") for count in steps)])
     return [
         "",
@@ -74,16 +78,17 @@ def _slot_cells(status: JobStatus, slot: SlotInfo) -> dict[str, object]:
     lacked it for another reason. `share` is the fraction that were counted.
     """
     rounds = slot.rounds
-    classes_by_size = sorted(slot.classes.items(), key=lambda pair: -pair[1])
+    counted_rounds = rounds.counted if rounds else None
+    classes_by_size = sorted(slot.classes.items(), key=lambda name_and_count: -name_and_count[1])
     return {
         "node": slot.node,
-        "slot": slot.slot if status.slots_move else None,
+        "slot": slot.slot if status.slots_move else None,  # shown only if slots can move between nodes
         "model": slot.model or None,
         "rows": slot.rows,
-        "rounds": "held out" if slot.held_out else rounds and rounds.counted,
-        "share": rounds and f"{100 * rounds.share:.0f} %",
+        "rounds": "held out" if slot.held_out else counted_rounds,
+        "share": f"{100 * rounds.share:.0f} %" if rounds else None,
         "not chosen": rounds.unchosen if rounds and status.spec.get("participation") else None,
-        "missed": rounds and rounds.missed,
+        "missed": rounds.missed if rounds else None,
         **{
             metric_label(metric): None if slot.rating is None else format_metric_value(slot.rating, metric.unit)
             for metric in status.headline[:1]
@@ -95,21 +100,24 @@ def _slot_cells(status: JobStatus, slot: SlotInfo) -> dict[str, object]:
 
 def adaptation_rows(status: JobStatus) -> list[tuple[str, str]]:
     """Return summary rows for a job with `adaptation`, with separate means for training and held-out nodes."""
-    steps, rows = sorted({each.steps for slot in status.slots for each in slot.adapted}), []
+    steps = sorted({evaluation.steps for slot in status.slots for evaluation in slot.adapted})
+    if not steps:
+        return []
+    rows = []
     for held_out, kind in ((False, "trained"), (True, "held-out")):
-        if nodes := [
-            slot.adapted for slot in status.slots if slot.held_out == held_out and len(slot.adapted) == len(steps) > 0
-        ]:
+        evaluations_by_node = [
+            slot.adapted for slot in status.slots if slot.held_out == held_out and len(slot.adapted) == len(steps)
+        ]
+        if evaluations_by_node:
             means = [
-                format_metric_value(fmean(each.rating for each in column), status.headline[0].unit)
-                for column in zip(*nodes, strict=True)
+                format_metric_value(fmean(evaluation.rating for evaluation in same_steps), status.headline[0].unit)
+                for same_steps in zip(*evaluations_by_node, strict=True)
             ]
-            rows.append((f"{len(nodes)} {kind} node{'s' * (len(nodes) > 1)}", ", ".join(means)))
-    return (
-        [("adaptation", f"mean {metric_label(status.headline[0])} after {', '.join(map(str, steps))} steps"), *rows]
-        if rows
-        else []
-    )
+            node_word = "nodes" if len(evaluations_by_node) > 1 else "node"
+            rows.append((f"{len(evaluations_by_node)} {kind} {node_word}", ", ".join(means)))
+    if not rows:
+        return []
+    return [("adaptation", f"mean {metric_label(status.headline[0])} after {', '.join(map(str, steps))} steps"), *rows]
 
 
 def per_node_summary_rows(status: JobStatus) -> list[tuple[str, str]]:
@@ -156,7 +164,8 @@ def peer_summary_rows(status: JobStatus) -> list[tuple[str, str]]:
 
 def evaluated_peer_text(entry: RoundInfo) -> str:
     """Return a text such as 'the model of pi-2 after round 6', or '' if the round did not evaluate a single peer."""
-    return f"the model of {peer.node} after round {peer.round}" if (peer := entry.evaluated_peer) else ""
+    peer = entry.evaluated_peer
+    return f"the model of {peer.node} after round {peer.round}" if peer else ""
 
 
 def group_nodes_by_reason(reasons: Mapping[str, str]) -> list[str]:
@@ -166,8 +175,10 @@ def group_nodes_by_reason(reasons: Mapping[str, str]) -> list[str]:
 
 def participation_rows(status: JobStatus) -> list[tuple[str, str]]:
     """Return a summary row on how often nodes took part, if the job has left any out of a round."""
-    rounds = [slot.rounds for slot in status.slots if slot.rounds is not None and not slot.held_out]
-    if not any(each.unchosen for each in rounds):
+    round_counts = [slot.rounds for slot in status.slots if slot.rounds is not None and not slot.held_out]
+    if not any(counts.unchosen for counts in round_counts):
         return []
-    share_range = dict.fromkeys(f"{100 * extreme(each.share for each in rounds):.0f}" for extreme in (min, max))
-    return [("participation", f"each node in {' to '.join(share_range)} % of the rounds")]
+    lowest = f"{100 * min(counts.share for counts in round_counts):.0f}"
+    highest = f"{100 * max(counts.share for counts in round_counts):.0f}"
+    share_range = lowest if lowest == highest else f"{lowest} to {highest}"
+    return [("participation", f"each node in {share_range} % of the rounds")]

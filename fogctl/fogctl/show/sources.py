@@ -23,9 +23,8 @@ def gain_text(gain: float, metric: MetricInfo) -> str:
     """
     if metric.most == 1 and not metric.unit:
         return f"adds {round(100 * gain, 1) + 0.0:.1f} points"  # adding 0.0 turns -0.0 into 0.0
-    return (
-        f"improves {metric_label(metric)} by {format_metric_value(gain, metric.unit) if metric.unit else f'{gain:.4g}'}"
-    )
+    amount = format_metric_value(gain, metric.unit) if metric.unit else f"{gain:.4g}"
+    return f"improves {metric_label(metric)} by {amount}"
 
 
 def source_rows(
@@ -40,18 +39,18 @@ def source_rows(
     rows = [
         (f"source {source.name}", _contribution_text(source, primary_metrics, details)) for source in ranked_sources
     ]
-    if (more := len(rows) - MAX_SOURCES_SHOWN) > 0:
+    hidden_count = len(rows) - MAX_SOURCES_SHOWN
+    if hidden_count > 0:
         half = MAX_SOURCES_SHOWN // 2
-        return [*rows[:half], (f"{more} more sources", "--json names them"), *rows[-half:]]
+        return [*rows[:half], (f"{hidden_count} more sources", "--json names them"), *rows[-half:]]
     return rows
 
 
 def _contribution_text(source: SourceInfo, primary_metrics: Sequence[MetricInfo], details: bool) -> str:
-    parts = [
-        gain_text(source.adds, primary_metrics[0])
-        if source.adds is not None and primary_metrics
-        else "contribution unknown"
-    ]
+    if source.adds is not None and primary_metrics:
+        parts = [gain_text(source.adds, primary_metrics[0])]
+    else:
+        parts = ["contribution unknown"]
     if source.bytes_ratio is not None:
         # `serves` lists other parts of the job whose traffic is included in the bytes of the source's node.
         parts.append(f"costs {'at most ' if source.serves else ''}{100 * source.bytes_ratio:.0f} % of the bytes")
@@ -62,7 +61,8 @@ def _contribution_text(source: SourceInfo, primary_metrics: Sequence[MetricInfo]
     if not details:
         return ", ".join(parts)
     location = f"{source.node}, which serves {', '.join(source.serves)}, too" if source.serves else source.node
-    return f"{', '.join(parts)} ({location}{f'; round {source.round}' if source.round is not None else ''})"
+    round_text = f"; round {source.round}" if source.round is not None else ""
+    return f"{', '.join(parts)} ({location}{round_text})"
 
 
 def source_gains_text(sources: Sequence[SourceInfo], primary_metrics: Sequence[MetricInfo]) -> str:

@@ -28,7 +28,8 @@ def value_lines(values: Any) -> list[str]:
     shape = shape_of(values)
     if not prod(shape):
         return ["none"]
-    if len(shape) <= 2 and prod(shape[-1:]) <= MAX_COLUMNS:
+    column_count = shape[-1] if shape else 1
+    if len(shape) <= 2 and column_count <= MAX_COLUMNS:
         rows = values if len(shape) == 2 else [[*_flatten(values)]]
         more = [f"… and {len(rows) - MAX_LINES} more"] if len(rows) > MAX_LINES else []
         return [", ".join(map(_format_value, row)) for row in rows[:MAX_LINES]] + more

@@ -39,7 +39,8 @@ def byte_breakdown_rows(parts: BytesByUse, total: int) -> list[tuple[str, str]]:
         "use not reported": parts.unknown,
     }
     rows = [(f"  {use}", format_bytes(count)) for use, count in uses.items() if count] if parts.unknown < total else []
-    rows += [("checkpoints on disks", format_bytes(parts.saved))] if parts.saved else []
+    if parts.saved:
+        rows.append(("checkpoints on disks", format_bytes(parts.saved)))
     if parts.dense and parts.payload and not parts.unknown:
         ratios = (
             f"{parts.dense / (parts.payload + parts.joiners):.1f} times in tensors, "
@@ -51,7 +52,9 @@ def byte_breakdown_rows(parts: BytesByUse, total: int) -> list[tuple[str, str]]:
 
 def joules_text(joules: float | None) -> str:
     """Format energy, as in '0.0421 J', '3.17 J' or '1200.0 J'. None becomes '-'."""
-    return "-" if joules is None else f"{joules:.3g} J" if joules < 10 else f"{joules:.1f} J"
+    if joules is None:
+        return "-"
+    return f"{joules:.3g} J" if joules < 10 else f"{joules:.1f} J"
 
 
 def energy_rows(energy: Energy, activity: str = "training") -> list[tuple[str, str]]:
@@ -62,16 +65,14 @@ def energy_rows(energy: Energy, activity: str = "training") -> list[tuple[str, s
     """
     if energy.value is None:
         return [("energy", "unknown")]
-    source = (
-        energy.source
-        if energy.source == "modelled" or not energy.idle
-        else f"{energy.source}, less the modelled idle power"
-    )
+    source = energy.source
+    if energy.source != "modelled" and energy.idle:
+        source += ", less the modelled idle power"
     if energy.idle is None:  # an old job, which did not record the idle energy separately
         return [("energy", f"{joules_text(energy.value)} ({source}, with the idle power)")]
     uses = {"preparing": energy.preparing, "idle": energy.idle, "radio tail": energy.tail}
     other_uses_text = ", ".join(f"{joules_text(joules)} {use}" for use, joules in uses.items() if joules)
-    return [
-        (f"energy of {activity}", f"{joules_text(energy.value)} ({source})"),
-        *([("other energy", other_uses_text)] if other_uses_text else []),
-    ]
+    rows = [(f"energy of {activity}", f"{joules_text(energy.value)} ({source})")]
+    if other_uses_text:
+        rows.append(("other energy", other_uses_text))
+    return rows

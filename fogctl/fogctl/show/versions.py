@@ -39,15 +39,21 @@ EXAMPLE_ACCURACY_LOSS: Final = 0.005
 
 def version_cells(row: ModelRow) -> tuple[str, ...]:
     """Return a version's table cells, in the order of VERSION_COLUMNS."""
+    if row.job:
+        origin = f"job {row.job}"
+    elif row.format == "py":
+        origin = "module"
+    else:
+        origin = "push"
     return (
         row.model,
         ",".join(row.tags) or "-",
-        f"job {row.job}" if row.job else "module" if row.format == "py" else "push",
+        origin,
         next(iter(format_named_metrics(row.metrics)), "-"),
         format_bytes(row.source.size_bytes),
         ",".join(row.exports) or "-",
         ", ".join(use.job or use.model for use in row.uses) or "-",
-        format_timestamp(row.created_at)[:-3],
+        format_timestamp(row.created_at)[:-3],  # without the seconds
         row.source.digest[:12],
     )
 
@@ -59,35 +65,30 @@ def version_lines(details: ModelDetails) -> Iterator[str]:
     uses = [
         ("in use", use.text + (f"; answers on {_format_names(use.nodes)}" if use.nodes else "")) for use in details.uses
     ]
-    yield from (
-        f"  {line}"
-        for line in align_columns([row for row in (*_version_facts(version), *(uses or [("in use", "no")])) if row[1]])
-    )
-    if exports := [
+    facts = [*_version_facts(version), *(uses or [("in use", "no")])]
+    for line in align_columns([(name, text) for name, text in facts if text]):
+        yield f"  {line}"
+    export_rows = [
         (name, format_bytes(export.whole.size_bytes), str(len(export.blocks) or "-"), _precision_loss_text(export))
         for name, export in version.exports.items()
-    ]:
+    ]
+    if export_rows:
         yield ""
-        yield from format_table(("export", "size", "blocks", "lost against float32"), exports, ("blocks",), "  ")
-    yield from (
-        f"  {name}: {_early_exits_text(version.ref, export)}"
-        for name, export in version.exports.items()
-        if export.exits
-    )
-    yield from (
-        f"  {name}: exported with {_learner_override_text(section)}"
-        for name, section in (version.exported_with or {}).items()
-    )
-    yield from (f"  {precision}: the coordinator is preparing it" for precision in details.pending)
-    yield from (
-        f"  {precision} failed: {reason}"
-        for precision, reason in version.failed.items()
-        if precision not in details.pending
-    )
-    yield from (
-        f"  problem: file {digest[:12]} is missing or damaged at the coordinator; restore it from a backup"
-        for digest in details.missing
-    )
+        yield from format_table(
+            ("export", "size", "blocks", "lost against float32"), export_rows, optional_columns=("blocks",), indent="  "
+        )
+    for name, export in version.exports.items():
+        if export.exits:
+            yield f"  {name}: {_early_exits_text(version.ref, export)}"
+    for name, learner_section in (version.exported_with or {}).items():
+        yield f"  {name}: exported with {_learner_override_text(learner_section)}"
+    for precision in details.pending:
+        yield f"  {precision}: the coordinator is preparing it"
+    for precision, reason in version.failed.items():
+        if precision not in details.pending:
+            yield f"  {precision} failed: {reason}"
+    for digest in details.missing:
+        yield f"  problem: file {digest[:12]} is missing or damaged at the coordinator; restore it from a backup"
 
 
 def _version_facts(version: ModelVersion) -> Iterator[tuple[str, str]]:
@@ -105,7 +106,8 @@ def _version_facts(version: ModelVersion) -> Iterator[tuple[str, str]]:
     if version.module is not None:
         yield "factory", version.module.factory
         yield "key", version.module.key or "none: it is unsigned"
-    yield "module", module.title if (module := version.trained_module) is not None else ""
+    module = version.trained_module
+    yield "module", module.title if module is not None else ""
     yield "data", version.data
     yield "metrics", ", ".join(format_named_metrics(version.metrics))
     yield from error_bar_rows(version.metrics)
@@ -117,10 +119,9 @@ def _version_facts(version: ModelVersion) -> Iterator[tuple[str, str]]:
         yield from _column_facts(export.signature)
         yield from _media_facts(export.signature)
         yield "outputs", _tensor_specs_text(export.signature.outputs)
-        yield from (
-            ("note", printable(note, 500))
-            for note in dict.fromkeys(note for each in version.exports.values() for note in each.notes or ())
-        )
+        notes = (note for any_export in version.exports.values() for note in any_export.notes or ())
+        for note in dict.fromkeys(notes):
+            yield "note", printable(note, 500)
     elif version.card is not None:
         yield "columns", format_names(version.card.inputs.features) if version.card.inputs is not None else ""
         yield "windows", str(version.card.inputs.windows or "") if version.card.inputs is not None else ""
@@ -160,38 +161,31 @@ def _card_facts(card: ModelCard) -> Iterator[tuple[str, str]]:
         shared = card.inputs.shared if card.inputs is not None else UNSET
         yield "holds", "" if shared is UNSET else f"the {shared.values} values that the nodes shared"
         yield "frozen base", f"{card.base_digest[:16]}, not in the file" if card.base_digest else ""
-        yield (
-            "trained with",
-            _format_names([f"{name} {version.replace(', ', ' or ')}" for name, version in card.versions.items()]),
-        )
+        libraries = [f"{name} {version.replace(', ', ' or ')}" for name, version in card.versions.items()]
+        yield "trained with", _format_names(libraries)
         return
     yield "model", "" if "module" in card.model else model_name(card.model)
     class_names = card.inputs.classes if card.inputs is not None else ()
-    yield (
-        "classes",
-        _format_names(class_names)
-        or (f"0 to {card.outputs - 1}" if card.outputs and card.loss == "cross_entropy" else ""),
-    )
-    if (threshold := card.threshold) is not UNSET:
-        yield (
-            "threshold",
-            (
-                f"{format_number(threshold.score)}, for {100 * threshold.false_alarms:g} % false alarms, "
-                f"from round {threshold.round}"
-            ),
-        )
+    classes_text = _format_names(class_names)
+    if not classes_text and card.outputs and card.loss == "cross_entropy":
+        classes_text = f"0 to {card.outputs - 1}"
+    yield "classes", classes_text
+    if (threshold := card.threshold) is not UNSET:  # the score above which an anomaly detector raises an alarm
+        false_alarms_text = f"{100 * threshold.false_alarms:g} % false alarms"
+        yield "threshold", f"{format_number(threshold.score)}, for {false_alarms_text}, from round {threshold.round}"
     scale = card.scale
     # The old result format (version 1) did not store the input scaling that all nodes shared.
     if card.version1 and scale == "shared":
-        scale = "never stored" + (
-            f"; assumed from the usual files of {card.version1.name}" if card.inputs is not None else ""
-        )
+        scale = "never stored"
+        if card.inputs is not None:
+            scale += f"; assumed from the usual files of {card.version1.name}"
     yield "scaling", scale + (f", known for {_format_names(list(card.scales))}" if card.scales else "")
 
 
 def _learner_override_text(section: Mapping[str, Any]) -> str:
     """Describe the Learner with which an export was made, with the digest of its code and its arguments."""
-    code = project.title if (project := pinned_project(section)) else section.get("import") or section.get("flower")
+    project = pinned_project(section)  # None if the code is installed on the nodes, not shipped to them
+    code = project.title if project else section.get("import") or section.get("flower")
     arguments = f", arguments {json.dumps(section['arguments'])}" if section.get("arguments") else ""
     return printable(f"{code}{arguments}", 500)
 
@@ -207,7 +201,9 @@ def _precision_loss_text(export: Export) -> str:
         for name, value in export.lost.items()
     )
     sample_text = f" on {export.held_out_rows} samples" if export.held_out_rows else ""
-    return ", ".join(losses) + sample_text or ("-" if export.precision == "float32" else "not measured")
+    if text := ", ".join(losses) + sample_text:
+        return text
+    return "-" if export.precision == "float32" else "not measured"
 
 
 def _early_exits_text(ref: str, export: Export) -> str:

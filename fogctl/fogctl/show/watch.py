@@ -10,10 +10,10 @@ for a job that serves a model instead of training one. A round's `numbers` are i
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final, Self
 
-from fog_common.wire.api.jobs import JobStatus, RoundInfo, TaskInfo, WaitInfo
+from fog_common.wire.api.jobs import BudgetUse, JobStatus, RoundInfo, TaskInfo, WaitInfo
 from fog_common.wire.api.plans import PlanReport, StepBytes
 from fog_common.wire.api.serving import ServingInfo
 from fog_common.wire.api.states import ENDED_STATES, FAILED, FINISHED, PAUSED, PREPARING, QUEUED, RUNNING, WAITING
@@ -86,6 +86,7 @@ class JobProgressView:
         self._state = initial_status.state if initial_status is not None else ""
         self._skip_through_round = initial_status.round if initial_status is not None else 0
         self._last_printed_key = ""
+        """A summary of the last waits or serving nodes, by which a change is detected."""
         self._printed_problems: set[str] = set()
         """The problems that have been printed, with their paths and numbers masked."""
         self._warnings = WarningDeduplicator()
@@ -125,13 +126,13 @@ class JobProgressView:
         if status.serving is not None:
             self._print_serving_changes(status, status.serving)
             return
-        state_changed, self._state = status.state != self._state, status.state
+        state_changed = status.state != self._state
+        self._state = status.state
         if state_changed and self._state not in ENDED_STATES:
-            write_line(
-                "training resumes"
-                if self._state == RUNNING and status.paused_s
-                else STATE_MESSAGES.get(self._state, self._state)
-            )
+            if self._state == RUNNING and status.paused_s:
+                write_line("training resumes")
+            else:
+                write_line(STATE_MESSAGES.get(self._state, self._state))
         for entry in new_rounds:
             if entry.round > self._skip_through_round:
                 write_line(_round_line(entry, status))
@@ -159,9 +160,8 @@ class JobProgressView:
 
     def _print_serving_changes(self, status: JobStatus, serving: ServingInfo) -> None:
         """Print the job's status line when it or a node changes. A rising count of requests is not a change."""
-        change_key = repr(
-            (status.state, status.why, [(server.node, server.state, server.version) for server in serving.nodes])
-        )
+        node_states = [(server.node, server.state, server.version) for server in serving.nodes]
+        change_key = repr((status.state, status.why, node_states))
         if change_key != self._last_printed_key and (status.state == FINISHED or status.state not in ENDED_STATES):
             write_line(status.line)
         self._last_printed_key = change_key
@@ -185,33 +185,24 @@ class JobProgressView:
         from rich.table import Table
 
         if status.serving is not None:
-            return Group(
-                *map(
-                    safe_rich_text,
-                    [f"{status.job}: {status.line}", *server_lines(status.serving), *transfer_lines(status)],
-                )
-            )
+            lines = [f"{status.job}: {status.line}", *server_lines(status.serving), *transfer_lines(status)]
+            return Group(*map(safe_rich_text, lines))
+        # Prefer what the links have really carried to what the job has queued for sending.
+        bytes_on_links = status.link_bytes.sent if status.link_bytes else None
         heading = Table.grid(padding=(0, 2))
         heading.add_row(
             safe_rich_text(f"{status.job} {status.method}", style="bold"),
             ProgressBar(total=max(1, status.rounds), completed=min(status.round, status.rounds), width=20),
             safe_rich_text(f"round {status.round}/{status.rounds}"),
             safe_rich_text(f"time {format_duration(status.wall_s)}"),
-            safe_rich_text(
-                f"sent {format_bytes((status.link_bytes.sent if status.link_bytes else None) or status.bytes.total)}"
-            ),
+            safe_rich_text(f"sent {format_bytes(bytes_on_links or status.bytes.total)}"),
         )
         table = Table(box=None, pad_edge=False, header_style="dim")
-        for column in (
-            "round",
-            *map(metric_label, status.headline[:MAX_METRICS_SHOWN]),
-            "updates",
-            "bytes so far",
-            "time so far",
-        ):
+        shown_metrics = status.headline[:MAX_METRICS_SHOWN]
+        for column in ("round", *map(metric_label, shown_metrics), "updates", "bytes so far", "time so far"):
             table.add_column(column, justify="right")
         for entry in [*self._history[-MAX_ROUNDS_SHOWN:], *self._pending_rounds][-MAX_ROUNDS_SHOWN:]:
-            metric_texts = (format_metric(entry.numbers, metric) for metric in status.headline[:MAX_METRICS_SHOWN])
+            metric_texts = (format_metric(entry.numbers, metric) for metric in shown_metrics)
             table.add_row(
                 str(entry.round), *metric_texts, str(entry.updates), bytes_so_far(entry), format_duration(entry.wall_s)
             )
@@ -223,8 +214,9 @@ class JobProgressView:
         if status.state == FAILED:  # the error that follows has the reason
             return Group(*parts)
         parts += [safe_rich_text(_wait_line(wait), style="yellow") for wait in status.waits[:MAX_WAITS_SHOWN]]
-        if (more := len(status.waits) - MAX_WAITS_SHOWN) > 0:
-            parts.append(safe_rich_text(f"and {more} more", style="yellow"))
+        hidden_wait_count = len(status.waits) - MAX_WAITS_SHOWN
+        if hidden_wait_count > 0:
+            parts.append(safe_rich_text(f"and {hidden_wait_count} more", style="yellow"))
         parts += map(safe_rich_text, transfer_lines(status))
         parts += [
             safe_rich_text(problem, style="red")
@@ -237,6 +229,7 @@ class JobProgressView:
 
 def model_quality_rows(status: JobStatus, details: bool = True) -> list[tuple[str, str]]:
     """Return the rows of `summary_rows` that say how good the model is."""
+    # If the job file names the metrics of its `learner` (the user's training code), no others are shown.
     extra_metrics = [] if status.spec.get("learner", {}).get("metrics") else extra_learner_metrics(status)
     measured_metrics = [
         metric for metric in (*status.headline, *extra_metrics) if status.metrics.get(metric.name) is not None
@@ -275,51 +268,55 @@ def summary_rows(status: JobStatus, details: bool = True) -> list[tuple[str, str
         ("nodes", f"{status.nodes}, and {helper_count} helping" if helper_count else str(status.nodes)),
         ("wall time", format_duration(status.wall_s)),
     ]
-    rows += [("messages", "sealed")] if status.sealed else []  # encrypted end to end
-    rows += [("privacy", status.privacy.text)] if status.privacy else []
-    rows += [("module", status.module.title)] if status.module else []
-    rows += [("model in the registry", status.version)] if status.version else []
-    rows += [("note", status.heads_with_data)] if status.heads_with_data else []
+    if status.sealed:  # encrypted end to end
+        rows.append(("messages", "sealed"))
+    if status.privacy:
+        rows.append(("privacy", status.privacy.text))
+    if status.module:  # the model's code, which was shipped to the nodes
+        rows.append(("module", status.module.title))
+    if status.version:
+        rows.append(("model in the registry", status.version))
+    if status.heads_with_data:  # a sentence saying that the nodes which aggregate a cluster also train
+        rows.append(("note", status.heads_with_data))
     rows += participation_rows(status)
     rows += movement_summary_rows(status.rows_moved)
     if details:
         rows += prediction_rows(status.plan)
     rows += [("transfer", line) for line in transfer_lines(status)]
-    rows += link_rows(status.link_bytes) if status.link_bytes else []
+    if status.link_bytes:
+        rows += link_rows(status.link_bytes)
     # The planes are the routes of the messages. "d2d" is device to device, within a local network.
     by_plane = {"up": sent_bytes.up, "down": sent_bytes.down, "d2d": sent_bytes.d2d, "broadcast": sent_bytes.cast}
     rows += [(f"bytes {plane}", format_bytes(count)) for plane, count in by_plane.items() if count]
-    ratio = (
-        f" ({sent_bytes.total / sent_bytes.ideal:.3f} times the tensors alone)" if sent_bytes.ideal and details else ""
-    )
-    rows.append(
-        (
-            "bytes in all",
-            format_bytes(sent_bytes.total)
-            + (" of queued messages" if status.link_bytes and status.link_bytes.sent else "")
-            + ratio,
-        )
-    )
-    if details or status.byte_parts.dense:
+    total_text = format_bytes(sent_bytes.total)
+    if status.link_bytes and status.link_bytes.sent:
+        total_text += " of queued messages"
+    if sent_bytes.ideal and details:
+        total_text += f" ({sent_bytes.total / sent_bytes.ideal:.3f} times the tensors alone)"
+    rows.append(("bytes in all", total_text))
+    uncompressed_bytes = status.byte_parts.dense  # known only for a job with compression
+    if details or uncompressed_bytes:
         rows += byte_breakdown_rows(status.byte_parts, sent_bytes.total)
     if (step := status.step_bytes) is not None and (details or step.compared):
         rows += _step_bytes_rows(step, status.wall_s)
-    for budget in status.budgets:
-        format_amount = (
-            joules_text if "joules" in budget.budget else format_bytes if "bytes" in budget.budget else format_duration
-        )
-        used = (
-            "unknown"
-            if budget.used is None
-            else f"{format_amount(budget.used)} of {format_amount(budget.limit)} ({budget.ratio or 0.0:.0%})"
-        )
-        rows.append(
-            (
-                f"budget {budget.budget}",
-                f"{used}, including preparation and idle time" if "joules" in budget.budget and budget.used else used,
-            )
-        )
+    rows += [(f"budget {use.budget}", _budget_use_text(use)) for use in status.budgets]
     return [*rows, *energy_rows(status.energy_j, "serving" if status.serving else "training")]
+
+
+def _budget_use_text(use: BudgetUse) -> str:
+    """Say how much of a limit on energy, bytes or time the job has used. `use.budget` is the name of the limit."""
+    if use.used is None:
+        return "unknown"
+    is_energy = "joules" in use.budget
+    format_amount: Callable[[float], str]
+    if is_energy:
+        format_amount = joules_text
+    elif "bytes" in use.budget:
+        format_amount = format_bytes
+    else:
+        format_amount = format_duration
+    text = f"{format_amount(use.used)} of {format_amount(use.limit)} ({use.ratio or 0.0:.0%})"
+    return f"{text}, including preparation and idle time" if is_energy and use.used else text
 
 
 def prediction_rows(plan: PlanReport | None) -> list[tuple[str, str]]:
@@ -350,12 +347,11 @@ def _step_bytes_rows(step: StepBytes, wall_s: float) -> list[tuple[str, str]]:
         text = f"{format_bytes(step.measured)} measured, {text}"
     if step.error is not None and step.tensors is not None:
         text += f", {100 * step.error:+.1f} % (tensors alone {100 * (step.tensors / step.formula - 1):+.1f} %)"
-    text += "" if step.paper is None else f"; the source paper's formula gives {format_bytes(step.paper)}"
-    step_rate_rows = (
-        [(f"{step.step}s", f"{step.steps:.0f}, {step.steps / wall_s:.1f} per second")]
-        if step.compared and wall_s
-        else []
-    )
+    if step.paper is not None:
+        text += f"; the source paper's formula gives {format_bytes(step.paper)}"
+    step_rate_rows = []
+    if step.compared and wall_s:
+        step_rate_rows.append((f"{step.step}s", f"{step.steps:.0f}, {step.steps / wall_s:.1f} per second"))
     comparison_rows = [
         (f"  {title}", f"{format_bytes(sent_bytes)} by formula") for title, sent_bytes in step.compared.items()
     ]
@@ -375,10 +371,11 @@ def job_status_lines(status: JobStatus) -> Iterator[str]:
     """Yield the lines of `fogctl job status`."""
     if status.serving is not None:
         yield f"{status.job} ({status.method}): {status.line}"
-        yield from (
-            f"  {line}" for line in (*(_wait_line(wait) for wait in status.waits if wait.who), *summary_lines(status))
-        )
-        yield from ("", *server_lines(status.serving, "  ")) if status.serving.nodes else ()
+        wait_lines = [_wait_line(wait) for wait in status.waits if wait.who]  # only the waits for particular nodes
+        for line in (*wait_lines, *summary_lines(status)):
+            yield f"  {line}"
+        if status.serving.nodes:
+            yield from ("", *server_lines(status.serving, "  "))
         return
     problems_text = "; ".join(status.problems)
     if status.state in ENDED_STATES or not status.waits:
@@ -412,7 +409,7 @@ def job_status_lines(status: JobStatus) -> Iterator[str]:
             for task in status.tasks
         ]
         yield ""
-        yield from format_table(columns, rows, ("role", "tier", "site"), "  ")
+        yield from format_table(columns, rows, optional_columns=("role", "tier", "site"), indent="  ")
         yield from (f"  {task.task}: {task.note}" for task in status.tasks if task.note)
 
 
@@ -423,12 +420,14 @@ def problem_lines(status: JobStatus) -> list[str]:
 
 def _unmentioned_problems(status: JobStatus, shown_lines: Sequence[str]) -> list[str]:
     """Return the problems whose cause appears in none of `shown_lines`. Each has the form 'NODES: CAUSE (REMARK)'."""
-    shown_gist = mask_paths_and_numbers("\n".join(shown_lines))
-    return [
-        problem
-        for problem in status.problems
-        if mask_paths_and_numbers(problem.split(": ", 1)[-1].partition(" (on ")[0]) not in shown_gist
-    ]
+    shown_text = mask_paths_and_numbers("\n".join(shown_lines))
+    unmentioned = []
+    for problem in status.problems:
+        without_nodes = problem.split(": ", 1)[-1]
+        cause, _, _ = without_nodes.partition(" (on ")
+        if mask_paths_and_numbers(cause) not in shown_text:
+            unmentioned.append(problem)
+    return unmentioned
 
 
 def _task_state(task: TaskInfo, status: JobStatus) -> str:
@@ -436,7 +435,9 @@ def _task_state(task: TaskInfo, status: JobStatus) -> str:
         return "ended"
     if status.state in (PAUSED, QUEUED):
         return status.state
-    return "live" if task.live else task.phase or "not there yet"
+    if task.live:
+        return "live"
+    return task.phase or "not there yet"
 
 
 def _round_line(entry: RoundInfo, status: JobStatus) -> str:
@@ -445,7 +446,8 @@ def _round_line(entry: RoundInfo, status: JobStatus) -> str:
         for metric in status.headline
         if entry.numbers.get(metric.name) is not None
     ]
-    metric_texts += [f"(evaluated {evaluated_peer_text(entry)})"] if entry.evaluated_peer else []
+    if entry.evaluated_peer:  # the metrics are those of a single node's model
+        metric_texts.append(f"(evaluated {evaluated_peer_text(entry)})")
     return "  ".join(
         [
             f"round {entry.round}/{status.rounds}",
@@ -461,21 +463,21 @@ def _wait_line(wait: WaitInfo) -> str:
 
     An example is '3 of 4 updates, closes in 12 s at the latest (for 4 s so far)'.
     """
-    elapsed_text = (
-        ""
-        if wait.since_s < 1
-        else f"for {wait.since_s:.0f} s"
-        if wait.since_s < 60
-        else f"for {format_duration(wait.since_s)}"
-    )
+    if wait.since_s < 1:
+        elapsed_text = ""
+    elif wait.since_s < 60:
+        elapsed_text = f"for {wait.since_s:.0f} s"
+    else:
+        elapsed_text = f"for {format_duration(wait.since_s)}"
     if wait.until_s is None:
         return f"{wait.what} {elapsed_text}".rstrip()
-    deadline_text = (
-        f"{wait.what}{' ' if wait.what.endswith(' in') else ', '}{max(0.0, wait.until_s):.0f} s at the latest"
-    )
+    separator = " " if wait.what.endswith(" in") else ", "
+    deadline_text = f"{wait.what}{separator}{max(0.0, wait.until_s):.0f} s at the latest"
     return f"{deadline_text} ({elapsed_text} so far)" if elapsed_text else deadline_text
 
 
 def _waits_line(waits: Sequence[WaitInfo], max_shown: int = 3) -> str:
     lines = [_wait_line(wait) for wait in waits]
-    return "; ".join([*lines[:max_shown], *([f"and {len(lines) - max_shown} more"] if len(lines) > max_shown else [])])
+    if len(lines) > max_shown:
+        lines = [*lines[:max_shown], f"and {len(lines) - max_shown} more"]
+    return "; ".join(lines)

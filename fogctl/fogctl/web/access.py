@@ -46,7 +46,8 @@ class AccessControl:
         if (match := _HOST.fullmatch(header.lower())) is None:
             return False
         name = match[1] or match[2]
-        return name in self._host_names or f"*.{name.partition('.')[2]}" in self._host_names
+        _, _, parent_domain = name.partition(".")
+        return name in self._host_names or f"*.{parent_domain}" in self._host_names
 
     def is_authorised(self, authorization: str) -> bool:
         scheme, _, token = authorization.partition(" ")
@@ -80,11 +81,8 @@ def certificate_names(file: Path) -> list[str]:
     from cryptography import x509
 
     try:
-        names = (
-            x509.load_pem_x509_certificate(file.read_bytes())
-            .extensions.get_extension_for_class(x509.SubjectAlternativeName)
-            .value
-        )
+        certificate = x509.load_pem_x509_certificate(file.read_bytes())
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except OSError as error:
         raise ConfigError(f"--tls-cert {file}: {error.strerror}") from None
     except (ValueError, x509.ExtensionNotFound):

@@ -63,7 +63,9 @@ class HttpError(FogError):
 
     def __init__(self, status: int, message: str, headers: dict[str, str] | None = None) -> None:
         super().__init__(message)
-        self.status, self.headers, self.exit_code = status, headers, 4 if status in (401, 403) else 2
+        self.status = status
+        self.headers = headers
+        self.exit_code = 4 if status in (401, 403) else 2
 
 
 class ResponseCache:
@@ -73,15 +75,16 @@ class ResponseCache:
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:
-        self._clock, self._period = clock, 0.0
+        self._clock = clock
+        self._period = 0.0
+        """The number of the current polling period."""
         self._responses: dict[str, asyncio.Task[str]] = {}
 
     async def get(self, key: str, fetch: Callable[[], Coroutine[Any, Any, str]]) -> str:
-        if (period := self._clock() // POLL_PERIOD_S) != self._period:
-            self._period, self._responses = (
-                period,
-                {key: task for key, task in self._responses.items() if not task.done()},
-            )
+        period = self._clock() // POLL_PERIOD_S
+        if period != self._period:
+            self._period = period
+            self._responses = {key: task for key, task in self._responses.items() if not task.done()}
         if key not in self._responses:
             self._responses[key] = asyncio.create_task(fetch())
         return await asyncio.shield(self._responses[key])
@@ -98,7 +101,9 @@ class WebApp:
     """
 
     def __init__(self, gateway: Gateway, server_info: About, access: AccessControl) -> None:
-        self._gateway, self._server_info, self._access = gateway, server_info, access
+        self._gateway = gateway
+        self._server_info = server_info
+        self._access = access
         self._response_cache = ResponseCache(time.monotonic)
         self._assets = {
             f"/{path.relative_to(STATIC_FOLDER)}": path
@@ -114,25 +119,23 @@ class WebApp:
             except ClientDisconnect:
                 response = Response(status_code=400)
             except asyncio.CancelledError:  # uvicorn would answer in plain text, and log a traceback
-                response = _json_response(
-                    json_envelope.error_json(Unreachable("`fogctl ui` is stopping; start it again"), 3), 503
-                )
+                stopping = Unreachable("`fogctl ui` is stopping; start it again")
+                response = _json_response(json_envelope.error_json(stopping, exit_code=3), 503)
             except HttpError as error:
                 response = _json_response(json_envelope.error_json(error, error.exit_code), error.status, error.headers)
             except FogError as error:
-                response = _json_response(
-                    json_envelope.error_json(error, error.exit_code), HTTP_STATUS_BY_EXIT_CODE[error.exit_code]
-                )
+                body = json_envelope.error_json(error, error.exit_code)
+                response = _json_response(body, HTTP_STATUS_BY_EXIT_CODE[error.exit_code])
             except Exception as error:
                 log.exception("a request has failed")
-                response = _json_response(
-                    json_envelope.error_json(json_envelope.internal_error(error, "fogctl ui"), 1), 500
-                )
+                body = json_envelope.error_json(json_envelope.internal_error(error, "fogctl ui"), exit_code=1)
+                response = _json_response(body, 500)
             response.headers.update(SECURITY_HEADERS)
             await response(scope, receive, send)
 
     async def _respond(self, request: Request, cleanup_stack: ExitStack) -> Response:
-        path, host = request.scope["path"], request.headers.get("host", "")
+        path = request.scope["path"]
+        host = request.headers.get("host", "")
         if not self._access.is_allowed_host(host):
             raise HttpError(
                 403,
@@ -158,9 +161,8 @@ class WebApp:
             )
         if operation.writes and not self._server_info.write:
             raise HttpError(403, f"this server is read-only; start it with --write to allow {name}")
-        return await self._run_operation(
-            name, operation, await _parse_arguments(request, operation), request, cleanup_stack
-        )
+        arguments = await _parse_arguments(request, operation)
+        return await self._run_operation(name, operation, arguments, request, cleanup_stack)
 
     async def _run_operation(
         self, name: str, operation: Operation, arguments: msgspec.Struct, request: Request, cleanup_stack: ExitStack
@@ -174,16 +176,13 @@ class WebApp:
                 )
             return _json_response(_ok_envelope(Token(self._access.token)))
         if (run := operation.run) is None:  # the operations "about" and "openapi.json"
-            return (
-                _json_response(_ok_envelope(self._server_info))
-                if operation.returns is About
-                else JSONResponse(openapi.openapi_document())
-            )
+            if operation.returns is About:
+                return _json_response(_ok_envelope(self._server_info))
+            return JSONResponse(openapi.openapi_document())
         context = OperationContext(self._gateway)
         if operation.has_files:
-            context = OperationContext(
-                self._gateway, Path(cleanup_stack.enter_context(tempfile.TemporaryDirectory(prefix="foglearn-ui-")))
-            )
+            folder = cleanup_stack.enter_context(tempfile.TemporaryDirectory(prefix="foglearn-ui-"))
+            context = OperationContext(self._gateway, Path(folder))
         if operation.max_upload_bytes:
             with context.upload_path.open("wb") as upload:
                 async for chunk in _stream_body(request, operation.max_upload_bytes):
@@ -196,13 +195,11 @@ class WebApp:
             return await run_in_threadpool(lambda: _ok_envelope(run(context, arguments)))
 
         try:
-            return _json_response(
-                await (
-                    self._response_cache.get(f"{name} {arguments!r}", compute_response)
-                    if request.method == "GET"
-                    else compute_response()
-                )
-            )
+            if request.method == "GET":
+                body = await self._response_cache.get(f"{name} {arguments!r}", compute_response)
+            else:
+                body = await compute_response()
+            return _json_response(body)
         finally:
             if operation.writes:
                 self._response_cache.clear()
@@ -218,9 +215,8 @@ async def _parse_arguments(request: Request, operation: Operation) -> msgspec.St
         else:
             if query:
                 raise ConfigError("a POST takes its arguments as JSON in the body, not in the query")
-            raw_arguments = msgspec.json.decode(
-                b"".join([chunk async for chunk in _stream_body(request, MAX_JSON_BYTES)]) or b"{}", type=dict
-            )
+            body = b"".join([chunk async for chunk in _stream_body(request, MAX_JSON_BYTES)])
+            raw_arguments = msgspec.json.decode(body or b"{}", type=dict)
             # An argument named `token` is an idempotency key, and has nothing to do with the bearer token.
             if (key := request.headers.get("idempotency-key")) and "token" in operation.arguments.__struct_fields__:
                 raw_arguments["token"] = key
@@ -235,24 +231,21 @@ async def _parse_arguments(request: Request, operation: Operation) -> msgspec.St
 
 
 async def _stream_body(request: Request, max_bytes: int) -> AsyncIterator[bytes]:
-    too_large, size = (
-        HttpError(413, f"the request is larger than {max_bytes >> 20} MiB; use fogctl for files of this size"),
-        0,
-    )
+    too_large = HttpError(413, f"the request is larger than {max_bytes >> 20} MiB; use fogctl for files of this size")
+    size = 0
     if int(request.headers.get("content-length", 0)) > max_bytes:
         raise too_large
     async for chunk in request.stream():
-        if (size := size + len(chunk)) > max_bytes:
+        size += len(chunk)
+        if size > max_bytes:
             raise too_large
         yield chunk
 
 
 def _ok_envelope(data: Any) -> str:
-    return (
-        msgspec.json.encode(json_envelope.success_envelope(reply_to_json(data))).decode()
-        if isinstance(data, msgspec.Struct)
-        else json_envelope.success_json(data)
-    )
+    if isinstance(data, msgspec.Struct):
+        return msgspec.json.encode(json_envelope.success_envelope(reply_to_json(data))).decode()
+    return json_envelope.success_json(data)
 
 
 def _json_response(text: str, status: int = 200, headers: dict[str, str] | None = None) -> Response:

@@ -90,7 +90,8 @@ class SimulatedGateway:
     """The gateway to the coordinator of a finished simulation, whose clock no longer advances."""
 
     def __init__(self, world: Simulation) -> None:
-        self._coordinator, self._lock = world.coordinator, threading.Lock()
+        self._coordinator = world.coordinator
+        self._lock = threading.Lock()
 
     def ask(self, request: ApiRequest[ReplyBody]) -> ReplyBody:
         with self._lock:
@@ -98,7 +99,10 @@ class SimulatedGateway:
         return body
 
     def write_result(self, request: FetchResult, folder: Path) -> None:
-        write_result(self.ask(request), lambda digest: memoryview(self._coordinator.files.contents[digest]), folder)
+        def read_file(digest: str) -> memoryview:
+            return memoryview(self._coordinator.files.contents[digest])
+
+        write_result(self.ask(request), read_file, folder)
 
     def client(self) -> AbstractContextManager[Client]:
         raise Refused("this is a simulated run, which has ended; `fogctl demo --ui --write` starts a live fleet")

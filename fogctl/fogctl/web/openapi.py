@@ -83,6 +83,7 @@ def openapi_document() -> Json:
     )
     struct_types = list(dict.fromkeys((ApiError, *used_types)))
     generated = msgspec.json.schema_components(struct_types, ref_template="#/components/schemas/{name}")
+    # The round trip through JSON applies the two rewrites to every nested object.
     references, by_class_name = json.loads(
         json.dumps(generated), object_hook=lambda schema: _with_schema_names(_with_ecma_pattern(schema))
     )
@@ -131,7 +132,7 @@ def _operation_object(name: str, method: str, operation: Operation, schemas: dic
         content = _envelope_content("ok", "data", schemas[operation.returns])
     else:
         content = _BINARY_CONTENT if operation.returns is Path else {"application/json": {}}
-    entry: Json = {
+    operation_json: Json = {
         "operationId": f"{method.lower()}_{name.replace('.', '_')}",
         "description": f"{operation.description} {'Needs --write.' if operation.writes else ''}".strip(),
         "responses": {
@@ -139,25 +140,35 @@ def _operation_object(name: str, method: str, operation: Operation, schemas: dic
             "default": {"$ref": "#/components/responses/Error"},
         },
     }
-    arguments = components[schemas[operation.arguments]["$ref"].rpartition("/")[2]]
+    _, _, arguments_name = schemas[operation.arguments]["$ref"].rpartition("/")
+    arguments = components[arguments_name]
     if method == "GET" or operation.max_upload_bytes:
-        entry["parameters"] = [
+        operation_json["parameters"] = [
             {"name": key, "in": "query", "required": key in arguments["required"], "schema": schema}
             for key, schema in arguments["properties"].items()
-            if not any("$ref" in option or option.get("type") == "object" for option in schema.get("anyOf", [schema]))
+            if _fits_query_string(schema)
         ]
     elif operation.writes and "token" in arguments["properties"]:  # this `token` is an idempotency key
-        entry["parameters"] = [
+        operation_json["parameters"] = [
             {"name": "Idempotency-Key", "in": "header", "schema": {"type": "string", "maxLength": 64}}
         ]
     if method == "POST":
-        body = (
-            _BINARY_CONTENT
-            if operation.max_upload_bytes
-            else {"application/json": {"schema": schemas[operation.arguments]}}
-        )
-        entry["requestBody"] = {"required": bool(operation.max_upload_bytes or arguments["required"]), "content": body}
-    return entry | ({"security": []} if name == "login" else {})
+        if operation.max_upload_bytes:
+            body = _BINARY_CONTENT
+        else:
+            body = {"application/json": {"schema": schemas[operation.arguments]}}
+        operation_json["requestBody"] = {
+            "required": bool(operation.max_upload_bytes or arguments["required"]),
+            "content": body,
+        }
+    if name == "login":  # the only operation that needs no token
+        operation_json["security"] = []
+    return operation_json
+
+
+def _fits_query_string(schema: Json) -> bool:
+    """Whether a value of this schema is never an object."""
+    return not any("$ref" in option or option.get("type") == "object" for option in schema.get("anyOf", [schema]))
 
 
 def _envelope_content(status: str, key: str, schema: Json) -> Json:
@@ -167,11 +178,9 @@ def _envelope_content(status: str, key: str, schema: Json) -> Json:
 
 def _with_ecma_pattern(schema: Json) -> Json:
     """Rewrite a Python regular expression for JSON Schema, which uses the ECMAScript dialect."""
-    return (
-        schema | {"pattern": schema["pattern"].replace(r"\Z", "$")}
-        if isinstance(schema.get("pattern"), str)
-        else schema
-    )
+    if isinstance(schema.get("pattern"), str):
+        return schema | {"pattern": schema["pattern"].replace(r"\Z", "$")}
+    return schema
 
 
 def _with_schema_names(schema: Json) -> Json:

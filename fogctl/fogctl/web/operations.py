@@ -96,7 +96,7 @@ def _workflow_operation(
 ) -> Operation:
     """Return the operation for a function of `workflows`, whose type hints give the argument and result types."""
     hints = get_type_hints(run)
-    return Operation(hints["asked"], hints["return"], run.__doc__ or "", (method,), run, writes, max_upload_bytes)
+    return Operation(hints["arguments"], hints["return"], run.__doc__ or "", (method,), run, writes, max_upload_bytes)
 
 
 OPERATIONS: Final = {

@@ -97,15 +97,14 @@ class WebServer:
                 "choose another --port or --host"
             ) from None
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # connections inherit it
-        name = (
-            listen_options.host
-            if listen_options.host in host_names
-            else next((name for name in host_names if "*" not in name), "localhost")
-        )
+        if listen_options.host in host_names:
+            name = listen_options.host
+        else:
+            name = next((name for name in host_names if "*" not in name), "localhost")
         self.port: int = self._socket.getsockname()[1]
-        self.url = (
-            f"{'https' if listen_options.tls_cert else 'http'}://{f'[{name}]' if ':' in name else name}:{self.port}"
-        )
+        scheme = "https" if listen_options.tls_cert else "http"
+        url_host = f"[{name}]" if ":" in name else name  # an IPv6 address needs brackets
+        self.url = f"{scheme}://{url_host}:{self.port}"
         self._server = uvicorn.Server(uvicorn_config)
         # This takes the place of Thread.join, because in Python 3.11 a Ctrl-C during join marks the thread as ended.
         self._stopped = threading.Event()

@@ -4,7 +4,7 @@ They submit jobs, serve models, and move files. Before a version of a model can 
 conversion to ONNX. A rollout switches a running serving job to another version.
 
 The operations never read a file on this machine that a request names. Their docstrings are published in the OpenAPI
-document, and the annotation of their second parameter gives the type of their arguments.
+document. Each must have a parameter named `arguments`, whose annotation is the struct into which a request is parsed.
 """
 
 from __future__ import annotations
@@ -75,30 +75,28 @@ class JobCheck(Struct, frozen=True, kw_only=True):
     """Why a correct file has no plan on the present fleet."""
 
 
-def check_job(call: OperationContext, asked: JobText) -> JobCheck:
+def check_job(context: OperationContext, arguments: JobText) -> JobCheck:
     """Check a job file and plan it. A mistake in the file is part of the answer, with its line."""
-    with call.gateway.client() as client:
+    with context.gateway.client() as client:
         try:
-            spec, warnings = _parse_job(asked.text)
+            spec, warnings = _parse_job(arguments.text)
             try:
                 return JobCheck(warnings=warnings, plan=submission.plan(client, spec))
             except Refused as error:
                 return JobCheck(warnings=warnings, waits=str(error))
         except ConfigError as error:
             location = re.match(rf"{DOCUMENT_NAME}(?::(\d+))?(?::\d+)?: ", str(error))
-            problem = (
-                str(error)[location.end() if location else 0 :]
-                .replace(f"\n{DOCUMENT_NAME}: ", "\n")
-                .replace(f"\n{DOCUMENT_NAME}:", "\nLine ")
-            )
+            message = str(error)[location.end() :] if location else str(error)
+            # Any further problems follow on lines of their own, which also start with the file's name.
+            problem = message.replace(f"\n{DOCUMENT_NAME}: ", "\n").replace(f"\n{DOCUMENT_NAME}:", "\nLine ")
             return JobCheck(problem=problem, line=int(location[1]) if location and location[1] else None)
 
 
-def submit_job(call: OperationContext, asked: JobText) -> JobSubmitted:
+def submit_job(context: OperationContext, arguments: JobText) -> JobSubmitted:
     """Submit a job file."""
-    spec = _parse_job(asked.text)[0]
-    with call.gateway.client() as client:
-        return submission.submit(client, spec, asked.token, log=lambda text: None, warn=lambda text: None)
+    spec, _ = _parse_job(arguments.text)
+    with context.gateway.client() as client:
+        return submission.submit(client, spec, arguments.token, log=lambda text: None, warn=lambda text: None)
 
 
 def _parse_job(text: str) -> tuple[dict[str, Any], tuple[str, ...]]:
@@ -109,7 +107,8 @@ def _parse_job(text: str) -> tuple[dict[str, Any], tuple[str, ...]]:
     spec = job_spec(job)
     # Check again, because parsing may have filled in a project folder that it found in the working directory.
     _reject_local_references(document, spec)
-    return spec, tuple(text.replace(f"{DOCUMENT_NAME}:", "line ", 1) for text in collect_warnings(document, job, False))
+    warnings = collect_warnings(document, job, is_flat_fleet=False)
+    return spec, tuple(warning.replace(f"{DOCUMENT_NAME}:", "line ", 1) for warning in warnings)
 
 
 def _reject_local_references(document: config.Document, job: dict[str, Any]) -> None:
@@ -120,7 +119,11 @@ def _reject_local_references(document: config.Document, job: dict[str, Any]) -> 
     """
     for section, key in (("learner", "project"), ("strategy", "project"), ("model", "source")):
         reference = job[section].get(key) if isinstance(job.get(section), dict) else None
-        if reference and not (key == "source" and re.fullmatch(r"[a-z0-9-]+:[a-z0-9-]+", str(reference))):
+        if not reference:
+            continue
+        # A model that is already in the coordinator's registry is written NAME:VERSION, and needs no download.
+        is_in_registry = key == "source" and re.fullmatch(r"[a-z0-9-]+:[a-z0-9-]+", str(reference))
+        if not is_in_registry:
             raise document.error(
                 (section, key), "the web page ships no folder and downloads no model; use `fogctl submit` for this job"
             )
@@ -134,20 +137,20 @@ class ServeModel(Struct, frozen=True, forbid_unknown_fields=True):
     name: str = ""
 
 
-def serve(call: OperationContext, asked: ServeModel) -> JobSubmitted:
+def serve(context: OperationContext, arguments: ServeModel) -> JobSubmitted:
     """Export a version if it has to, and submit the job that serves it. Does not wait for the nodes."""
-    spec = serving_spec(asked.model, asked.on, asked.precision, asked.name or None, ())
-    with call.gateway.client() as client:
+    spec = serving_spec(arguments.model, arguments.on, arguments.precision, arguments.name or None, ())
+    with context.gateway.client() as client:
         return submission.start_serving(client, spec, timeout_s=EXPORT_TIMEOUT_S)
 
 
-def roll_out(call: OperationContext, asked: StartRollout) -> RolloutStatus:
+def roll_out(context: OperationContext, arguments: StartRollout) -> RolloutStatus:
     """Export a version if it has to, and start its rollout."""
-    config.convert(asked.policy, RolloutPolicy, key="policy")
-    with call.gateway.client() as client:
-        if (serving := brief_status(client, asked.job).serving) is not None:
-            ensure_export(client, asked.model, cast(Precision, serving.precision), timeout_s=EXPORT_TIMEOUT_S)
-        return client.ask(asked)
+    config.convert(arguments.policy, RolloutPolicy, key="policy")  # refuse a bad policy before the slow export
+    with context.gateway.client() as client:
+        if (serving := brief_status(client, arguments.job).serving) is not None:
+            ensure_export(client, arguments.model, cast(Precision, serving.precision), timeout_s=EXPORT_TIMEOUT_S)
+        return client.ask(arguments)
 
 
 class Samples(Struct, frozen=True, forbid_unknown_fields=True):
@@ -157,18 +160,19 @@ class Samples(Struct, frozen=True, forbid_unknown_fields=True):
     node: str = ""
 
 
-def infer(call: OperationContext, asked: Samples) -> dict[str, Any]:
+def infer(context: OperationContext, arguments: Samples) -> dict[str, Any]:
     """Send the samples in a file to a served model, as `fogctl infer` does."""
-    if {"/", "\0"} & {*asked.name} or asked.name in (".", "..") or len(asked.name.encode()) > 255:
+    if {"/", "\0"} & {*arguments.name} or arguments.name in (".", "..") or len(arguments.name.encode()) > 255:
         raise ConfigError("name: expected the name of a file, without its folder")
     if find_spec("numpy") is None:
         raise ConfigError("reading samples needs more packages where `fogctl ui` runs: pip install 'foglearn[serve]'")
     from fogctl.prediction.served_answers import query_served_model
 
-    file, folder = call.upload_path.rename(call.folder / asked.name), f"{call.folder}/"
-    with call.gateway.client() as client:
+    file = context.upload_path.rename(context.folder / arguments.name)
+    folder = f"{context.folder}/"  # removed from errors and notes, so that they show only the name of the user's file
+    with context.gateway.client() as client:
         try:
-            predictions = query_served_model(client, asked.model, [str(file)], asked.node, "", client.timeout_s)
+            predictions = query_served_model(client, arguments.model, [str(file)], arguments.node, "", client.timeout_s)
         except ConfigError as error:
             raise ConfigError(str(error).replace(folder, "")) from None
     return predictions | {"notes": [note.replace(folder, "") for note in predictions["notes"]]}
@@ -178,27 +182,29 @@ class NoArguments(Struct, frozen=True, forbid_unknown_fields=True):
     pass
 
 
-def store_file(call: OperationContext, asked: NoArguments) -> StoredFile:
+def store_file(context: OperationContext, arguments: NoArguments) -> StoredFile:
     """Hand a file to the coordinator, for `model.push`, `weights.push` or `module.push` within an hour."""
-    with call.gateway.client() as client:
-        return files.upload(client, call.upload_path)
+    with context.gateway.client() as client:
+        return files.upload(client, context.upload_path)
 
 
 class FileDigest(Struct, frozen=True, forbid_unknown_fields=True):
     digest: Hash
 
 
-def download_file(call: OperationContext, asked: FileDigest) -> Path:
+def download_file(context: OperationContext, arguments: FileDigest) -> Path:
     """Download a stored file, such as an export that `model.show` names."""
-    with call.gateway.client() as client:
-        files.download(client, client.ask(OpenFile(asked.digest, client.session)), call.folder / asked.digest)
-    return call.folder / asked.digest
+    with context.gateway.client() as client:
+        opened_file = client.ask(OpenFile(arguments.digest, client.session))
+        files.download(client, opened_file, context.folder / arguments.digest)
+    return context.folder / arguments.digest
 
 
-def download_result(call: OperationContext, asked: FetchResult) -> Path:
+def download_result(context: OperationContext, arguments: FetchResult) -> Path:
     """Download the files of `fogctl job result` as a ZIP archive."""
-    call.gateway.write_result(asked, folder := call.folder / "result")
-    with zipfile.ZipFile(call.folder / "result.zip", "w", strict_timestamps=False) as archive:
+    folder = context.folder / "result"
+    context.gateway.write_result(arguments, folder)
+    with zipfile.ZipFile(context.folder / "result.zip", "w", strict_timestamps=False) as archive:
         for path in sorted(folder.rglob("*")):
             archive.write(path, path.relative_to(folder))
-    return call.folder / "result.zip"
+    return context.folder / "result.zip"
