@@ -2,7 +2,7 @@
 
 A download grows chunk by chunk in a *partial file*, which is named after the digest of the complete file. A node's
 agent does not decrypt chunks itself. It appends them, still sealed, to a *spool* file, which a child process decrypts
-into the partial file (ADR 38). "Piece", in messages and in the signed purpose of an envelope, means chunk.
+into the partial file (ADR 38). The signed purpose of an envelope calls a chunk a "piece".
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ MAX_ENVELOPE_OVERHEAD_BYTES: Final = 4096
 """The most that sealing adds to the length of a chunk."""
 SPOOL_THRESHOLD_BYTES: Final = 32 << 20
 """A spool is decrypted once it holds this much content."""
-REFUSED_CHUNK_MESSAGE: Final = "a piece was refused: {}"
+REFUSED_CHUNK_MESSAGE: Final = "a chunk was refused: {}"
 _SPOOL_HEADER: Final = struct.Struct("<QI")
 """Precedes each chunk in a spool, and holds its offset in the file and its sealed length."""
 

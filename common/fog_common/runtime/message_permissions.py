@@ -10,9 +10,8 @@ agent do with a message from each kind of sender.
 
 In the rows, a job's "table" is its placement of tasks (its server, trainers and so on) on nodes, and its "root" is the
 task whose checkpoints make a round final. Such a checkpoint is "safe" once another node, its "replica holder", has a
-copy. A "blob" is an encoded tensor that travels with a message, and a "piece" is a chunk. A node's "facts" describe its
-hardware and links, and "figures" are statistics. A "verb" is the command of an API request. To "seal" means to protect
-cryptographically, and to "mark" means to authenticate with a MAC.
+copy. A "blob" is an encoded tensor that travels with a message. To "seal" means to protect cryptographically, and to
+"mark" means to authenticate with a MAC.
 """
 
 from __future__ import annotations
@@ -64,7 +63,7 @@ RULES: Final = (
         "node",
         "about itself",
         "coordinator",
-        "facts of the node for placement; jobs that a lost coordinator takes over, if their seal is right",
+        "the node's hardware and links, for placement; jobs that a lost coordinator takes over, if their seal is right",
     ),
     MessageRule(
         Heartbeat,
@@ -91,16 +90,18 @@ RULES: Final = (
     ),
     MessageRule(Identify, "coordinator", "", "node", "the node announces itself again"),
     MessageRule(Probe, "node", "to itself", "node", "its link is measured"),
-    MessageRule(LogQuery, "coordinator", "", "node", "the node sends a piece of a worker's log, if its policy allows"),
+    MessageRule(LogQuery, "coordinator", "", "node", "the node sends a part of a worker's log, if its policy allows"),
     MessageRule(LogChunk, "node", "that was asked", "coordinator", "printable lines for the operator who asked"),
     MessageRule(
         StatsQuery,
         "coordinator",
         "",
         "node",
-        "the node measures a data set and seals the figures for the operator, if its policy allows",
+        "the node measures a data set and seals the statistics for the operator, if its policy allows",
     ),
-    MessageRule(StatsAnswer, "node", "that was asked", "coordinator", "its own figures go to the operator who asked"),
+    MessageRule(
+        StatsAnswer, "node", "that was asked", "coordinator", "its own statistics go to the operator who asked"
+    ),
     MessageRule(
         EnrolRequest,
         "node",
@@ -125,9 +126,9 @@ RULES: Final = (
     MessageRule(
         Request,
         "operator",
-        "with the right to that verb; in a sealed fleet, with its signature for changes and files",
+        "with the right to that command; in a sealed fleet, with its signature for changes and files",
         "coordinator",
-        "what the verb does",
+        "what the command does",
     ),
     MessageRule(Reply, "coordinator", "", "operator", "the answer to a request of that session"),
     MessageRule(MessagePart, "all", "as for the whole message", "all", "none before the last part"),
@@ -136,9 +137,9 @@ RULES: Final = (
         "node",
         "whose last `Desired` names the file; an operator after `file.open`",
         "coordinator",
-        "a piece of that file is sent; in an upload the coordinator asks the operator",
+        "a chunk of that file is sent; in an upload the coordinator asks the operator",
     ),
-    MessageRule(ChunkRefusal, "all", "who was asked for a piece", "all", "this try to fetch the file fails"),
+    MessageRule(ChunkRefusal, "all", "who was asked for a chunk", "all", "this try to fetch the file fails"),
     MessageRule(
         Offer,
         "host",
@@ -146,7 +147,7 @@ RULES: Final = (
         "host",
         "a message; its blobs are taken in, within the node's budget",
     ),
-    MessageRule(Chunk, "host", "that offered the blob", "host", "a piece of that blob"),
+    MessageRule(Chunk, "host", "that offered the blob", "host", "a chunk of that blob"),
     MessageRule(
         StateProbe, "host", "of a node that the job's table names", "host", "an acknowledgement of a bounded length"
     ),

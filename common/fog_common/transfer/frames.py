@@ -277,7 +277,7 @@ def decode_overflow(content: memoryview, max_body_bytes: int) -> Overflow:
     """Decode a message's `Overflow`. Raises WireError if it is unreadable or a blob in it does not match its digest."""
     overflow = decode_checked(_overflow_decoder, content, "last part of a message")
     if len(overflow.body) > max_body_bytes:
-        raise TooLarge(len(overflow.body), max_body_bytes, "letter")
+        raise TooLarge(len(overflow.body), max_body_bytes, "message body")
     for name, blob in overflow.blobs:
         check_blob(name, blob)
     return overflow
@@ -307,7 +307,7 @@ def check_offer(offer: Offer, sender: str, limits: TransferLimits) -> None:
     This runs before any memory is allocated for the blobs. `sender` is the node named in the frame's topic.
     """
     if len(offer.body) > limits.max_body_bytes:  # error texts call a message's body a "letter"
-        raise TooLarge(len(offer.body), limits.max_body_bytes, "letter")
+        raise TooLarge(len(offer.body), limits.max_body_bytes, "message body")
     if offer.base > offer.seq:
         raise WireError(f"message {offer.seq} of stream {offer.stream!r} with base {offer.base}")
     if offer.has_overflow and not offer.manifest:

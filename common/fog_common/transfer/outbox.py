@@ -134,7 +134,7 @@ class Outbox:
         Raises FogError if a blob is missing from the blob table, and TooLarge if the message exceeds a limit.
         """
         if len(content.body) > self.limits.max_body_bytes:
-            raise TooLarge(len(content.body), self.limits.max_body_bytes, "letter")
+            raise TooLarge(len(content.body), self.limits.max_body_bytes, "message body")
         if len(content.blobs) > frames.MAX_BLOBS:
             raise TooLarge(len(content.blobs), frames.MAX_BLOBS, "number of blobs of a message", unit="")
         contents: dict[str, memoryview] = {}

@@ -198,6 +198,6 @@ def test_an_upload_accepts_only_chunks_that_its_operator_has_sealed(
     bus = InterceptingBus(tmp_path)
     other = Keyring.read(bus.identities.issue("bob", "operator"))
     monkeypatch.setattr(files, "ChunkSealer", lambda keys, to: ChunkSealer(other, to) if sealer else None)
-    with bus.client(insecure=True) as client, pytest.raises(FogError, match="a piece was refused"):
+    with bus.client(insecure=True) as client, pytest.raises(FogError, match="a chunk was refused"):
         upload(client, CONTENT)
     assert not bus.core.files.store.names()

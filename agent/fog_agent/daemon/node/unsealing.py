@@ -32,7 +32,7 @@ def unseal_in_background(
     def unseal_and_report() -> None:
         output, failure = run_module(__name__, str(state_dir), digest, identity.ca, identity.certificate, identity.key)
         # The child prints why some chunks could not be decrypted, and nothing if all were.
-        reason = f"its pieces cannot be opened: {failure}" if failure else output.decode(errors="replace")
+        reason = f"its chunks cannot be opened: {failure}" if failure else output.decode(errors="replace")
         on_event(UnsealingFinished(digest, reason or None))
 
     threading.Thread(target=unseal_and_report, name="sealed pieces", daemon=True).start()

@@ -182,7 +182,7 @@ class CheckpointBarrier:
                 break  # performing it after a restore would only lead back to this checkpoint
             if isinstance(command, RunOpOnMessage):
                 raise OpError(
-                    f"the RunOn of {command.op} follows checkpoint {label}, which cannot keep it; "
+                    f"the RunOpOnMessage of {command.op} follows checkpoint {label}, which cannot keep it; "
                     "return it from a later step"
                 )
             if not isinstance(command, RunOp):

@@ -433,7 +433,7 @@ class HostState:
                 )
             awaited_writes = [write_number for write_number, _ in task.held_commands]
             if awaited_writes and min(awaited_writes) <= task.writes_done and not self.awaits_replica(name):
-                violations.append(f"{name}: a message is held back by a Save that is done")
+                violations.append(f"{name}: a message is held back by a checkpoint that is already written")
             if awaited_writes != sorted(awaited_writes):
                 violations.append(f"{name}: held messages are out of order")
             if not task.cancelled_ops <= task.running_ops.keys():

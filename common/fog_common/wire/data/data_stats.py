@@ -116,7 +116,7 @@ class StatsAnswer(Struct, frozen=True, tag="StatsAnswer"):
 
     def __post_init__(self) -> None:
         if isinstance(self.figures, SealedEnvelope) and len(self.figures.wrapped) > _MAX_ENCRYPTED_STATS_BYTES:
-            raise ValueError("the figures are too long")
+            raise ValueError("the statistics are too long")
 
     @property
     def is_final(self) -> bool:
@@ -169,7 +169,7 @@ class DatasetSummary(Struct, frozen=True, omit_defaults=True):
             is_numeric = column.kind in ("number", "time")
             has_stray_moments = column.moments is not None and not (is_numeric and self.value_count(name))
             if (column.category_counts and is_numeric) or has_stray_moments:
-                raise ValueError("the figures of a column do not fit its kind")
+                raise ValueError("the statistics of a column do not fit its kind")
 
     @property
     def values_per_channel(self) -> int:

@@ -225,7 +225,7 @@ def test_unsendable_messages_are_reported_once_and_others_are_still_sent():
     net.publish_placement(buddies={"root": "m"})
     assert net.received_by("leaf") == ["Started", "word short"]
     (reason,) = host.outbox.send_errors.values()
-    assert reason.startswith("root cannot send TextMessage to leaf: letter is 3") and "limit 1000 B" in reason
+    assert reason.startswith("root cannot send TextMessage to leaf: message body is 3") and "limit 1000 B" in reason
     host.outbox.send_errors.clear()
     host._host_state.post("root", Delivered("near", TextMessage("go")))
     net.advance(1.0)

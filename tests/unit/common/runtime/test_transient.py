@@ -138,4 +138,4 @@ def test_an_op_on_a_message_runs_between_checkpoints_and_is_refused_right_after_
     net.finish_op()
     assert net.received_by("root") == ["Started", "OpCompleted fill", "Restored 1"]
     net = begun(SaveCheckpoint(1), RunOpOnMessage("on", {}, ("on",), argument=b"raw"), tolerant=True)
-    assert "the RunOn of on follows checkpoint 1" in net.hosts["n"].task_states(0.0)[0].reason
+    assert "the RunOpOnMessage of on follows checkpoint 1" in net.hosts["n"].task_states(0.0)[0].reason
