@@ -1,7 +1,8 @@
-"""Simulates a node's link that is slow or keeps going on and off, and how TCP and the real bus react to it.
+"""Simulates a node's link that is slow or keeps going on and off, and how TCP and the MQTT client react to it.
 
-Unlike a `NetworkInterface`, it carries messages segment by segment and serves its connections in turn, so a heartbeat
-does not wait behind a worker's model.
+Tests and benchmarks attach it to the discrete-event simulator, whose `Kernel` is the virtual clock and event queue.
+Unlike the simulator's usual link, it carries messages segment by segment and serves the node's connections in turn, so
+an agent's heartbeat does not wait behind a worker's model.
 
 During an outage nothing gets through, and neither side is notified. If the outage ends before either side times out, it
 only delays messages. Otherwise everything queued on that connection is lost, including a partly sent message.
@@ -32,6 +33,7 @@ HANDSHAKE_ROUND_TRIPS: Final = 5
 HANDSHAKE_BYTES: Final = 2500
 """The size of a handshake in each direction, which is mostly certificates."""
 PING_S: Final = BrokerConfig().keepalive_s
+"""The idle time after which a client pings the broker. The broker drops a client after KEEPALIVE_S of silence."""
 NO_ANSWER: Final = "no answer"
 
 
@@ -94,7 +96,7 @@ class LinkDirection:
         return connection in self._queues
 
     def measured_bytes_per_s(self, connection: Connection) -> float | None:
-        """Return the rate that the connection's bus would measure, or None until it has been busy for long enough."""
+        """Return the rate that the connection's client would measure, or None until it has been busy long enough."""
         return self._rates[connection].bytes_per_s if connection in self._rates else None
 
     def discard(self, connection: Connection) -> None:
@@ -159,11 +161,12 @@ class BadLink:
         self._broker, self._kernel = broker, broker.kernel
         self._rtt_s = 2 * link.latency_s
         self._stuck_s = min(MAX_ACK_TIMEOUT_S, max(MIN_ACK_TIMEOUT_S, ACK_TIMEOUT_ROUND_TRIPS * self._rtt_s))
+        """How long a node waits for a TCP acknowledgement before it gives up a connection."""
         self._off_until = self._last_break = 0.0
         self._sent_at: dict[Connection, float] = {}
         """The time at which each online connection last sent something."""
         self._pending_wills: dict[Connection, None] = {}
-        """The connections that the node has given up and the broker has not, so that their MQTT will is still due."""
+        """The connections that the node has given up and the broker has not, whose MQTT last will is still due."""
         self._lost_at: dict[Connection, float] = {}
         """For each connection that is down, the start of the outage that ended it."""
         self._outage_s: dict[Connection, float] = {}
@@ -174,7 +177,7 @@ class BadLink:
         started_at = self._kernel.now
         self._schedule_next_outage((started_at + start, started_at + end) for start, end in self.schedule.outages())
 
-    # -- for the broker --------------------------------------------------------------------
+    # -- called by the simulated broker ----------------------------------------------------
 
     def can_connect(self) -> bool:
         return not self.outages or self._kernel.now >= self._off_until + self.schedule.handshake_s
@@ -215,6 +218,11 @@ class BadLink:
             self._kernel.at(outage[1], partial(self._end_outage, outages))
 
     def _begin_outage(self, until: float) -> None:
+        """Pause both directions, and schedule the timeouts of both sides that fall within the outage.
+
+        A node times out some time after it first sends something that stays unanswered. That is pending data, its next
+        regular ping, or the earlier ping with which it tests a download that has stalled.
+        """
         now, self._off_until = self._kernel.now, until
         self.outages.append((now, until))
         self.up.pause()

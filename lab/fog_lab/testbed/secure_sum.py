@@ -1,6 +1,8 @@
-"""Runs one secure aggregation through the real channels and ops, without hosts or a network.
+"""Runs one secure aggregation in a single process, for experiments, benchmarks and tests.
 
-Experiments, benchmarks and tests use it.
+Members mask their updates so that the head, which aggregates them, learns only the sum. Both sides are the real
+channels: state machines that take events and return commands, such as to send a message or to run an op (a named
+computation on tensors or keys). This module carries out those commands in place of workers and a network.
 """
 
 from __future__ import annotations
@@ -46,10 +48,11 @@ HEAD: Final = "head"
 
 
 class SecureSum:
-    """An aggregating head and its members in one process. A member's task is named after its slot.
+    """An aggregating head and its members.
 
-    `updates` holds each slot's (weights, examples), trained from `template`. The nodes' secrets are derived from
-    `seed`, unless the caller replaces them in `secrets`.
+    Each party is a task with a name. A member's name is its slot, which is its index in `updates`. `updates` holds each
+    slot's (weights, examples), trained from the weights `template`. `buffers` names the tensors that are not trained.
+    The nodes' secrets are derived from `seed`, unless the caller replaces them in `secrets`.
     """
 
     def __init__(
@@ -60,8 +63,10 @@ class SecureSum:
         buffers: frozenset[str] = frozenset(),
         seed: int = 0,
     ) -> None:
+        # The largest change of a weight that the fixed-point encoding can hold.
         bound = SecureAggregation().bound
         self.values: dict[Ref | None, Any] = {}
+        """The tensors and other values, by the references under which the channels know them."""
         self._template, self._ready = (
             self.store(template),
             {str(slot): (slot, examples) for slot, (_, examples) in enumerate(updates)},
@@ -76,6 +81,7 @@ class SecureSum:
             )
         self.secrets = {task: NodeSecrets("job", Random(f"{seed}/{task}").randbytes) for task in (HEAD, *self.members)}
         self.logs: dict[str, TaskLog] = defaultdict(MemoryLog)
+        """What each task's ops would record on disk."""
         self.sent: list[tuple[str, Send]] = []
         """(sender, command) of every message."""
         self.cpu_s: dict[str, float] = defaultdict(float)
@@ -124,6 +130,11 @@ class SecureSum:
         ]
 
     def _compute(self, task: str, run: RunOpOnMessage) -> OpCompleted | OpFailed:
+        """Run the op that a command asks for, and return the event that reports its result.
+
+        `run.numbers` are the op's parameters. Outputs named in `run.into` are stored under the handles given there, and
+        the others under new ones.
+        """
         inputs = {name: self.values.get(ref) for name, ref in run.refs.items()}
         try:
             outputs, _ = self.run_op(

@@ -1,5 +1,8 @@
-"""A LocalFleet with TLS, certificates, an access list and sealed jobs, on the files that `fogctl broker
-init` writes."""
+"""A fleet of local processes that is secured as in production, for tests and benchmarks.
+
+It uses the files that the command `fogctl broker init` writes: a Mosquitto broker with TLS and an access list, and a
+certificate for each member. Jobs are sealed, which means that their messages are encrypted end to end.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,10 @@ from foglearn.settings import Settings, load_settings
 
 
 class TlsFleet(LocalFleet):
-    """Takes the options of LocalFleet, except for sites. The generated files are in `broker_dir`."""
+    """A secured LocalFleet, with the same options except for `sites` (groups of nodes with their own broker).
+
+    The generated files are in `broker_dir`. The operator is the member that uses the command line.
+    """
 
     def __init__(self, folder: Path, agents: int, **options: Any) -> None:
         super().__init__(folder, agents, **options | {"broker": "mosquitto"})
@@ -41,6 +47,7 @@ class TlsFleet(LocalFleet):
         return replace(self.broker_config, tls_cert=files.certificate, tls_key=files.key)
 
     def password_access(self, user: str, password: str) -> BrokerConfig:
+        """Return broker settings for the second port, on which clients log in with a password, not a certificate."""
         return replace(
             self.broker_config, port=self.password_port, tls_cert="", tls_key="", username=user, password=password
         )
@@ -50,6 +57,7 @@ class TlsFleet(LocalFleet):
         return load_settings(str(self.broker_dir / Member("operator", "operator").file))
 
     def _start_broker(self, kind: str, port: int = 0) -> Broker:
+        """Start Mosquitto. The first start, without a `port`, also picks the ports and generates the files."""
         if not port:
             port, self.password_port = free_port(), free_port()
             nodes = [Member(node, "node", *place) for node, place in self.tiers_and_sites().items()]
@@ -57,6 +65,7 @@ class TlsFleet(LocalFleet):
             broker_folder.write_fleet_folder(
                 self.broker_dir, f"{HOST}:{port}", self.fleet, members, password_port=self.password_port
             )
+        # `_broker_lines` is the extra Mosquitto configuration that the caller gave to LocalFleet.
         lines = (self.broker_dir / "mosquitto.conf").read_text() + self._broker_lines
         return Broker.start("mosquitto", port, lines, self.folder / "broker.log", listener=False, tls=True)
 

@@ -1,1 +1,4 @@
-"""Experiments on serving: early exit (BranchyNet) and split inference (Neurosurgeon). Read `split_inference.py` first."""
+"""Experiments on serving: early exit (BranchyNet) and split inference (Neurosurgeon).
+
+Read `split_inference.py` first.
+"""

@@ -1,7 +1,9 @@
-"""Measures early exit (BranchyNet), in which a side head on the device or the edge answers the requests that it is sure
-of.
+"""Measures early exit (BranchyNet, Teerapittayanon et al. 2016), for `fogctl paper run early-exit`.
 
-It reports how many requests end before the cloud, what that costs in accuracy, and the bytes of each serving option.
+A model's blocks (groups of layers) are spread over three tiers: a device, an edge node and the cloud. A side head, an
+extra classifier on the device or the edge, answers the requests that it is sure of. The report shows how many requests
+end before the cloud, what that costs in accuracy, and the bytes sent. It does so for each exit option (the tiers that
+may answer early) and each payload (the image or activations that a tier passes on).
 """
 
 from __future__ import annotations
@@ -22,11 +24,14 @@ from fog_lab.papers.inference.early_exit_runs import (
 )
 
 ENVELOPE_BYTES: Final = 573
-"""The bytes of envelope, acknowledgements and answer for one request that leaves the device. It is the `cut_bytes` that
-`python -m bench --only cut` measures.
+"""The fixed overhead of a request that leaves the device: message headers, acknowledgements and the answer.
+
+It was measured with `python -m bench --only cut`, which reports it as `cut_bytes`.
 """
 MIN_EARLY_SHARE: Final = 0.6
+"""The fraction of the test images that must be answered on the device for the experiment to pass."""
 JUDGED_PAYLOAD: Final[PayloadKind] = "activations int8"
+"""The payload to which the pass criteria apply."""
 COLUMNS: Final = (
     "exits",
     "a request carries",
@@ -41,7 +46,10 @@ COLUMNS: Final = (
 
 
 def run(settings: ExperimentSettings, setups: Sequence[ExitSetup] = ()) -> ExperimentOutcome:
-    """Run the experiment. Tests override `setups`. The pass criteria apply to the first setup."""
+    """Run the experiment. Tests override `setups`.
+
+    The pass criteria apply to the first setup, whose `most_lost` is the largest accepted loss of accuracy.
+    """
     setups = setups or [
         ExitSetup(data=data, rounds=2 if settings.quick else 15) for data in ("mnist", "emnist-byclass-subset")
     ]
@@ -99,10 +107,16 @@ def _full_model_accuracy(run: ExitRun) -> float:
 
 
 def _bytes_with_envelope(metrics: ExitMetrics) -> float:
+    """Return the mean bytes that a request costs on the device's link.
+
+    `metrics.sent_bytes` and `metrics.ended` (the fraction answered at a tier) are both pairs of (device, edge).
+    """
     return metrics.sent_bytes[0] + (1 - metrics.ended[0]) * ENVELOPE_BYTES
 
 
 def _rows(data: str, runs: Sequence[ExitRun], accuracy_without_heads: Sequence[float]) -> list[TableRow]:
+    """Return the report's rows for one data set. A run's `figures` are its metrics by exit option and payload."""
+
     def row(name: str, column: str, values: Sequence[float], unit: str = "") -> TableRow:
         return mean_row(f"{data}, {name}", column, values, unit)
 

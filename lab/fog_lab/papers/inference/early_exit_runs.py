@@ -1,7 +1,9 @@
-"""One run of the experiment `early-exit`.
+"""One run of the experiment `early-exit`, which follows BranchyNet (Teerapittayanon et al. 2016).
 
-A simulated fleet trains and exports a model with two side heads (extra classifiers after early blocks). The test rows
-then pass through the exported files.
+A simulated fleet trains a model with two side heads, which are extra classifiers after early blocks (groups of layers).
+It exports the model as one ONNX file per block and per head. The test rows (images) then pass through these files as
+they would pass through three tiers: a device, an edge node and the cloud. A row ends at the first head that is
+confident enough.
 """
 
 from __future__ import annotations
@@ -34,6 +36,7 @@ from fog_sim.world import Simulation
 
 NAME: Final = "early-exit"
 LIMIT_S: Final = 1e5
+"""The simulated seconds after which a job is given up."""
 PayloadKind = Literal[
     "picture float32", "picture uint8", "activations float32", "activations float16", "activations int8"
 ]
@@ -45,6 +48,7 @@ PAYLOADS: Final[dict[PayloadKind, Coding]] = {
     "activations float16": "float16",
     "activations int8": "int8",
 }
+"""How each payload is encoded: `plain` keeps float32, and `bytes` is one byte per pixel."""
 EXIT_OPTIONS: Final = {"none": (), "device": (0,), "edge": (1,), "both": (0, 1)}
 """The tiers at which a request may exit early under each option. The device (0) has the model's first block, the edge
 (1) has the second, and the cloud has the rest.
@@ -52,16 +56,18 @@ EXIT_OPTIONS: Final = {"none": (), "device": (0,), "edge": (1,), "both": (0, 1)}
 
 
 class ExitMetrics(Struct, frozen=True):
-    """The results of one serving option, averaged over the test rows."""
+    """The results of serving with one exit option and one payload, averaged over the test rows."""
 
     accuracy: float
     ended: tuple[float, float]
-    """Shares of the rows that end on the device, and at the edge."""
+    """The fractions of the rows that are answered on the device, and at the edge."""
     sent_bytes: tuple[float, float]
-    """Payload that leaves the device, and the edge."""
+    """The mean payload bytes per request that leave the device, and that leave the edge."""
 
 
 class ExitRun(Struct, frozen=True):
+    """The results of one seed."""
+
     figures: dict[str, dict[PayloadKind, ExitMetrics]]
     """The metrics for each key of EXIT_OPTIONS and each kind of payload."""
     exits: dict[str, tuple[EarlyExit, ...]]
@@ -84,8 +90,9 @@ class ExitSetup(Struct, frozen=True, kw_only=True):
     most_lost: float = 0.005
 
     def job(self, seed: int, with_side_heads: bool = True) -> dict[str, Any]:
-        """Return the job file. A job with side heads is not evaluated, so no test row is read before the thresholds are
-        fixed.
+        """Return the training job.
+
+        A job with side heads is not evaluated, so no test row is read before the thresholds are fixed.
         """
         return {
             "name": NAME,
@@ -104,7 +111,11 @@ class ExitSetup(Struct, frozen=True, kw_only=True):
         )
 
     def train_and_export(self, seed: int) -> ExportFiles:
-        """Run a training job and an export job, and return the float32 export from the registry."""
+        """Train the model, and return its float32 ONNX files from the coordinator's model registry.
+
+        A second job, with the method `export`, adds the exit table. It records how the side heads do on held-out
+        training rows at each threshold.
+        """
         world, model = self._new_simulation(seed), {"registry": NAME, "precision": "float32"}
         _run_to_end(world, self.job(seed))
         _run_to_end(
@@ -125,6 +136,7 @@ class ExitSetup(Struct, frozen=True, kw_only=True):
         return ExportFiles(export, {file.digest: load_file(world.coordinator.files, file) for file in files_of(export)})
 
     def run(self, seed: int) -> ExitRun:
+        """Train a model, choose its thresholds, and measure every exit option with every payload."""
         files = self.train_and_export(seed)
         exits = {
             exit_option: choose_exits(files.export, [self.exits[tier] for tier in tiers], self.most_lost)
@@ -133,6 +145,7 @@ class ExitSetup(Struct, frozen=True, kw_only=True):
         assert files.export.exit_table is not None
         dataset = load_dataset(self.data, {}, os.environ)
         metrics: dict[str, dict[PayloadKind, ExitMetrics]] = {exit_option: {} for exit_option in EXIT_OPTIONS}
+        # A block's "border" is the cut point after it.
         cut_tensors = [files.export.borders[name].tensor for name in self.exits]
         for payload, coding in PAYLOADS.items():
             scores = _head_scores(files, self.exits, dataset.test_x, payload)

@@ -1,6 +1,9 @@
-"""The live testbed of `split-inference`, which runs real agents on this machine.
+"""The live testbed of the experiment `split-inference`, which runs real agents on this computer.
 
-The agents' key `duty` slows them to the modelled speeds, and the fault proxy shapes their links. Requests go over HTTP.
+The experiment cuts a model in two, so that a device runs the first layers and an edge or cloud node runs the rest. Here
+each agent is slowed to its node's modelled speed by its setting `duty`, the fraction of the time in which it may
+compute. A TCP proxy in front of the broker imposes each link's latency and bandwidth. Requests go over HTTP, in the
+Open Inference Protocol with binary tensors.
 """
 
 from __future__ import annotations
@@ -53,7 +56,10 @@ HEADER_LENGTH_FIELD: Final = "Inference-Header-Content-Length"
 
 
 class LiveTestbed:
-    """A Testbed of real processes."""
+    """Implements `Testbed` with real processes.
+
+    Each ServingOption (a choice of where to cut the model and where to run the rest) becomes one serving job.
+    """
 
     def __init__(self, client: Client, links: Sequence[ProxyLink], model: str) -> None:
         """`links` are the proxy links of the two devices."""
@@ -73,6 +79,7 @@ class LiveTestbed:
             each.shape(LINKS[link].latency_s, LINKS[link].up_bytes_s)
 
     def submit(self, option: ServingOption) -> str:
+        """Register the model under a new name unless this option already has one, and submit a job that serves it."""
         name = f"way-{len(self._jobs) + 1}"
         if option not in self._models:
             self._client.ask(PushModel(name, self._file))
@@ -87,6 +94,7 @@ class LiveTestbed:
         self._client.ask(CancelJob(job))
 
     def current_cut(self, job: str) -> ModelSplitInfo | None:
+        """Return how the job splits its model, or None while it does not answer. Connect to it on first use."""
         serving = brief_status(self._client, job).serving
         if job not in self._connections:
             if not (
@@ -143,7 +151,11 @@ def measure_machine_flops() -> float:
 
 @contextmanager
 def open_live_testbed(model: str) -> Iterator[Testbed]:
-    """Start a local fleet and yield its testbed. Raise JobFailed if one of the fleet's processes exits."""
+    """Start a local fleet and yield its testbed. Raise JobFailed if one of the fleet's processes exits.
+
+    The fleet has an edge node, a cloud node and two devices. The private device's policy lets it send activations, but
+    no raw inputs (`rows_to`).
+    """
     flops = measure_machine_flops()
     with (
         tempfile.TemporaryDirectory(prefix="foglearn-live-") as folder,
@@ -168,7 +180,8 @@ def open_live_testbed(model: str) -> Iterator[Testbed]:
                 if node == PRIVATE_DEVICE
                 else {}
             )
-            # The fleet's stand-in backend only spares the spawner, which would import torch.
+            # The agents need torch. The fleet's own backend is "standin" only so that it starts no process that
+            # imports torch in advance.
             fleet.start_agent(
                 node,
                 backend="torch",

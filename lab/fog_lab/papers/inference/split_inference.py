@@ -1,8 +1,11 @@
-"""Measures split inference (Neurosurgeon), in which a device runs a model's first blocks and another node runs the
-rest.
+"""Measures split inference (Neurosurgeon, Kang et al. 2017), for `fogctl paper run split-inference`.
 
-Each serving option (a "way" in the report and in some fields) is measured over three links. The experiment checks that
-`cut: auto` finds the best cut point, and that it adapts when the link changes.
+The entry node, a device that receives requests, runs a model's first blocks (groups of layers). A helper node at the
+edge or in the cloud runs the rest. Each serving option, a choice of cut point, helper and encoding, is measured over
+three links. The experiment checks that `cut: auto` finds the best cut point, and that it adapts when the link changes.
+
+In a measurement, the field `way` is the serving option. The field `taken` is the route, a text that says which blocks
+ran on which node. Fields that end in `_j` are joules.
 """
 
 from __future__ import annotations
@@ -43,8 +46,11 @@ from fog_learning.serving.inference.split_settings import AUTO, INPUT, NONE
 
 DEEP_MODEL: Final = "alexnet"
 MAX_EXCESS: Final = 0.1
+"""The fraction by which `auto` may be worse than the best fixed cut and still pass."""
 MAX_ADAPTATION_S: Final = 60.0
+"""The time in which `auto` must follow a change of link to pass."""
 LINK_SEQUENCE: Final = ("wifi", "lte", "wifi")
+"""The links that the device has in turn, in the test of adaptation."""
 OBJECTIVE_METRICS: Final[dict[str, tuple[str, Callable[[OptionMetrics], float]]]] = {
     "latency": ("ms", lambda each: 1000 * each.seconds),
     "energy": ("mJ", lambda each: 1000 * (each.all_j or 0.0)),
@@ -130,8 +136,13 @@ def run(settings: ExperimentSettings, grid: SplitGrid | None = None) -> Experime
 
 
 def serving_options(model: str, activations: CutType, helpers: Sequence[str]) -> list[ServingOption]:
-    """Return the options to compare: each tier alone, each cut point with each helper, and `auto` on both devices."""
+    """Return the options to compare: the whole model on one node, each cut point with each helper, and `auto`.
+
+    The cut NONE keeps all blocks on the device, and INPUT sends the image to the helper. `auto` runs on both the
+    ordinary device and the private one, which may not send its images.
+    """
     unsplit = [ServingOption(NONE), ServingOption(INPUT, EDGE), ServingOption(INPUT, CLOUD)]
+    # The exported model's `borders` are its cut points, one after each block.
     cuts = [
         ServingOption(block, helper, activations)
         for helper in helpers
@@ -157,7 +168,7 @@ def _simulated_options(model: str, grid: SplitGrid) -> list[ServingOption]:
 
 
 def _report_live(outcome: ExperimentOutcome, settings: ExperimentSettings, grid: SplitGrid) -> None:
-    """Measure and report the live runs. They are submitted one at a time, so that they do not compete for the machine."""
+    """Measure and report the runs on real processes, one at a time so that they do not compete for the CPU."""
     groups = []
     for model, activations in ((model, activations) for model in grid.models for activations in grid.activations):
         title, call = (
@@ -221,7 +232,10 @@ def _report(
     groups: Sequence[tuple[str, str, list[OptionMetrics]]],
     adaptation: AdaptationMetrics | None,
 ) -> None:
-    """Add the tables, rows and verdicts of one environment. Each group is (title, model, comparable measurements)."""
+    """Add the tables, rows and verdicts of one environment, which is "simulated" or "live".
+
+    Each group is (title, model, comparable measurements).
+    """
     comparisons = [comparison for _, model, metrics in groups for comparison in compare_auto_runs(model, metrics)]
     for title, _, metrics in groups:
         columns = (*COLUMNS, *(SIMULATED_COLUMNS if metrics[0].all_j is not None else ()))
@@ -334,7 +348,10 @@ def verdict_near_best(subject: str, excesses: Sequence[tuple[AutoComparison, flo
 
 
 def verdict_adapts_in_time(environment: str, adaptation: AdaptationMetrics, best: dict[str, str]) -> str:
-    """Return a verdict on whether `auto` follows each link change in time. `best` maps a link to its best fixed route."""
+    """Return a verdict on whether `auto` follows each link change in time.
+
+    `best` maps a link to its best fixed route.
+    """
     in_time = all(
         move.after_s is not None and move.after_s <= MAX_ADAPTATION_S and move.taken == best[move.link]
         for move in adaptation.moves

@@ -1,6 +1,8 @@
-"""The runs of `split-inference`, which send requests to real serving jobs on a testbed.
+"""The measurements of the experiment `split-inference`, which send requests to serving jobs on a testbed.
 
-Each answer is compared with that of the unsplit model. A route is the text that says which blocks run on which node.
+Each job cuts a model between two blocks (groups of layers), so that a device runs the first blocks and another node
+runs the rest. A serving option either fixes the cut point or, with `auto`, leaves it to the coordinator. A route is the
+text that says which blocks run on which node. Each answer is compared with that of the unsplit model.
 """
 
 from __future__ import annotations
@@ -31,6 +33,7 @@ TOLERANCE: Final = {"float32": 1e-5, "float16": 1e-2, "int8": 3e-2}
 ADAPTATION_TIMEOUT_S: Final = 90.0
 """Longest wait for a cut to move."""
 SECONDS_PER_LINK: Final = 5.0
+"""How long requests continue on a link, after any change of route, before the route is recorded."""
 
 
 class OptionMetrics(Struct, frozen=True):
@@ -48,10 +51,10 @@ class OptionMetrics(Struct, frozen=True):
     request_bytes: float
     """The median of the bytes that cross the device's link while a request is in flight."""
     predicted_s: float | None = None
-    """The latency that the coordinator predicts."""
+    """The latency that the coordinator predicts for one image, which the job's status calls `row_s`."""
     all_bytes: float | None = None
-    """This and the following fields exist only in the simulator. Each is a total, including probes and heartbeats,
-    divided by the number of requests.
+    """This and the following fields exist only in the simulator. Each is a total, including link probes and heartbeats,
+    divided by the number of requests. `_j` stands for joules.
     """
     device_j: float | None = None
     all_j: float | None = None
@@ -69,6 +72,8 @@ class CutChange(Struct, frozen=True):
 
 
 class AdaptationMetrics(Struct, frozen=True):
+    """How an `auto` job followed a sequence of links, and how many of its answers were missing or wrong."""
+
     first: str
     """The route on the first link."""
     moves: list[CutChange]
@@ -129,7 +134,7 @@ def is_close(answer: Array | None, scores: Array, tolerance: float) -> bool:
 
 
 def simulate_option(model: str, link: str, option: ServingOption, requests: int) -> OptionMetrics:
-    """Measure an option on a simulated fleet of its own, so that all bytes and joules belong to its job or the agents."""
+    """Measure an option alone on a simulated fleet, so that no other job adds bytes or joules."""
     testbed = SimTestbed(model, link, option.entry)
     sender = _RequestSender(testbed, model, option, *_submit_and_settle(testbed, [option]))
 
@@ -206,7 +211,10 @@ def open_simulated_testbed(model: str) -> Iterator[Testbed]:
 
 
 def _submit_and_settle(testbed: Testbed, options: Sequence[ServingOption]) -> list[str]:
-    """Submit the jobs and wait until each has settled on its cut point. Raise TimedOut after SETTLE_TIMEOUT_S."""
+    """Submit the jobs and wait until each has settled, which means that it uses the cut point chosen for it.
+
+    Raise TimedOut after SETTLE_TIMEOUT_S.
+    """
     jobs, deadline = [testbed.submit(option) for option in options], testbed.now() + SETTLE_TIMEOUT_S
     for option, job in zip(options, jobs, strict=True):
         while (cut := testbed.current_cut(job)) is None or not cut.settled:

@@ -1,4 +1,8 @@
-"""The setting of `split-inference`: its nodes, links, models and serving options, and the interface of its testbeds."""
+"""The nodes, links, models and serving options of the experiment `split-inference`, and its testbed interface.
+
+The experiment follows Neurosurgeon (Kang et al. 2017). It cuts a model between two blocks (groups of layers), so that a
+device runs the first blocks and sends their activations to a node that runs the rest.
+"""
 
 from __future__ import annotations
 
@@ -26,18 +30,19 @@ from fog_sim.links import PRESETS, LinkModel, NodeModel
 
 DEVICE, PRIVATE_DEVICE, EDGE, CLOUD = "device", "private-device", "edge-1", "cloud-1"
 TIER_OF: Final = {DEVICE: "thing", PRIVATE_DEVICE: "thing", EDGE: "edge", CLOUD: "cloud"}
+"""Each node's class of hardware. A "thing" is a small IoT device."""
 NODE_MODELS: Final = {
     "thing": NodeModel(flops=4e9, board="pi4"),
     "edge": NodeModel(flops=20e9, board="pi5"),
     "cloud": NodeModel(flops=50e9, board="server"),
 }
-"""The simulator's default node, fog node and cloud."""
+"""The simulator's hardware model of each tier: a Raspberry Pi 4, a Raspberry Pi 5 and a server."""
 LINKS: Final = {name: link for name in ("lan", "wifi", "lte") if (link := PRESETS[name].link) is not None}
 """The links from a device to the broker, which runs on the edge node."""
 WAN: Final = LinkModel(up_bytes_s=12.5e6, down_bytes_s=12.5e6, latency_s=0.01)
 """The link from the broker to the cloud. We assume 100 Mbit/s to a regional data centre."""
 PRIVATE_DEVICE_POLICY: Final = RowPolicies(rows_to=NodeAllowList(), activations_to=NodeAllowList(nodes=(EDGE, CLOUD)))
-"""The private device may send activations to the edge and the cloud, but may not send its inputs."""
+"""The private device may send activations to the edge and the cloud, but its raw inputs ("rows") to nobody."""
 INPUT_SHAPES: Final = {"lenet5": (3, 32, 32), "alexnet": (3, 96, 96)}
 CLASSES: Final = tuple("0123456789")
 PATCH_PIXELS: Final = 8
@@ -54,6 +59,7 @@ class ServingOption(Struct, frozen=True):
     helper: str = ""
     activations: CutType = "float32"
     objective: str = "latency"
+    """What AUTO minimises: latency, energy or bytes."""
     entry: str = DEVICE
 
     @property
@@ -69,7 +75,10 @@ class ServingOption(Struct, frozen=True):
         return f"{TIER_OF.get(self.helper, 'device')} only"
 
     def job(self, name: str) -> dict[str, Any]:
-        """Return a job that serves the model `name`. A fixed cut has no fallback, so every answer has used that cut."""
+        """Return a job that serves the model `name`.
+
+        A fixed cut may not fall back to computing on the entry node, so every answer has used that cut.
+        """
         method: dict[str, Any] = {"name": "serve", "cut": self.cut, "activations": self.activations}
         job = {
             "name": name,
@@ -102,7 +111,7 @@ class Testbed(Protocol):
     def current_cut(self, job: str) -> ModelSplitInfo | None:
         """Return how the job splits its model, or None while its entry node does not answer.
 
-        A job that does not split its model counts as settled, and has no route.
+        A job that does not split its model counts as settled on its cut point, and reports no blocks.
         """
 
     def infer(self, job: str, image: Array) -> Array | None:
@@ -129,6 +138,7 @@ def untrained_model_bytes(model: str) -> bytes:
 
 @cache
 def export_of(model: str) -> ExportFiles:
+    """Return the untrained model as ONNX files, both whole and block by block."""
     return export_source(untrained_model_bytes(model))
 
 

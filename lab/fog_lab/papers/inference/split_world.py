@@ -1,4 +1,9 @@
-"""The testbed of `split-inference` in the simulator."""
+"""The simulated testbed of the experiment `split-inference`.
+
+The experiment cuts a model in two, so that a device runs the first layers and an edge or cloud node runs the rest. The
+testbed submits one serving job for each ServingOption (a choice of where to cut), sends it images in virtual time, and
+counts bytes and energy.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +33,11 @@ from fog_sim.world import Simulation
 
 
 class SimTestbed:
-    """A simulated Testbed with only one of the two devices. The device keeps the radio model of its first link."""
+    """Implements `Testbed` in the simulator, whose `kernel` is the event loop and whose `port`s are network interfaces.
+
+    Of the experiment's two devices it has only `entry`, the one that receives the requests. PRIVATE_DEVICE may send
+    activations, but no raw inputs ("rows"). The device keeps the radio energy model of its first link.
+    """
 
     def __init__(self, model: str, link: str, entry: str = DEVICE) -> None:
         edge = TierModel(link=WIRED, node=NODE_MODELS["edge"])
@@ -83,16 +92,19 @@ class SimTestbed:
         return self._device.port.sent_bytes + self._device.port.received_bytes
 
     def totals(self) -> tuple[float, float, float, float]:
-        """Return the totals so far: link bytes, the device's joules, all nodes' joules, and the device's radio tail
-        joules.
+        """Return (link bytes, the device's joules, all nodes' joules, the device's radio tail joules) so far.
 
-        The first two energies cover ops and transfers. The tail is the time that a radio stays awake after a transfer.
+        The first two energies cover computing and transfers. The tail is the time that a radio stays awake after a
+        transfer.
         """
         joules = {node: node.op_joules + node.port.transfer_j for node in self._world.nodes.values()}
         return self.link_bytes(), joules[self._device], sum(joules.values()), self._device.port.tail_j(self.now())
 
 
 def entry_cut(serving: ServingInfo | None) -> ModelSplitInfo | None:
-    """Extract from a job's serving status what `Testbed.current_cut` returns."""
+    """Return how the node that receives a job's requests splits the model, or None while no node answers.
+
+    A job that does not split its model counts as having settled on its cut point.
+    """
     entries = [server for server in (serving.nodes if serving is not None else ()) if server.state == "answering"]
     return (entries[0].cut or ModelSplitInfo(settled=True)) if entries else None

@@ -1,6 +1,8 @@
-"""Compares one central agent with value decomposition (VDN), which has one agent per UAV, for 2 to 6 UAVs.
+"""Compares two kinds of multi-agent reinforcement learning for teams of 2 to 6 drones (UAVs).
 
-The central agent chooses among all 5^n joint actions.
+This is the experiment `marl-agents`. One central agent chooses among all 5^n joint actions of n UAVs. Value
+decomposition (VDN, Sunehag et al. 2018) has one agent per UAV, and trains the sum of their Q-values. The score,
+`served`, is the fraction of the ground users' requests that the UAVs serve.
 """
 
 from __future__ import annotations

@@ -1,5 +1,8 @@
-"""The best that any policy can serve in the environment `uav` on its grid, by dynamic programming over the cells of all
-UAVs.
+"""Computes the best possible score in the reinforcement learning environment `uav`, as a baseline for learners.
+
+Drones (UAVs) move on a square grid, and serve the requests of the ground users that they cover. Users come in clusters,
+and a cluster makes requests only in the steps in which it is busy. The optimum is found by dynamic programming over the
+joint position of all UAVs, backwards from the last step.
 """
 
 from __future__ import annotations
@@ -30,13 +33,16 @@ def optimal_served_fraction(settings: UavSettings, agents: int) -> float | None:
     if side ** (2 * agents) > MAX_JOINT_POSITIONS or not is_plain:
         return None
     field, cells = UavField(settings, agents), np.array(list(product(range(side), repeat=2)))
+    # The index of the cell that each of the grid's five moves leads to, with shape [move, cell].
     next_cells = np.clip(cells + MOVES[:5, None], 0, side - 1).astype(int) @ (side, 1)
+    # The number of covered users, indexed by [cluster, cell of the first UAV, cell of the second, ...].
     served = np.zeros((len(settings.clusters), *[len(cells)] * agents), np.uint8)
     for cluster, cover in zip(field.cluster_of, field.covered_users(cells[None])[0].T, strict=True):
         served[cluster] += reduce(np.logical_or.outer, [cover] * agents)
     value = np.zeros(served.shape[1:], np.float32)
     for busy_clusters in field.busy[::-1]:
         value += served[busy_clusters].sum(0)
+        # The maximum over joint moves can be taken one UAV (one axis) at a time.
         for agent in range(agents):
             value = reduce(np.maximum, (value.take(targets, agent) for targets in next_cells))
     return float(value.mean(dtype=np.float64) / field.busy[:, field.cluster_of].sum())

@@ -1,7 +1,8 @@
-"""One run of the multi-agent reinforcement learning experiments `marl-uav` and `marl-agents`.
+"""One run of the multi-agent reinforcement learning (MARL) experiments `marl-uav` and `marl-agents`.
 
-A team of UAVs learns in one process (the local mode), and is then evaluated on unseen episodes. Its score is the
-fraction of the ground users' requests that it serves.
+A team of drones (UAVs) learns by deep Q-learning in one process, and is then evaluated on unseen episodes. Its score is
+the fraction of the ground users' requests that it serves. A round consists of some updates (optimiser steps), followed
+by new episodes.
 """
 
 from __future__ import annotations
@@ -45,9 +46,17 @@ LEARNERS: Final = {
     "vdn": {"mix": "vdn"},
     "qmix": {"mix": "qmix"},
 }
-"""The keys of the job's method for each compared way of learning."""
+"""The job's `method` settings for each compared way of learning.
+
+`single` is one network that chooses the joint action. `independent` agents learn from what each would earn alone
+(`own`) or from their part of the team's reward (`split`), and `team` agents from all of it. `vdn` (value decomposition,
+Sunehag et al. 2018) trains the sum of the agents' Q-values, and `qmix` (Rashid et al. 2018) a learned monotonic mix.
+"""
 TUNED_KEYS: Final = {"discount": 0.9, "replay": 4000, "explore": {"last": 0.1, "over": 0.3}}
-"""Keys of the method for all learners, as in examples/marl-uav.yaml."""
+"""The `method` settings that all learners share, as in examples/marl-uav.yaml.
+
+The exploration rate falls to `last` over the fraction `over` of the training.
+"""
 SMOOTHING_ROUNDS: Final = 10
 """The window, in rounds, of the moving average that smooths a curve."""
 EVALUATION_NOTE: Final = (
@@ -96,7 +105,7 @@ class UpdateBytes(Struct, frozen=True):
     """The bytes of full frames and their acknowledgements."""
     payload: float
     formulas: dict[str, float]
-    """The predicted bytes, under the titles that the method's `traffic` gives them."""
+    """The bytes that the method's traffic model predicts, by the title of the formula."""
 
 
 class UavTeam(Struct, frozen=True, kw_only=True):
@@ -133,6 +142,7 @@ class UavTeam(Struct, frozen=True, kw_only=True):
         run = run_local(job, on_round=lambda closed_rounds, rounds: report_progress(closed_rounds / rounds))
         cpu_s = time.process_time() - started_at
         assert isinstance(run.backend, TorchBackend)
+        # `run.own` holds each agent's final weights by its number, and a round's `numbers` are its metrics.
         networks = [run.backend.models.build_module() for _ in run.own]
         for slot, network in enumerate(networks):
             network.load_state_dict(run.own[slot])
@@ -158,11 +168,15 @@ class UavTeam(Struct, frozen=True, kw_only=True):
         return sums.served_ratio or 0.0
 
     def measure_update_bytes(self, learners: str) -> UpdateBytes:
-        """Measure the bytes of the first round with updates, on a simulated fleet with one node per task."""
+        """Measure the bytes of round 2, the first with updates, on a simulated fleet.
+
+        The agents, their server and the "world", which runs the environment, each have a node.
+        """
         spec = replace(self, rounds=1).spec(learners, 0)
         fixed_fleet = FixedFleet(
             spec, [*star_tasks(spec, job_from(spec).nodes.count or self.agents), FixedTask("world", "world")]
         )
+        # For each round, the bytes sent up to its end, by purpose (payload, headers and so on).
         sent: dict[int, dict[ByteUse, int]] = {}
         fixed_fleet.on_round = lambda round_number: sent.update({round_number: fixed_fleet.results_so_far().parts})
         history, (method, plan) = fixed_fleet.run().history, resolve_method(fixed_fleet.job)
@@ -181,6 +195,7 @@ class UavTeam(Struct, frozen=True, kw_only=True):
     def setting(self, seeds: Sequence[int]) -> dict[str, Any]:
         """Return the parameters to list in the report."""
         plan = to_builtins(team_plan(job_from(self.spec(TEAM_REWARD, 0))))
+        # `rated_episodes` is the number of evaluation episodes in a round.
         keys = ("episodes", "rated_episodes", "discount", "target_every", "replay", "explore")
         return asdict(self) | {key: plan[key] for key in keys} | {"seeds": list(seeds)}
 

@@ -1,6 +1,9 @@
-"""Measures how fast a team of UAVs learns unseen layouts of users from three initialisations ("starts").
+"""Measures how fast a team of drones (UAVs) learns a new task from three initialisations, called "starts".
 
-The initial weights are meta-learned, trained jointly on the same layouts, or random.
+The UAVs learn where to fly to serve ground users, by deep Q-learning with value decomposition (VDN). A task is a
+layout, one placement of those users, and the score is the fraction of their requests that are served. The initial
+weights are meta-learned with Reptile (Nichol et al. 2018), trained jointly on the same layouts, or random. The
+experiment follows Hu et al. 2021.
 """
 
 from __future__ import annotations
@@ -44,10 +47,11 @@ class InitialisationStudy(Struct, frozen=True, kw_only=True):
     layouts: int = 24
     """The number of training layouts. Meta-learning adapts to each of them once."""
     unseen: int = 5
+    """The number of layouts on which the initialisations are compared."""
     rounds: int = 6
     """The rounds spent on one layout, both in meta-learning and on an unseen layout."""
     updates: int = 30
-    """The updates in each of these rounds except the first."""
+    """The optimiser steps in each of these rounds except the first."""
     step: float = 0.1
     episodes: int = 32
     """The exploring episodes per round. On an unseen layout, as many more are played for evaluation."""
@@ -55,6 +59,11 @@ class InitialisationStudy(Struct, frozen=True, kw_only=True):
     """The steps of an episode."""
 
     def job(self, initialisation: str, seed: int, layout: int, rounds: int, **method_keys: Any) -> JobFile:
+        """Return a multi-agent reinforcement learning job. `method_keys` override settings of its `method` section.
+
+        There, `rated_episodes` counts a round's evaluation episodes, `target_every` is the period of the target
+        network, and `starts` names each agent's initial weights.
+        """
         method = {
             "name": "marl",
             "mix": "vdn",
@@ -93,6 +102,7 @@ class InitialisationStudy(Struct, frozen=True, kw_only=True):
             files = {}
             if initialisation != RANDOM_INIT:
                 trained = run_local(self.job(initialisation, seed, 0, layouts=self.layouts, **training[initialisation]))
+                # `own` holds each agent's final weights by its number.
                 for slot, weights in sorted(trained.own.items()):
                     files[f"start-{slot}"] = file = f"{folder}/{slot}.safetensors"
                     Path(file).write_bytes(trained.backend.encode(weights))

@@ -1,6 +1,11 @@
-"""Three UAVs learn where to fly, once with each `mix` (way of learning together) of the method `marl`.
+"""The experiment `marl-uav`, in which three drones (UAVs) learn where to fly to serve ground users' requests.
 
-The results are compared with those that Chen et al. 2021 report for value decomposition (VDN) and QMIX.
+They are trained once with each `mix`, the way in which multi-agent reinforcement learning combines the agents. The
+results are compared with those that the survey of Chen et al. 2021 reports for two mixes. Value decomposition (VDN,
+Sunehag et al. 2018) trains the sum of the agents' Q-values, and QMIX (Rashid et al. 2018) a learned monotonic mix.
+
+A result's `served` is the fraction of requests served, and `returned` is the mean return of an episode. Its `curve` has
+(optimiser updates so far, served fraction) for each round.
 """
 
 from __future__ import annotations
@@ -42,8 +47,10 @@ PAPER_VDN_GAIN: Final = 54.0
 PAPER_QMIX_SLOWDOWN: Final = 31.0
 """Per cent by which QMIX converges more slowly."""
 CONVERGENCE_SHARES: Final = (0.9, 0.95)
+"""A run has converged when it first reaches these fractions of its final score."""
 
 _Runs = Mapping[str, Sequence[TeamResult]]
+"""For each mix, the result of each seed."""
 
 
 def run(settings: ExperimentSettings, team: UavTeam | None = None) -> ExperimentOutcome:

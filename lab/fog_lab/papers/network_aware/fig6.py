@@ -1,4 +1,9 @@
-"""Network-aware learning, Fig. 6: costs and accuracy by the number of intervals between aggregations."""
+"""Reproduces Fig. 6 of network-aware learning (Tu et al. 2020): costs and accuracy by the aggregation period.
+
+In each time interval, points (training examples) arrive at the nodes. A plan says which of them a node processes, sends
+to a neighbour or discards. The period is the number of intervals between two aggregations of the nodes' models. The
+unit cost is the total cost per point. Setting "B" is the paper's optimal plan, with known costs and no capacity limits.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +23,7 @@ from fog_lab.papers.network_aware.runs import (
 )
 
 PAPER_BEST_PERIOD = 20
+"""The period near which the paper's accuracy peaks."""
 
 
 def run(

@@ -1,4 +1,10 @@
-"""Network-aware learning, Fig. 8: costs by topology, with the links of LTE and WiFi. Costs are milliseconds."""
+"""Reproduces Fig. 8 of network-aware learning (Tu et al. 2020): costs by topology, over LTE and over WiFi.
+
+In each time interval, points (training examples) arrive at the nodes. A plan says which of them a node processes, sends
+to a neighbour or discards. All costs are in milliseconds, and the unit cost is their total per point. In the paper's
+notation, c_i is the cost of processing a point on node i, c_ij that of sending it to node j, and f that of discarding
+it (`error_cost`).
+"""
 
 from __future__ import annotations
 
@@ -27,6 +33,7 @@ from fog_learning.protocols.offload.movement.problem import MovementPlan, Moveme
 from fog_sim.links import PRESETS, Fleet
 
 MEDIA: Final = {"LTE": "lte", "WiFi": "wifi"}
+"""The simulator's link preset for each medium."""
 TOPOLOGIES: Final = ("social", "hierarchical", "full")
 REWIRE_PROBABILITY: Final = 0.1
 DISCARD_COST_FACTOR: Final = 1.4
@@ -91,6 +98,7 @@ def _transfer_ms(preset: Fleet, data: str) -> tuple[float, float]:
 def _plan_on_topology(
     fleet: OffloadingFleet, medium: str, topology: str, seed: int
 ) -> tuple[MovementProblem, MovementPlan]:
+    """Draw a problem whose costs are the times on this medium and topology, and return it with its cheapest plan."""
     preset = PRESETS[MEDIA[medium]]
     up, down = _transfer_ms(preset, fleet.data)
     rng = np.random.default_rng((seed, fleet.nodes, 8))
@@ -114,6 +122,7 @@ def _topology_links(topology: str, costs: np.ndarray[tuple[int], np.dtype[np.flo
 
 
 def _verdicts(costs: Mapping[str, Mapping[str, list[PointCosts]]]) -> list[str]:
+    """Judge the paper's claims. `costs` has one value per seed for each medium and topology."""
     lines = []
     for medium, component in (("LTE", "process"), ("WiFi", "transfer")):
         for topology, seed_costs in costs[medium].items():

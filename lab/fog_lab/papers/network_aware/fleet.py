@@ -1,4 +1,4 @@
-"""Generates the fleets of the network-aware learning paper, and the offloading plans that its experiments compare.
+"""Generates the random fleets and offloading plans for the experiments on network-aware learning (Tu et al. 2020).
 
 In each time interval, data points (training examples) arrive at the nodes. A plan says which of them a node processes,
 sends to a neighbour or discards, and each choice has a cost. In array shapes, T counts intervals, n nodes and L links.
@@ -27,6 +27,7 @@ from fog_learning.protocols.offload.movement.problem import (
 )
 
 LinkEnds = NDArray[np.int64]
+"""The (sender, receiver) of each directed link, with shape [L, 2]."""
 Setting = Literal["A", "B", "C", "D"]
 SETTINGS: Final[dict[Setting, str]] = {
     "A": "no movement: each node processes what arrives there",
@@ -44,7 +45,7 @@ class OffloadingFleet(Struct, frozen=True, kw_only=True):
 
     data: str = "mnist"
     rows: int = 60_000
-    """Training examples; each node has an equal part, half of which arrives on average."""
+    """The number of training examples. Each node has an equal part of them, half of which arrives on average."""
     nodes: int = 10
     intervals: int = 100
     period: int = 10
@@ -62,7 +63,7 @@ class OffloadingFleet(Struct, frozen=True, kw_only=True):
 
     @property
     def arrival_settings(self) -> Arrivals:
-        """U(0, |D|/(nT)) in each interval, without replacement."""
+        """The paper's arrivals: a node gets between 0 and `rows` / (n T) new points in an interval, uniformly."""
         return Arrivals(self.intervals, "uniform", 0.5)
 
     def arrivals(self, seed: int) -> Integers:
@@ -176,7 +177,7 @@ def _averaged_problem(problem: MovementProblem, past_window: slice) -> MovementP
 
 
 def _apportion(proportions: Integers, total: int) -> Integers:
-    """Split `total` into integers in the ratio of `proportions`. If these are all zero, the last entry gets everything."""
+    """Split `total` into integers in the ratio of `proportions`. If these are all zero, the last gets everything."""
     if not proportions.any():
         proportions = np.eye(1, len(proportions), len(proportions) - 1, dtype=np.int64)[0]
     counts: Integers = np.diff(np.rint(np.cumsum(proportions) * (total / proportions.sum())), prepend=0).astype(
@@ -186,8 +187,10 @@ def _apportion(proportions: Integers, total: int) -> Integers:
 
 
 def _clip_to_capacity(problem: MovementProblem, offloaded: Integers, discarded: Integers) -> MovementPlan:
-    """Make a plan feasible. What a link or receiver cannot take stays with the sender, and what a node cannot process
-    is discarded.
+    """Make a plan feasible, changing `offloaded` [T, L] and `discarded` [T, n] in place.
+
+    What a link or receiver cannot take stays with the sender, and what a node cannot process is discarded. Points that
+    are sent in interval t use the receiver's capacity of interval t + 1.
     """
     free_capacity = problem.compute_capacity.copy()
     for t, sent in enumerate(offloaded):
@@ -205,7 +208,7 @@ def _clip_to_capacity(problem: MovementProblem, offloaded: Integers, discarded: 
     return build_plan(problem, offloaded, discarded)
 
 
-# -- graphs: [L, 2], both directions of each link ------------------------------------------
+# -- random graphs -------------------------------------------------------------------------
 
 
 def random_graph(nodes: int, density: float, seed: int) -> LinkEnds:
@@ -233,7 +236,7 @@ def small_world(nodes: int, neighbours: int, rewire_probability: float, seed: in
 
 
 def hierarchy(costs: NDArray[np.float64], seed: int) -> LinkEnds:
-    """Return a graph in which the cheapest third of the nodes each have two children. `costs` has one entry per node."""
+    """Return a graph in which the cheapest third of the nodes each have two children. `costs` is by node."""
     order, parents = np.argsort(costs), len(costs) // 3
     leaves = np.random.default_rng((seed, len(costs))).permutation(order[parents:])[: 2 * parents]
     parent_to_leaf = np.stack([np.repeat(order[:parents], 2), leaves], axis=1)

@@ -1,6 +1,9 @@
-"""Trains a model according to an offloading plan, which says where and when each row is processed.
+"""Trains a model according to an offloading plan, for the experiments on network-aware learning (Tu et al. 2020).
 
-The ops of the method `network_aware` run one after another in one process, with exactly the plan's row counts.
+In each time interval, rows (training examples, also called points) arrive at the nodes. The plan says how many of them
+each node processes, sends to a neighbour or discards. A node is identified by its slot, the number of its part of the
+data set. Training uses the real method's ops, the tensor computations that a backend runs by name and that return
+(tensors, metrics). They run one after another in one process, with exactly the plan's row counts.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ def build_job(fleet: OffloadingFleet, model: str, seed: int) -> JobFile:
 
 
 class PlannedTraining:
-    """One model, trained by a plan."""
+    """Federated training of one model, in which a plan decides where and when each row is processed."""
 
     def __init__(
         self, fleet: OffloadingFleet, model: str, seed: int, problem: MovementProblem, plan: MovementPlan
@@ -50,8 +53,10 @@ class PlannedTraining:
         self._local_rows, self._received_rows = self._distribute_rows(problem, seed)
 
     def _distribute_rows(self, problem: MovementProblem, seed: int) -> tuple[list[Weights], list[Weights]]:
-        """Return for each slot the rows that it keeps and those that it receives, as the op `train_interval` reads
-        them.
+        """Return for each slot the rows that it keeps and those that it receives, as inputs of `train_interval`.
+
+        Kept rows are indices into the slot's data. Received rows are unscaled values, with the `shift` and `divide`
+        that normalise them. `Weights` serves here as a plain dict of tensors.
         """
         local_rows, slot_rows = [], []
         for slot in range(problem.nodes):
@@ -110,6 +115,8 @@ class PlannedTraining:
                     "kept": self._local_rows[slot],
                     "from": self._received_rows[slot],
                 }
+                # Train on the kept rows that arrived in interval t (`first`), and on the received rows that were sent
+                # in the interval before (`since`).
                 params = {
                     "slot": slot,
                     "interval": t,

@@ -1,6 +1,13 @@
-"""Helpers that the experiments of the network-aware learning paper share.
+"""Functions that the experiments on network-aware learning (Tu et al. 2020) share.
 
-They measure and report the costs of offloading plans over many seeds, and the resulting accuracies over a few.
+In each time interval, points (training examples) arrive at the nodes. A plan says which of them a node processes, sends
+to a neighbour or discards. The functions measure and report the plans' costs over many seeds, and the resulting
+accuracies over a few. The unit cost is the total cost per point. A verdict is a line of the report that says whether a
+claim holds.
+
+The reports use the paper's symbols. c_i is the cost of processing a point on node i, c_ij that of sending it to node j,
+and f that of discarding it. D is the data set, and D_i(t) the points that arrive at node i in interval t. There are n
+nodes and T intervals.
 """
 
 from __future__ import annotations
@@ -29,7 +36,7 @@ from fog_learning.protocols.offload.movement.problem import MovementPlan, Moveme
 PlanFactory = partial[tuple[MovementProblem, MovementPlan]]
 """A call that returns a problem and its plan once it is given a seed."""
 COST_COMPONENTS: Final = ("process", "transfer", "discard", "unit", "offloaded", "discarded")
-"""The attributes of PointCosts that are reported."""
+"""The attributes of PointCosts that are reported: four costs, and two fractions of the points."""
 TRAINING_NOTE: Final = (
     "Training is real: the ops of `network_aware`, one after another in one process, "
     "with the rows and the whole numbers of the plan. No message is sent."
@@ -46,7 +53,7 @@ def cost_seeds(settings: ExperimentSettings) -> range:
 
 
 def new_outcome(fleet: OffloadingFleet, settings: ExperimentSettings, seeds: Sequence[int]) -> ExperimentOutcome:
-    """Return an outcome with the setting and assumptions that these reports share. `seeds` are those used for training."""
+    """Return an outcome with the setting and assumptions that these reports share. `seeds` are those for training."""
     return ExperimentOutcome(
         setting={
             "data": fleet.data,
@@ -159,7 +166,7 @@ def sweep_accuracy(
 
 
 def verdict_trend(subject: str, costs: Mapping[str, list[PointCosts]], component: str, rises: bool = False) -> str:
-    """Return a verdict on whether `component` is lower in the last case than in the first, or higher if `rises` is set."""
+    """Return a verdict on whether `component` is lower in the last case than in the first, or higher if `rises`."""
     names = list(costs)
     first, last = ([getattr(each, component) for each in costs[case]] for case in (names[0], names[-1]))
     claim = f"{subject} {'rises' if rises else 'falls'} from {names[0]} to {names[-1]}"

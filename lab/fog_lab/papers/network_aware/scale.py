@@ -1,5 +1,9 @@
-"""Network-aware learning: seconds and memory of planning by the number of nodes and of intervals, for our solver and
-for others.
+"""Measures how the time and memory of planning grow in network-aware learning (Tu et al. 2020).
+
+In each time interval, points (training examples) arrive at the nodes. A plan says which of them a node processes, sends
+to a neighbour or discards. Our min-cost flow solver is compared with the general solvers HiGHS and Clarabel, by the
+number of nodes and of intervals. The error cost, which prices the accuracy that is lost, is either linear in the
+discarded points or convex (`sqrt`) in the processed ones.
 """
 
 from __future__ import annotations
@@ -18,7 +22,11 @@ SOLVERS: Final[dict[str, tuple[str, str, tuple[Any, ...]]]] = {
     "min-cost flow, convex within 0.01 %": ("planned", "sqrt", (CONVEX_TOLERANCE,)),
     "interior point (Clarabel), convex": ("interior", "sqrt", ()),
 }
-"""For each solver: its key in `solvers.CASES`, the form of the error cost, and further arguments."""
+"""For each solver: its key in `solvers.CASES`, the form of the error cost, and further arguments.
+
+"planned" runs our planner, whose further arguments are a tolerance and a solver. "interior" runs an interior-point
+solver on the problem directly.
+"""
 
 
 def run(

@@ -1,6 +1,11 @@
-"""Measures the time and memory that our solver and others need to compute an offloading plan.
+"""Measures the time and memory that our solver and others need for network-aware learning (Tu et al. 2020).
 
-Each measurement runs in its own process, on one core. In array shapes, T counts intervals, n nodes and L links.
+In each time interval, points (training examples) arrive at the nodes. A plan says which of them a node processes, sends
+to a neighbour or discards. Besides processing and transfer, it pays an error cost for lost accuracy. That is either
+`linear`, f for each discarded point, or `sqrt`, f (G+1)^(-1/2) for a node that processes G points in an interval.
+
+Each measurement runs in its own process, on one core. In array shapes, T counts intervals, n nodes and L links. Points
+that are sent are processed an interval later, so some arrays have T + 1 intervals.
 """
 
 from __future__ import annotations
@@ -26,10 +31,11 @@ from fog_learning.protocols.offload.movement.solvers import solve_with_highs
 MODULE: Final = "fog_lab.papers.network_aware.solvers"
 INTERVALS: Final = 100
 MEAN_ARRIVALS: Final = 100
-"""Datapoints per node and interval; with the paper's 6 the capacities of most links of a large mesh would round to 0.
-"""
+"""Points per node and interval. With the paper's 6, most link capacities of a large mesh would round to 0."""
 ERROR_COST: Final[dict[ErrorCost, float]] = {"linear": 0.7, "sqrt": 700.0}
+"""The factor f of each form of the error cost."""
 CONVEX_TOLERANCE: Final = 1e-4
+"""The fraction by which our solver's plan for the `sqrt` cost may exceed the optimum."""
 
 
 def random_problem(error: ErrorCost, nodes: int, intervals: int = INTERVALS, seed: int = 0) -> MovementProblem:
@@ -101,8 +107,9 @@ def _peak_memory_gb() -> float:
 
 
 def time_rolling_windows() -> dict[str, float]:
-    """Measure the planning of short rolling windows as on a live fleet, with both error costs and the solver already
-    loaded.
+    """Return the longest and the median time to plan a window of 10 intervals, as a running job does repeatedly.
+
+    Both error costs are measured, with the solver already loaded.
     """
     cheapest_plan(random_problem("sqrt", 2, 2))
     seconds = []
@@ -126,8 +133,10 @@ def time_interior_point(error: ErrorCost, nodes: str, intervals: str = str(INTER
 
 
 def _solve_with_highs(problem: MovementProblem) -> float:
-    """The linear program as docs/methods/network-aware.md states the problem. Variables: kept [T, n], moved [T, L],
-    discarded [T, n].
+    """Solve the problem with the linear error cost as a linear program, and return its cost.
+
+    The variables are the points kept [T, n], moved [T, L] and discarded [T, n]. The equalities say that these add up to
+    the arrivals, and the inequalities that kept plus received points fit a node's capacity.
     """
     from scipy.optimize import linprog
     from scipy.sparse import block_array, csr_array, eye_array
@@ -170,7 +179,7 @@ def _solve_with_highs(problem: MovementProblem) -> float:
 
 
 def _incidence_matrix(network: FlowNetwork) -> Any:
-    """Return the node-arc matrix without the sink's row. It has 1 where an arc leaves a node, and -1 where it arrives."""
+    """Return the vertex-arc matrix without the sink's row: 1 where an arc leaves a vertex, and -1 where it arrives."""
     from scipy.sparse import csc_array
 
     arcs = np.arange(len(network.tails))

@@ -1,4 +1,9 @@
-"""Network-aware learning, Table II: accuracy beside centralised and federated learning."""
+"""Reproduces Table II of network-aware learning (Tu et al. 2020): accuracy beside centralised and federated learning.
+
+In each time interval, points (training examples) arrive at the nodes. A plan says which of them a node processes, sends
+to a neighbour or discards. The three compared methods, called arms, differ in their plans. Federated learning uses the
+paper's setting "A", in which nothing moves. Network-aware learning uses "B", the cheapest plan for known costs.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +25,7 @@ PAPER: Final = {
     "MLP": {"centralised": 0.9258, "federated": 0.9033, "network-aware": 0.9034},
     "CNN": {"centralised": 0.9839, "federated": 0.9681, "network-aware": 0.9649},
 }
+"""The paper's accuracy for each model and arm."""
 PASSES, QUICK_PASSES = 5, 2
 
 
@@ -68,7 +74,7 @@ def run(
 
 
 def _accuracy_by_pass(fleet: OffloadingFleet, model: str, arm: str, seed: int, passes: int) -> list[float]:
-    """Accuracy after each pass."""
+    """Return the test accuracy after each pass, in which training goes once through all intervals of the plan."""
     problem, plan = fleet.make_plan("B" if arm == "network-aware" else "A", seed)
     if arm == "centralised":
         plan = centralised_plan(problem)

@@ -1,4 +1,12 @@
-"""Network-aware learning, Table III: what movement saves, with perfect and estimated information and with capacities."""
+"""Reproduces Table III of network-aware learning (Tu et al. 2020): what moving data between nodes saves.
+
+In each time interval, points (training examples) arrive at the nodes. A plan says which of them a node processes, sends
+to a neighbour or discards. The paper compares four settings. In A nothing moves, B plans with known costs, C with costs
+estimated from the past, and D adds capacity limits to C. The unit cost is the total cost per point.
+
+In the paper's symbols, f (`error_cost`) is the cost of discarding a point, and c_i(t) that of processing one on node i.
+C_i and C_ij are the capacities of a node and a link, and "max D" is the largest number of arrivals.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +47,9 @@ PAPER: Final[dict[Setting, tuple[float, float]]] = {
 }
 """The paper's accuracy and unit cost for each setting."""
 PAPER_ORDER_BY_COST: Final[tuple[Setting, ...]] = ("C", "D", "B", "A")
+"""The settings from the cheapest to the most expensive."""
 PAPER_ORDER_BY_ACCURACY: Final[tuple[Setting, ...]] = ("B", "C", "A", "D")
+"""The settings from the most accurate to the least."""
 ERROR_COSTS: Final = (0.3, 0.5, 0.7, 1.0)
 INTERPRETATIONS: Final = {"costs anew in each interval": False, "costs drawn once": True}
 """The two readings of how the paper draws its costs, each with its value of `OffloadingFleet.static_costs`."""
@@ -130,9 +140,8 @@ def _report_accuracies(
     outcome: ExperimentOutcome, settings: ExperimentSettings, model: str, fleet: OffloadingFleet, seeds: range
 ) -> None:
     def training(setting: Setting, static_costs: bool) -> partial[float]:
-        case_fleet = (
-            fleet if setting == "A" else replace(fleet, static_costs=static_costs)
-        )  # without offloading, both interpretations give the same run
+        # Without offloading, both interpretations give the same run.
+        case_fleet = fleet if setting == "A" else replace(fleet, static_costs=static_costs)
         return partial(planned_accuracy, case_fleet, model, partial(case_fleet.make_plan, setting))
 
     cases = {

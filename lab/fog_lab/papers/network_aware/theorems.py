@@ -1,6 +1,9 @@
-"""Checks Theorems 2 to 6 of the network-aware learning paper against simulation and search.
+"""Checks Theorems 2 to 6 of network-aware learning (Tu et al. 2020) against simulation and search.
 
-Each simulation makes independent draws, and returns their mean and standard error.
+In each time interval, points (training examples) arrive at the nodes, and each is processed there, sent to a neighbour
+or discarded. Theorem 2 gives the arrival rate at which a node's queue has a given mean wait. Theorems 3 and 4 give the
+cheapest choices without capacity limits. Theorem 5 gives the mean saving from sending points, and Theorem 6 the
+expected number of overloaded nodes. Each simulation makes independent draws, and returns their mean and standard error.
 """
 
 from __future__ import annotations
@@ -34,6 +37,7 @@ def simulate_mean_wait(
     """
     rng = np.random.default_rng(seed)
     sums = np.cumsum(rng.exponential(1 / rate, (runs, points)) - 1 / arrivals, axis=1)
+    # Lindley's recursion in closed form: a wait is the running sum minus its lowest value so far.
     waits = sums - np.minimum(0, np.minimum.accumulate(sums, axis=1))
     return mean_and_standard_error(waits[:, points // 2 :].mean(axis=1))
 
@@ -56,8 +60,9 @@ def cheapest_loads(links: NDArray[Any], costs: NDArray[Any]) -> tuple[NDArray[An
 def simulate_saving(
     links: NDArray[Any], nodes: int, largest_cost: float, seed: int, draws: int = 400
 ) -> tuple[float, float]:
-    """Simulate the saving per point if it may be sent to any neighbour. Node costs are uniform from 0 to
-    `largest_cost`.
+    """Simulate the saving per point if it may be sent to any neighbour.
+
+    The nodes' processing costs are uniform from 0 to `largest_cost`.
     """
     costs = np.random.default_rng(seed).uniform(0, largest_cost, (draws, nodes))
     return mean_and_standard_error(costs.mean(axis=1) - cheapest_loads(links, costs)[1])
@@ -66,8 +71,9 @@ def simulate_saving(
 def simulate_overloads(
     links: NDArray[Any], nodes: int, arrivals: float, capacities: NDArray[Any], seed: int, draws: int = 2000
 ) -> tuple[float, float]:
-    """Simulate how many nodes get at least as many points as their capacity, which is drawn uniformly from
-    `capacities`.
+    """Simulate how many nodes get at least as many points as their capacity.
+
+    Each node's capacity is drawn uniformly from `capacities`.
     """
     rng = np.random.default_rng(seed)
     loads, _ = cheapest_loads(links, rng.random((draws, nodes)))
@@ -79,7 +85,7 @@ def mean_and_standard_error(draws: NDArray[Any]) -> tuple[float, float]:
 
 
 def random_links(nodes: int, density: float, seed: int) -> NDArray[Any]:
-    """Both directions of each link; the nodes differ in their number of neighbours."""
+    """Return the (sender, receiver) pairs of a random undirected graph whose nodes differ in their degree."""
     rng = np.random.default_rng(seed)
     upper_triangle = np.triu(rng.random((nodes, nodes)) < rng.uniform(0, 2 * density, nodes), 1)
     return np.argwhere(upper_triangle | upper_triangle.T)
@@ -133,7 +139,7 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
 
 
 def _verdict_theorem_3(seeds: range) -> str:
-    """Theorem 3 beside the flow solver, on fleets without capacities."""
+    """Compare Theorem 3, that each point takes its own cheapest option, with the min-cost flow solver."""
     max_deviation = 0.0
     for seed in seeds:
         problem = OffloadingFleet(rows=6000, nodes=6, intervals=20).draw_problem(seed)
@@ -149,7 +155,11 @@ def _verdict_theorem_3(seeds: range) -> str:
 
 
 def _verdict_theorem_4() -> str:
-    """Theorem 4 beside a fine grid of shares."""
+    """Compare Theorem 4 with a grid search over the fractions of their points that devices send and discard.
+
+    The devices share one server. A device or server that processes G points adds a cost for lost accuracy, which is
+    proportional to 1 / sqrt(G).
+    """
     devices, arrivals, device, server, transfer, error = 5, 60.0, 0.8, 0.2, 0.1, 300.0
 
     def cost(sent: NDArray[Any], discarded: NDArray[Any]) -> NDArray[Any]:

@@ -1,1 +1,4 @@
-"""Experiments with a model for each node: adaptation, and multi-task learning on UCI HAR. Read `adaptation.py` first."""
+"""Experiments with a model for each node: local fine-tuning, and multi-task learning for activity recognition.
+
+Read `adaptation.py` first.
+"""

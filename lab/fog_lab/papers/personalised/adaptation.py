@@ -1,6 +1,8 @@
 """Compares personalisation methods by accuracy after 0, 1, 5 and 20 steps of adaptation (local fine-tuning).
 
-Accuracy is measured both on nodes that took part in training and on held-out nodes that did not.
+This is the experiment `personal`. The methods are purely local training, FedAvg, Per-FedAvg (Fallah et al. 2020), Ditto
+(Li et al. 2021) and FedPer (Arivazhagan et al. 2019). Accuracy is measured both on nodes that took part in training and
+on held-out nodes that did not. The step size of adaptation is either fixed, or tuned on the other seeds.
 """
 
 from __future__ import annotations
@@ -38,21 +40,26 @@ PARTITIONS: Final[dict[str, dict[str, Any]]] = {
 }
 LOCAL, FEDAVG, FIRST_ORDER, HESSIAN_FREE = "local", "fedavg", "per_fedavg, first order", "per_fedavg, Hessian-free"
 NODE_GROUPS: Final = {False: "trained", True: "held-out"}
+"""The label of the nodes for each value of `held_out`."""
 PARITY_MARGIN_POINTS: Final = 1.0
-"""A method is on par with tuned fine-tuning if the confidence interval reaches at most this many accuracy points below
-it.
-"""
+"""The percentage points by which a method's confidence interval may reach below tuned fine-tuning for parity."""
 PROTOTYPE_NOTES: Final = {
     FEDAVG: "prototype 0.966",
     FIRST_ORDER: "prototype 0.962 to 0.964",
     HESSIAN_FREE: "prototype 0.962 to 0.964",
 }
+"""The accuracies of an earlier prototype, for the report. Only these methods are also shown with tuned step sizes."""
 
 MethodRuns = Mapping[tuple[str, str], Sequence[Accuracies]]
 """Maps (partition, method) to one result per seed."""
 
 
 def method_configs(local_steps: int) -> dict[tuple[str, str], MethodConfig]:
+    """Return the job settings for each (partition, method).
+
+    Each method has its `method` section, and a learning rate for each partition on which it runs. Ditto's `pull` is the
+    weight that draws a personalised model towards the shared one, and `own_steps` counts that model's steps.
+    """
     meta = {"name": "per_fedavg", "adapt_lr": FIXED_STEP_SIZE}
     methods: dict[str, tuple[dict[str, Any], dict[str, float]]] = {
         LOCAL: ({"name": "ditto", "pull": 0.0, "local_steps": 1, "own_steps": local_steps}, {DIRICHLET: 0.1}),
@@ -201,6 +208,7 @@ def _differences_table(runs: MethodRuns) -> ResultTable:
 
 
 def _per_node_table(runs: MethodRuns) -> ResultTable:
+    """Return the accuracies of each held-out node, which is identified by its number ("slot")."""
     first_seed_runs = {
         name: each[0] for (partition, name), each in runs.items() if partition == DIRICHLET and name != LOCAL
     }

@@ -1,6 +1,8 @@
-"""One run of the experiment `personal`: a simulated star in which some nodes are held out of training.
+"""One run of the experiment `personal`, which compares methods of personalised federated learning.
 
-It measures the accuracy of each node's model after adaptation (local fine-tuning).
+Simulated nodes train with one server, except for some that are held out of training. The run then measures the accuracy
+of each node's model after adaptation (local fine-tuning). A node is identified by its slot, the number of its part of
+the data set.
 """
 
 from __future__ import annotations
@@ -34,8 +36,9 @@ class MethodConfig(Struct, frozen=True):
 
 
 class Accuracies(Struct, frozen=True):
-    """Accuracies indexed by [index in STEP_SIZES][index in ADAPTATION_STEPS][slot]. The first `held_out` slots did not
-    train.
+    """Accuracies indexed by [index in STEP_SIZES][index in ADAPTATION_STEPS][slot].
+
+    The first `held_out` slots did not train.
     """
 
     values: list[list[list[float]]]
@@ -48,12 +51,15 @@ class Accuracies(Struct, frozen=True):
 
 
 class StepSizeSweepBackend(TorchBackend):
-    """A backend that repeats each adaptation with every step size, so that one training run serves them all."""
+    """A backend that repeats each adaptation with every step size, so that one training run serves them all.
+
+    A backend runs a job's ops, which are named tensor computations that return (tensors, metrics).
+    """
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
         self.sweep_accuracies: dict[tuple[float, int, int], float] = {}
-        """(size, steps, slot) -> accuracy"""
+        """The accuracy for each (step size, steps, slot)."""
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         for step_size in STEP_SIZES if op == "evaluate_adapted" else ():
@@ -63,8 +69,10 @@ class StepSizeSweepBackend(TorchBackend):
 
 
 class NonIidFleet(Struct, frozen=True, kw_only=True):
-    """The job's parameters. `rows` counts the rows of all nodes, and `holdout` is the share that each keeps for
-    evaluation.
+    """The job's parameters.
+
+    `rows` counts the examples of all nodes, and `holdout` is the fraction of them that each node keeps for evaluation.
+    `held_out` is the number of nodes that do not train.
     """
 
     data: str = "mnist"

@@ -1,7 +1,9 @@
-"""Compares federated multi-task learning (MOCHA) with three baselines on the UCI human activity recognition data.
+"""Compares federated multi-task learning (FMTL) with three baselines on the UCI human activity recognition (HAR) data.
 
-MOCHA fits one linear model for each of the 30 persons. The baselines are one global model, purely local models, and
-local models that are regularised towards their mean.
+The method, MOCHA (Smith et al. 2017), fits one linear model for each of the 30 persons, and learns a matrix Ω of how
+their models relate. The baselines are one global model, purely local models, and local models that are regularised
+towards their mean. An example is a window of sensor readings, and a split says which period of each person's windows is
+the test set.
 """
 
 from __future__ import annotations
@@ -33,15 +35,18 @@ SPLITS: Final = {
     "last quarter, 10 windows": TimeSplit(0.25, max_train_windows=10),
 }
 CROSS_VALIDATED: Final = "each quarter in turn"
+"""The name of the mean over the four QUARTERS."""
 JUDGED_SPLITS: Final = (*QUARTERS, CROSS_VALIDATED)
-"""These train on three quarters, as the prototype did; MOCHA must beat the global model in them."""
+"""The splits in which MOCHA must beat the global model. They train on three quarters of the windows."""
 PENALTY_WEIGHTS: Final = {
     GLOBAL: (0.03, 0.3, 3.0),
     LOCAL: (0.003, 0.03, 0.3),
     MEAN_REGULARISED: (0.1, 1.0, 10.0),
     MOCHA: (0.003, 0.03, 0.3),
 }
+"""The candidates for the strength of each model's regularisation."""
 PROTOTYPE_ERRORS: Final = {GLOBAL: 3.1, LOCAL: 1.7, MEAN_REGULARISED: 2.0, MOCHA: 0.7}
+"""The error percentages of an earlier prototype, which the report quotes for comparison."""
 
 
 def run(settings: ExperimentSettings) -> ExperimentOutcome:
@@ -87,7 +92,7 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
         ],
     )
     errors: dict[str, dict[str, Array]] = {name: {} for name in runs}
-    """split -> model -> (seeds, persons)."""
+    """For each split and model, the error percentages with shape (seeds, persons)."""
     for name, model in weights:
         errors[name][model] = np.array([each.errors for case, each in results.items() if case[:2] == (name, model)])
     if not settings.quick:
@@ -117,6 +122,7 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
             gains,
         )
     )
+    # A result's `pairs` is Ω, with one value for each pair of persons.
     values = unpack_pair_matrix(results[JUDGED_SPLITS[0], MOCHA, seeds[0]].pairs)
     persons = tuple(f"person {slot + 1}" for slot in range(len(values)))
     outcome.plots.append(

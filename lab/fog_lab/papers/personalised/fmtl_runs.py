@@ -1,6 +1,8 @@
-"""The runs of `fmtl-har`, each of which returns every person's error.
+"""The runs of the experiment `fmtl-har`: federated multi-task learning for human activity recognition.
 
-MOCHA (federated multi-task learning) runs on the real state machines and ops. The baselines are fitted by L-BFGS.
+Each run fits linear classifiers to windows of sensor readings, one window per row, and returns every person's error.
+MOCHA (Smith et al. 2017) learns one model per person together with the relations between them. It runs as a real
+federated job on a simulated fleet, with one node per person. The baselines are fitted centrally by L-BFGS.
 """
 
 from __future__ import annotations
@@ -25,6 +27,7 @@ from fog_sim.costs import OpCosts, model_costs
 
 GLOBAL, LOCAL, MEAN_REGULARISED, MOCHA = "global", "local", "pull to the mean", "MOCHA"
 MEAN_REGULARISED_RIDGE: Final = 0.01
+"""The weight of an additional |w|² in the penalty of the mean-regularised models."""
 LBFGS_ITERATIONS: Final = 300
 
 
@@ -36,6 +39,8 @@ class PersonErrors(Struct, frozen=True):
 
 
 class HarRun(Struct, frozen=True):
+    """The data file, its split into training and test windows, and the number of MOCHA's rounds."""
+
     file: str
     split: TimeSplit
     rounds: int
@@ -63,6 +68,10 @@ class HarRun(Struct, frozen=True):
     def _run_mocha(
         self, x: Array, y: Array, rows: list[tuple[Array, Array]], coupling: float, seed: int
     ) -> PersonErrors:
+        """Run MOCHA on the (training rows, test rows) of each person.
+
+        The job calls a person's data a slot, and the last round's metrics (`numbers`) hold each slot's accuracy.
+        """
         spec: dict[str, Any] = {
             "name": "har",
             "method": {"name": "fmtl", "coupling": coupling},

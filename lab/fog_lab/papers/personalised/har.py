@@ -1,6 +1,7 @@
 """Prepares the UCI human activity recognition (HAR) data of Anguita et al. 2013.
 
-It extracts features from each window of sensor readings, and splits each person's windows by time.
+It serves the experiment on federated multi-task learning. It extracts features from each window of sensor readings
+(128 samples of 3 sensors with 3 axes each), and splits each person's windows by time. A row is a window's index.
 """
 
 from __future__ import annotations
@@ -20,10 +21,9 @@ from fog_learning.data import dataset_search_paths
 FILE: Final = "uci-har-windows.npz"
 ACTIVITIES: Final = 6
 BANDS: Final = (1, 4, 8, 16, 32)
-"""First bin of each band of the spectrum; a bin is 0.39 Hz."""
+"""The first FFT bin of each frequency band. A bin is 0.39 Hz wide."""
 GAP_WINDOWS: Final = 1
-"""Windows left out between two parts: a window shares half of its samples with each neighbour, and none with any other.
-"""
+"""The windows left out between training and test, because a window shares half its samples with each neighbour."""
 FEATURES_NOTE: Final = (
     "129 features of a window: for each of the 9 channels and the magnitudes of the 3 sensors its mean, "
     "standard deviation, minimum, maximum, skewness and the logarithm of its power in 5 bands (from 0.4, "
@@ -70,6 +70,7 @@ def har_file(env: Mapping[str, str]) -> str:
 @lru_cache(maxsize=1)
 def read_windows(file: str) -> Windows:
     with np.load(Path(file)) as stored:
+        # The file stores readings in units of 1/1024.
         x = np.concatenate([extract_features(part / 1024) for part in np.array_split(stored["x"], 16)])
         return Windows(x, stored["y"].astype(np.int64), stored["subject"])
 
@@ -79,7 +80,7 @@ class TimeSplit(Struct, frozen=True):
 
     test_share: float
     from_start: bool = False
-    """The test part lies towards the beginning, not the end."""
+    """Whether the test part lies towards the beginning of the recording instead of its end."""
     offset_share: float = 0.0
     """The share of the windows between the test part and the nearer end. These are also used for training."""
     max_train_windows: int | None = None

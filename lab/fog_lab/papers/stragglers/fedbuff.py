@@ -1,6 +1,8 @@
-"""Compares buffered asynchronous rounds (FedBuff) with synchronous rounds that drop their slowest nodes.
+"""Compares buffered asynchronous rounds (FedBuff, Nguyen et al. 2022) with synchronous rounds that drop stragglers.
 
-The measure is the simulated time to a target accuracy, on nodes of unequal speed.
+The measure is the simulated time to a target accuracy, on nodes of unequal speed. FedBuff's server takes a step
+whenever `buffer` updates have arrived. A result's `curve` has the (seconds, accuracy) of each evaluation, which the
+report also calls a rating.
 """
 
 from __future__ import annotations
@@ -25,6 +27,7 @@ from fog_lab.papers.base import (
 from fog_lab.papers.stragglers.fedbuff_runs import DROP_STRAGGLERS_JOB, SIMULATION_NOTES, StragglerFleet, TimeToAccuracy
 
 TARGETS: Final = {"iid": 0.95, "shards": 0.90}
+"""The target accuracy for each partition of the data. With "shards", a node has only a few of the classes."""
 MAX_TIME_RATIOS: Final = {"iid": 0.5, "shards": 1.0}
 """The highest passing value for the geometric mean of asynchronous time divided by synchronous time."""
 MAX_EVALUATIONS: Final = 80
@@ -45,6 +48,7 @@ JOBS: Final[dict[str, dict[str, Any]]] = {
     },
     BUFFERED: {"rounds": {"mode": "async", "buffer": 4}},
 }
+"""The sections that each compared variant adds to the job file."""
 BUFFER_OF_ONE_JOB: Final = {"rounds": {"mode": "async", "buffer": 1, "server_lr": 0.99}}
 """The server's step is 0.99 because job validation refuses a step of 1 with this buffer."""
 
@@ -101,6 +105,7 @@ def run(
 
 
 def time_row(row: str, column: str, results: Sequence[TimeToAccuracy]) -> TableRow:
+    """Return a report row with the mean time to the target over the seeds, or without a time if any seed missed it."""
     times = [run_result.seconds for run_result in results if run_result.seconds is not None]
     mean, std = mean_std(times) if len(times) == len(results) else (None, None)
     note = (
@@ -148,8 +153,9 @@ def _plot(partition: str, results: Mapping[str, TimeToAccuracy]) -> Plot:
 def _verdict(
     partition: str, target: float, buffered: Sequence[TimeToAccuracy], synchronous: Sequence[TimeToAccuracy]
 ) -> str:
-    """Judge the ratio of times. A synchronous run that misses the target counts with its last evaluation, which favours
-    it.
+    """Judge the ratio of asynchronous to synchronous time.
+
+    A synchronous run that misses the target counts with the time of its last evaluation, which favours it.
     """
     claim = (
         f"{partition}: "

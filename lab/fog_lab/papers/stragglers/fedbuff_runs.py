@@ -1,4 +1,8 @@
-"""One run of the experiment `fedbuff`: a star of nodes of unequal speed, until its model reaches a target."""
+"""One run of the experiment `fedbuff`, on buffered asynchronous federated learning (FedBuff, Nguyen et al. 2022).
+
+Simulated nodes of unequal speed train with one server (a star) until the model reaches a target accuracy. Other
+experiments on slow nodes also use `TimeToAccuracy`.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,10 @@ from fog_sim.links import LAN, NodeModel
 
 QUORUM: Final = 0.8
 DROP_STRAGGLERS_JOB: Final = {"stragglers": {"quorum": QUORUM, "mad_factor": 0.0, "grace_s": 0.0}}
-"""Keys of a synchronous job whose rounds close as soon as the fastest 80 % have answered."""
+"""The section of a synchronous job whose rounds close as soon as the fastest 80 % have answered.
+
+`mad_factor` (a multiple of the arrival times' median absolute deviation) and `grace_s` would extend the wait.
+"""
 SIMULATION_NOTES: Final = (
     "Training is real (torch, CPU), by the same state machines, transfer and messages as on a fleet.",
     "Time is simulated: an op takes its FLOPs by the speed of its node, on a local network.",
@@ -39,6 +46,7 @@ class TimeToAccuracy(Struct, frozen=True):
 
         history = fixed_fleet.run(should_stop=lambda history: first_round_reaching(target, history) is not None).history
         target_round = first_round_reaching(target, history)
+        # A round's record has its metrics in `numbers`.
         rounds_to_target = history[: (target_round or history[-1]).round]
         return cls(
             None if target_round is None else target_round.closed_at,
@@ -68,7 +76,7 @@ class StragglerFleet(Struct, frozen=True, kw_only=True):
     lr: float = 0.1
 
     def slowdown_factors(self, seed: int) -> list[float]:
-        """Return the factor by which each slot's node is slowed."""
+        """Return the factor by which each node is slowed, by slot (the number of its part of the data)."""
         rng = Random(f"fedbuff-{seed}")
         factors = [self.straggling] * self.stragglers + [
             rng.uniform(1.0, self.slowest) for _ in range(self.nodes - self.stragglers)
@@ -99,8 +107,9 @@ class StragglerFleet(Struct, frozen=True, kw_only=True):
     def run_to_target(
         self, job_sections: dict[str, Any], partition: str, target: float, max_evaluations: int, seed: int
     ) -> TimeToAccuracy:
-        """Run a job, extended by `job_sections`, until it reaches the target or has had `max_evaluations` evaluations."""
+        """Run a job, extended by `job_sections`, until it reaches the target or has had `max_evaluations`."""
         spec, slowness = self.spec(job_sections, partition, max_evaluations, seed), self.slowdown_factors(seed)
+        # Each task (the server or a trainer) has its own node. The server holds no data, so its slot is -1.
         fixed_fleet = FixedFleet(
             spec,
             star_tasks(spec, self.nodes),

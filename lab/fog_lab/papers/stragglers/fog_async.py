@@ -1,6 +1,8 @@
-"""Measures the simulated time to a target accuracy in a fog tree with one slow site.
+"""Measures the simulated time to a target accuracy in hierarchical federated learning with one slow site.
 
-It compares synchronous rounds, rounds that drop the slow site, and asynchronous rounds.
+A site is a group of nodes on one local network. Its head averages their models and reports to the root, a server in the
+cloud. The experiment compares synchronous rounds, rounds that drop the slow site, and asynchronous rounds in which the
+root steps whenever `buffer` updates have arrived (FedBuff, Nguyen et al. 2022).
 """
 
 from __future__ import annotations
@@ -18,9 +20,14 @@ from fog_lab.papers.stragglers.fedbuff_runs import SIMULATION_NOTES, TimeToAccur
 from fog_sim.links import LAN, NodeModel
 
 TARGETS: Final = {"iid": 0.93, "shards": 0.85}
+"""The target accuracy for each partition of the data. With "shards", a node has only a few of the classes."""
 SYNC_WAIT_FOR_ALL, SYNC_WITH_QUORUM, BUFFERED = "synchronous", "synchronous, quorum 0.8", "buffer 2"
 DROP_STRAGGLERS_JOB: Final = {"stragglers": {"quorum": 0.8, "mad_factor": 0.0, "grace_s": 0.05}}
-"""The grace is enough for the equal nodes of a site, and too short for the slow site."""
+"""A round closes with 80 % of the sites, once `grace_s` has passed since the median arrival.
+
+That is enough for the fast sites, and too short for the slow one. `mad_factor` would add a multiple of the arrival
+times' median absolute deviation.
+"""
 JOBS: Final[dict[str, dict[str, Any]]] = {
     SYNC_WAIT_FOR_ALL: {},
     SYNC_WITH_QUORUM: DROP_STRAGGLERS_JOB,
@@ -39,10 +46,15 @@ class SiteFleet(Struct, frozen=True, kw_only=True):
     flops: float = 5e8
     steps: int = 10
     period: int = 2
+    """The number of averaging steps within a site for each report to the root."""
     evaluations: int = 60
     """The number of evaluations after which a run ends even if it has not reached its target."""
 
     def tasks(self) -> list[FixedTask]:
+        """Return the server, the heads and the trainers, each of which runs on its own node.
+
+        A trainer's slot numbers its part of the data, and its tier "thing" makes it a small device.
+        """
         heads = [
             FixedTask(f"head-{site}", "aggregator", parent="server", site=f"site-{site}") for site in range(self.sites)
         ]
@@ -60,10 +72,12 @@ class SiteFleet(Struct, frozen=True, kw_only=True):
         )
 
     def run_to_target(self, job_sections: dict[str, Any], partition: str, target: float, seed: int) -> TimeToAccuracy:
-        """Run one job until it reaches the target. Every job is evaluated after about as many updates, so that none has
-        more chances.
+        """Run one job until it reaches the target.
+
+        All jobs are evaluated after about the same number of updates, so that none has more chances to reach it.
         """
         evaluate_every = max(1, self.sites // job_sections["rounds"]["buffer"]) if "rounds" in job_sections else 1
+        # In the mode "vertical", trainers send to their head instead of averaging among themselves.
         spec = {
             **job_sections,
             "name": "fog-async",

@@ -1,4 +1,7 @@
-"""Compares `local_steps: auto` with fixed step counts, by simulated time to a target accuracy on LAN, WiFi and LTE."""
+"""Compares `local_steps: auto` with fixed step counts, by simulated time to a target accuracy on LAN, WiFi and LTE.
+
+With `auto`, a federated averaging job chooses for itself how many optimiser steps the nodes take between aggregations.
+"""
 
 from __future__ import annotations
 
@@ -24,17 +27,21 @@ from fog_sim.links import PRESETS, WIRED
 FIXED_STEPS: Final = (5, 10, 20, 50, 100, 200, 500)
 LINKS: Final = ("lan", "wifi", "lte")
 TARGETS: Final = {"iid": 0.95, "dirichlet": 0.94, "shards": 0.85}
+"""The target accuracy for each partition of the data. With "shards", a node has only a few of the classes."""
 MAX_TIME_RATIO: Final = 1.15
+"""To pass, `auto` may take at most this many times as long as the best fixed step count."""
 
 
 class LocalStepsFleet(Struct, frozen=True, kw_only=True):
+    """The parameters of a simulated job in which `nodes` trainers report to one server."""
+
     data: str = "mnist"
     hidden: int = 64
     nodes: int = 8
     rounds: int = 1000
 
     def seconds_to_target(self, steps: int | str, links: str, partition: str, target: float, seed: int) -> float:
-        """Return the time of the first round at the target; that of the last round if none is."""
+        """Return the time of the first round that reaches the target, or that of the last round if none does."""
         spec = {
             "name": "steps",
             "method": {"name": "fedavg", "local_steps": steps},
@@ -44,6 +51,7 @@ class LocalStepsFleet(Struct, frozen=True, kw_only=True):
             "seed": seed,
         }
         link = PRESETS[links].link or WIRED
+        # Trainers, whose slot numbers their part of the data, get the link under test. The server has the slot -1.
         fixed_fleet = FixedFleet(
             spec, star_tasks(spec, self.nodes), links=lambda task: (link if task.slot >= 0 else WIRED, None), seed=seed
         )

@@ -1,6 +1,7 @@
-"""Compares the client sampling rules of `participation.by`, by rounds, seconds and accuracy.
+"""Compares the rules by which federated averaging samples its clients, in rounds, seconds and accuracy.
 
-In each round, four of twenty unequal nodes train.
+A job selects its rule with the setting `participation.by`. In each round, four of twenty simulated nodes of unequal
+speed train. A node is identified by its slot, the number of its part of the data set. The server has the slot -1.
 """
 
 from __future__ import annotations
@@ -29,6 +30,11 @@ FINAL_ROUNDS: Final = 10
 
 
 class SampledFleet(Struct, frozen=True, kw_only=True):
+    """The parameters of a run.
+
+    `count` nodes train in each round, `target` is an accuracy, and `alpha` is that of the Dirichlet partition.
+    """
+
     nodes: int = 20
     count: int = 4
     rounds: int = 60
@@ -53,6 +59,7 @@ class SampledFleet(Struct, frozen=True, kw_only=True):
             "seed": seed,
         }
         rows = TorchBackend(job_from(spec), {}, self.nodes, device="cpu", threads=1, read=load_dataset_cached).rows
+        # Tell the server how many examples (rows) each node has, because a sampling rule may depend on that.
         tasks = [
             task if task.slot < 0 else replace(task, rows=len(rows.train(task.slot)))
             for task in star_tasks(spec, self.nodes)
@@ -67,6 +74,7 @@ class SampledFleet(Struct, frozen=True, kw_only=True):
         )
         history = fixed_fleet.run().history
         target_round = first_round_reaching(self.target, history)
+        # A round's record has a bit mask of the slots that took part, and its metrics in `numbers`.
         rounds_by_slot = [
             [record.round for record in history if Slots.in_bits(slot, record.slots)] for slot in range(self.nodes)
         ]

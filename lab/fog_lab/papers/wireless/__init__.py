@@ -1,1 +1,4 @@
-"""Experiments on a radio cell (Chen et al. 2021): scheduling, its factors, and sums over the air. Read `runs.py` first."""
+"""Experiments on federated learning in a radio cell (Chen et al. 2021). Read `runs.py` first.
+
+They cover scheduling, the effect of each radio resource, and over-the-air computation.
+"""

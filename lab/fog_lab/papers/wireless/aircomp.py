@@ -1,7 +1,9 @@
-"""Compares over-the-air computation, in which analogue updates add up in the radio channel, with digital transmission.
+"""Compares over-the-air computation with digital transmission for federated averaging, after Chen et al. 2021.
 
-It reports error and accuracy by SNR, and costs by number of nodes. It also varies the cutoff, which is the channel gain
-below which a node stays silent.
+Over the air, all nodes of a simulated radio cell send analogue updates at once, which add up in the channel. The report
+shows the error of that sum and the accuracy by signal-to-noise ratio (SNR), and costs by number of nodes. It also
+varies the cutoff, which is the channel gain below which a node stays silent. Metrics called "formula" are the
+theoretical expectations of the measured ones.
 """
 
 from __future__ import annotations
@@ -59,6 +61,7 @@ class AirCase(Struct, frozen=True):
         )
 
     def cell(self) -> CellModel:
+        """Return a cell whose uplink transmit power (`up_dbm`) gives the SNR `snr_db` at its edge."""
         default_cell = CellModel(air=None if self.cutoff is None else AirModel(cutoff=self.cutoff))
         edge_sinr = float(
             Channel(default_cell).sinr(
@@ -69,9 +72,12 @@ class AirCase(Struct, frozen=True):
 
 
 Runs = Mapping[AirCase, Sequence[Mapping[str, float]]]
+"""For each case, the metrics of each seed by name."""
 
 
 class AirStudy(Struct, frozen=True, kw_only=True):
+    """The parameters of the job, and the values that the experiment sweeps."""
+
     data: str = "mnist"
     hidden: int = 32
     rounds: int = 20
@@ -97,6 +103,7 @@ class AirStudy(Struct, frozen=True, kw_only=True):
         cell_model = case.cell()
         fixed_fleet = CellRun(job=job, nodes=case.nodes, cell=cell_model).build_fleet(seed)
         run = fixed_fleet.run()
+        # A terminal is a node's radio in the cell, and `run.far` counts the digital bytes that pass through it.
         terminals = {
             name: node.port.terminal for name, node in fixed_fleet.nodes.items() if node.port.terminal is not None
         }
@@ -119,6 +126,7 @@ class AirStudy(Struct, frozen=True, kw_only=True):
         }
         if not air:
             return metrics
+        # With Rayleigh fading the gain is exponentially distributed, around a mean that falls with distance.
         silence_probabilities = [
             -math.expm1(-(case.cutoff or 0.0) * (abs(each.position(0.0)) / cell_model.radius_m) ** cell_model.path_loss)
             for each in terminals.values()

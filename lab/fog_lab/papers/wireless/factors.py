@@ -1,8 +1,10 @@
-"""Checks the table in Chen et al. 2021 that says which communication factors affect which metrics.
+"""Checks which communication factors affect which metrics of federated learning, as tabulated by Chen et al. 2021.
 
-Each factor is reduced in turn on a cell with a scheduler, and five groups of metrics are compared with a base run. T_T
-and E_T are the time and energy of transmission, T_C and E_C those of computing, and N_T is the number of rounds to the
-target. A tick in the table, which we have as a slide, claims an effect.
+Each factor, such as spectrum or transmit power, is reduced in turn in a simulated radio cell. There a scheduler grants
+resource blocks (slices of the spectrum) to some nodes in each round. Five groups of metrics are then compared with a
+base run. T_T and E_T are the time and energy of transmission, T_C and E_C those of computing, and N_T is the number of
+rounds to the target accuracy. Reliability is the fraction of the granted updates that count in the model. A tick in the
+table, which we have as a presentation slide, claims an effect.
 """
 
 from __future__ import annotations
@@ -39,6 +41,7 @@ COLUMNS: Final = {
 """The metrics behind each column of the slide."""
 UNITS: Final = {"T_T": "s", "E_T": "J", "T_C": "s", "E_C": "J", "N_T": "rounds", "time": "s", "energy": "J"}
 LINK_COLUMNS: Final = ("loss", "T_T, E_T", "N_T", "reliability")
+"""The columns that a change to the radio link should affect."""
 EXPECTED_EFFECTS: Final[dict[str, tuple[str, ...]]] = {
     "spectrum": LINK_COLUMNS,
     "computation": ("loss", "T_C, E_C", "N_T"),
@@ -63,10 +66,12 @@ RunMetrics = Mapping[str, float]
 
 
 class FactorStudy(Struct, frozen=True, kw_only=True):
+    """The parameters of the base run, and the amount by which each factor is reduced."""
+
     data: str = "mnist"
     nodes: int = 16
     rows: int = 200
-    """The mean number of rows per node."""
+    """The mean number of training examples per node."""
     hidden: int = 32
     rounds: int = 40
     lr: float = 0.05
@@ -74,6 +79,7 @@ class FactorStudy(Struct, frozen=True, kw_only=True):
     flops: float = 5e7
     blocks: int = 8
     up_dbm: float = 16.0
+    """A node's transmit power, in dBm."""
     time_s: float | None = None
     """The time budget of a round, or None for no budget."""
     by: int = 4
@@ -100,6 +106,7 @@ class FactorStudy(Struct, frozen=True, kw_only=True):
         }
         if divisors["parameters sent"] > 1:
             job["compression"] = {"up": "float16" if self.by == 2 else {"quantize": 32 // self.by}, "down": "none"}
+        # The channel is weakened by enlarging the cell until the path gain has fallen by the divisor.
         cell = replace(
             default_cell,
             bandwidth_hz=default_cell.bandwidth_hz / divisors["spectrum"],

@@ -1,4 +1,8 @@
-"""One run of a star whose nodes share a simulated radio cell, with a scheduler or over-the-air computation."""
+"""One run of federated learning in which the nodes reach their server through a shared, simulated radio cell.
+
+The wireless experiments (Chen et al. 2021) build on it. The cell's base station either schedules the nodes' uploads, or
+receives their sum at once by over-the-air computation (`air`).
+"""
 
 from __future__ import annotations
 
@@ -17,6 +21,8 @@ from fog_sim.radio.report import RadioReport, radio_report
 
 
 class CellRun(Struct, frozen=True, kw_only=True):
+    """A job, and the cell and hardware on which it runs."""
+
     job: dict[str, Any]
     """A job file without `name` and `seed`."""
     nodes: int
@@ -24,9 +30,13 @@ class CellRun(Struct, frozen=True, kw_only=True):
     node: NodeModel = NodeModel()
 
     def build_fleet(self, seed: int) -> FixedFleet:
-        """Build the fleet. `seed` determines the job, the nodes' positions and the fading."""
+        """Build a simulated fleet with one node for each task, which is the server or a trainer.
+
+        `seed` determines the job, the nodes' positions and the fading.
+        """
         spec = {"name": "wireless", **self.job, "seed": seed}
         rows = TorchBackend(job_from(spec), {}, self.nodes, device="cpu", threads=1, read=load_dataset_cached).rows
+        # Record how many examples (rows) each trainer has. Its slot numbers its part of the data. The server's is -1.
         tasks = [
             task if task.slot < 0 else replace(task, rows=len(rows.train(task.slot)))
             for task in star_tasks(spec, self.nodes)
@@ -40,8 +50,9 @@ class CellRun(Struct, frozen=True, kw_only=True):
         )
 
     def simulate(self, seed: int, seconds: float | None = None) -> RadioReport:
-        """Run the job and return its radio report. If `seconds` is given, rounds that close later than that do not
-        count.
+        """Run the job and return the accuracy and radio costs of its rounds.
+
+        If `seconds` is given, rounds that close later than that do not count.
         """
         fixed_fleet = self.build_fleet(seed)
         assert fixed_fleet.station is not None

@@ -1,7 +1,9 @@
-"""Reproduces two studies of Chen et al. 2021 on scheduling in a radio cell.
+"""Reproduces two studies of Chen et al. 2021 on scheduling federated learning in a radio cell.
 
-The first chooses nodes, resource blocks (slices of the spectrum) and transmit power jointly. The second selects nodes
-by gradient norm.
+The first (the scheduler study) chooses nodes, resource blocks (slices of the spectrum) and transmit power jointly. It
+compares that rule, `joint`, with simpler ones. The second (the selection study) samples nodes by gradient norm, and
+gives them the blocks on which the slowest finishes soonest. Both run with standing and with moving nodes, which the
+code calls the `motion`.
 """
 
 from __future__ import annotations
@@ -49,14 +51,16 @@ SELECTIONS: Final[dict[str, tuple[str, BlockRule]]] = {
     BY_NORM: ("importance", "random"),
     BY_NORM_FASTEST_BLOCKS: ("importance", "fastest"),
 }
-"""Name -> (participation.by, scheduler.by)."""
+"""For each variant of the second study, the rule that samples nodes and the rule that assigns blocks."""
 FINAL_ROUNDS: Final = 5
 """Rounds over which a final loss or accuracy is averaged."""
 StudyRuns = Mapping[tuple[str, str], Sequence[RadioReport]]
-"""(motion, rule) -> the run of each seed."""
+"""The report of each seed, for each (motion, rule)."""
 
 
 class CellStudy(Struct, frozen=True, kw_only=True):
+    """The parameters of both studies. `rows` counts the training examples of all nodes, and `target` is an accuracy."""
+
     data: str = "mnist"
     nodes: int = 15
     rows: int = 4500
@@ -79,6 +83,7 @@ class CellStudy(Struct, frozen=True, kw_only=True):
 
     def run_selection_study(self, name: str, speed_m_s: float, seed: int) -> RadioReport:
         sampling_rule, rule = SELECTIONS[name]
+        # Without a waterfall threshold, the signal quality below which an update is lost, there are no packet errors.
         scheduler = SchedulerModel(by=rule, blocks=self.blocks, waterfall_db=None)
         return self._cell_run(
             scheduler,
@@ -220,6 +225,7 @@ def _report_gain(
 
 
 def _table(title: str, runs: StudyRuns, target: float) -> ResultTable:
+    """Return the means over the seeds. Reliability is the fraction of the scheduled updates that count in the model."""
     columns = (
         "nodes",
         "rule",
