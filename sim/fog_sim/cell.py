@@ -71,9 +71,9 @@ class Band:
         if self._timer is not None:
             self._timer.cancel()
         if self._frame_ends:
-            self._timer = kernel.after(
-                (self._frame_ends[0][0] - self._service_s) * len(self._queues), lambda: self._end_frame(kernel)
-            )
+            next_end_s, _, _ = self._frame_ends[0]
+            wait_s = (next_end_s - self._service_s) * len(self._queues)
+            self._timer = kernel.after(wait_s, lambda: self._end_frame(kernel))
 
     def _end_frame(self, kernel: Kernel) -> None:
         self._advance(kernel.now)
@@ -125,16 +125,17 @@ class Terminal:
     """
 
     def __init__(self, cell: Cell, name: str, track: Track | None = None) -> None:
-        self.cell, self._track = cell, track
+        self.cell = cell
+        self._track = track
         self._random = random.Random(f"{name}-cell-{cell.seed}")
         self._from = self._to = self._random_point()
         self._departed_at = self._arrives_at = 0.0
 
     def _random_point(self) -> complex:
         """Draw a point uniformly from the cell's disc, in which radius r encloses (r / radius_m)^2 of the area."""
-        return cmath.rect(
-            self.cell.model.radius_m * math.sqrt(self._random.random()), self._random.uniform(0.0, math.tau)
-        )
+        radius_m = self.cell.model.radius_m * math.sqrt(self._random.random())
+        angle = self._random.uniform(0.0, math.tau)
+        return cmath.rect(radius_m, angle)
 
     def position(self, now: float) -> complex:
         """Return the metres from the base station, with east as the real part and north as the imaginary part."""
@@ -144,7 +145,8 @@ class Terminal:
         if not speed:
             return self._from
         while now >= self._arrives_at:
-            self._from, self._to, self._departed_at = self._to, self._random_point(), self._arrives_at
+            self._from, self._to = self._to, self._random_point()
+            self._departed_at = self._arrives_at
             self._arrives_at += abs(self._to - self._from) / speed
         return self._from + (self._to - self._from) * (now - self._departed_at) / (self._arrives_at - self._departed_at)
 
@@ -152,7 +154,7 @@ class Terminal:
         """Return the velocity in metres per second, as a complex number like the position."""
         if self._track is not None:
             return self._track.velocity(now)
-        self.position(now)
+        self.position(now)  # advances to the current pair of waypoints
         return (self._to - self._from) / (self._arrives_at - self._departed_at) if self._arrives_at else 0j
 
     def uncontended_link(self, now: float) -> LinkModel:

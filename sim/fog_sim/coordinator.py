@@ -74,7 +74,8 @@ class SimCoordinator:
         self, world: CoordinatorWorld, rules: Rules = Rules(), credentials: Credentials = Credentials()
     ) -> None:
         self.world = world
-        self.rules, self._credentials = rules, credentials
+        self.rules = rules
+        self._credentials = credentials
         self.port = Port(WIRED)
         """The network interface."""
         self.rows: dict[str, dict[tuple[str | int, ...], bytes]] = {}
@@ -114,9 +115,8 @@ class SimCoordinator:
     def request(self, command: str, **arguments: Any) -> Reply:
         """Handle a user's request at once, bypassing the network. The body is the JSON that the CLI prints."""
         reply = self.reply(command, arguments)
-        return Reply(
-            reply.id, reply_to_json(reply.body) if reply.body is not None else {}, reply.exit_code, reply.error
-        )
+        body = reply_to_json(reply.body) if reply.body is not None else {}
+        return Reply(reply.id, body, reply.exit_code, reply.error)
 
     def ask(self, request: ApiRequest[ReplyBody]) -> ReplyBody:
         """Handle a typed request at once, and return the reply's body. The caller must know that it is not refused."""
@@ -155,9 +155,8 @@ class SimCoordinator:
         assert self.core is not None
         self._request_count += 1
         session = f"s{self._request_count}"
-        request_dispatch.handle_request(
-            self.core, self.world.kernel.now, USER, session, Request(f"r{self._request_count}", command, arguments)
-        )
+        request = Request(f"r{self._request_count}", command, arguments)
+        request_dispatch.handle_request(self.core, self.world.kernel.now, USER, session, request)
         self._perform_effects()
         return self.replies.pop(session)
 
@@ -176,7 +175,9 @@ class SimCoordinator:
             self._perform_effects()
 
     def _perform_effects(self) -> None:
-        exchange, connection, now = self._exchange, self.connection, self.world.kernel.now
+        exchange = self._exchange
+        connection = self.connection
+        now = self.world.kernel.now
         assert exchange is not None
         assert connection is not None
         while effects := exchange.take_effects():

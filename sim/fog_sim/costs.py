@@ -31,6 +31,8 @@ from fog_learning.validation.job_reader import resolve_method
 
 HOST_FLOPS: Final = 50e9
 """The assumed speed of this machine, that of a cloud node. It converts a Learner's measured seconds into FLOPs."""
+_FLOAT32_BYTES: Final = 4
+_INT64_BYTES: Final = 8
 
 
 class NodeRoundCost(Struct, frozen=True):
@@ -68,12 +70,15 @@ class OpCosts(Struct, frozen=True):
         """
         workload, method = self.workload, self.method
         if self.measured_flops:
-            return NodeRoundCost(self.flops("train", {}), 1, 4 * workload.parameters, 4 * workload.parameters)
+            model_bytes = _FLOAT32_BYTES * workload.parameters
+            return NodeRoundCost(self.flops("train", {}), 1, model_bytes, model_bytes)
         if self.spec is None or method.demands is None:
-            size = workload.parameters * (8 if self.spec is None else value_bytes(job))
+            size = workload.parameters * (_INT64_BYTES if self.spec is None else value_bytes(job))
             return NodeRoundCost(TRAINING_STEP_COST * workload.batch, 1, size, size)
+        _, settings = plan_of(job)
+        placement_options = method.demands(job, settings, self.spec, workload.slots, workload.test_examples)
         # The cycle is one round as a list of phases, each the work of one role. The root role is the server.
-        cycle = method.demands(job, plan_of(job)[1], self.spec, workload.slots, workload.test_examples)[0].cycle
+        cycle = placement_options[0].cycle
         node_phases = [phase for phase in cycle if phase.role != method.root]
         down_bytes = sum(phase.bytes for phase in cycle if phase.role == method.root)
         return NodeRoundCost(
@@ -86,9 +91,10 @@ class OpCosts(Struct, frozen=True):
     def flops(self, op: str, params: Mapping[str, float | int | str]) -> float:
         """Return the FLOPs of one run of an op. An op that the method lacks costs nothing, since it fails at once."""
         if op in self.measured_flops:
-            return self.measured_flops[op] * (
-                self.rows.get(int(params.get("slot", -1)), fmean(self.rows.values())) if op == "train" else 1
-            )
+            if op != "train":
+                return self.measured_flops[op]
+            examples = self.rows.get(int(params.get("slot", -1)), fmean(self.rows.values()))
+            return self.measured_flops[op] * examples
         if self.steps_of is not None and "steps" in params and "slot" in params:
             params = {**params, "steps": self.steps_of(int(params["slot"]))}
         workload = self.group_workloads.get(str(params.get(MODEL_GROUP_PARAM)), self.workload)
@@ -97,27 +103,25 @@ class OpCosts(Struct, frozen=True):
 
 def model_costs(job: JobFile, spec: ModelSpec, test_examples: int, slots: int = 1) -> OpCosts:
     """Return the op costs of a job with this model. `slots` is the number of slots in the whole job."""
-    method, plan = resolve_method(job)
-    segments = method.segments.flops(job, plan, spec, slots) if method.segments is not None else ()
+    method, settings = resolve_method(job)
+    segments = method.segments.flops(job, settings, spec, slots) if method.segments is not None else ()
     workload = Workload(float(spec.flops), spec.parameters, job.train.batch_size, test_examples, slots, segments)
     group_specs = {
         group: resolve_model(job_for_group(job, group).model, spec.input_shape, spec.classes)
         for group in job.models or ()
     }
-    return OpCosts(
-        method,
-        workload,
-        spec,
-        {
-            group: replace(workload, forward=float(each.flops), parameters=each.parameters)
-            for group, each in group_specs.items()
-        },
-    )
+    group_workloads = {
+        group: replace(workload, forward=float(group_spec.flops), parameters=group_spec.parameters)
+        for group, group_spec in group_specs.items()
+    }
+    return OpCosts(method, workload, spec, group_workloads)
 
 
 def nominal_costs(job: JobFile, values: int) -> OpCosts:
     """Return nominal op costs for a job without tensors, whose model has `values` parameters."""
-    return OpCosts(method_of(job), Workload(1e6, values, job.train.batch_size, 100))
+    return OpCosts(
+        method_of(job), Workload(forward=1e6, parameters=values, batch_size=job.train.batch_size, test_examples=100)
+    )
 
 
 OpenBackend = Callable[[JobFile, dict[str, int], int], tuple[Backend, OpCosts]]
@@ -148,12 +152,11 @@ def torch_backend(
         try_export: Whether a Learner's preflight, its check before the job starts, also tries the export to ONNX.
     """
     if method_of(job).serves:
-        backend, costs = open_backend("onnx", job, slots, roster_size, simulated=True), nominal_costs(job, 0)
+        backend = open_backend("onnx", job, slots, roster_size, simulated=True)
+        costs = nominal_costs(job, 0)
     elif method_of(job).gives_exports:  # the job converts a model to ONNX
-        backend, costs = (
-            open_backend("exports", job, slots, roster_size, allow_models=allow_models),
-            nominal_costs(job, 0),
-        )
+        backend = open_backend("exports", job, slots, roster_size, allow_models=allow_models)
+        costs = nominal_costs(job, 0)
     elif job.learner is not UNSET:
         backend, costs = _learner_backend(job, slots, roster_size, allow_models, weights, try_export)
     else:
@@ -174,9 +177,9 @@ def _model_backend(
     from fog_sim.exact_consensus import ExactBackend
 
     backend = ExactBackend(job, slots, roster_size, device="cpu", threads=1, evaluates=True, **backend_options)
-    costs = model_costs(
-        job, backend.models.spec, backend.rows.test_count() if method_of(job).reads_data else 0, roster_size
-    )
+    spec = backend.models.spec
+    test_examples = backend.rows.test_count() if method_of(job).reads_data else 0
+    costs = model_costs(job, spec, test_examples, roster_size)
     if job.train.local_epochs is not UNSET:
         costs = replace(costs, steps_of=lambda slot: job.train.steps_for(len(backend.rows.train(slot)), 0))
     return backend, costs
@@ -201,14 +204,13 @@ def _learner_backend(
     )
     if backend.preflight() or backend.examples is None:  # the preflight returns the problems that it found
         return backend, nominal_costs(job, 0)
-    rows, flops = (
-        backend.examples.rows or {0: 1},
-        {op: seconds * HOST_FLOPS for op, seconds in backend.dry_run_seconds.items()},
-    )
+    rows = backend.examples.rows or {0: 1}
+    flops = {op: seconds * HOST_FLOPS for op, seconds in backend.dry_run_seconds.items()}
     dry_run_rows = next((rows[slot] for slot in sorted(rows) if rows[slot]), 1)
     # `train` was not timed if it needs extra inputs from the job's aggregation strategy, which a dry run lacks.
     flops["train"] = flops.get("train", 0.0) / dry_run_rows
-    return backend, replace(nominal_costs(job, backend.shared.size_bytes // 4), measured_flops=flops, rows=rows)
+    costs = nominal_costs(job, backend.shared.size_bytes // _FLOAT32_BYTES)
+    return backend, replace(costs, measured_flops=flops, rows=rows)
 
 
 def standin_backend(job: JobFile, slots: dict[str, int], roster_size: int, **options: Any) -> tuple[Backend, OpCosts]:

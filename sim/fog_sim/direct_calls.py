@@ -83,20 +83,18 @@ class DirectTasks:
         row_permissions: RowPermissions,
         on_close: Callable[[int], None],
     ) -> None:
-        self._method, plan = resolve_method(job)
-        self._job, self._backend, self._root, self._row_permissions, self._on_close = (
-            job,
-            backend,
-            root,
-            row_permissions,
-            on_close,
-        )
+        self._method, settings = resolve_method(job)
+        self._job = job
+        self._backend = backend
+        self._root = root
+        self._row_permissions = row_permissions
+        self._on_close = on_close
         self._op_specs = {op_spec.name: op_spec for op_spec in self._method.ops}
         self._peers = {peer.task: peer for peer in peers}
         self._tasks_by_role: dict[str, list[str]] = defaultdict(list)
         for peer in peers:
             self._tasks_by_role[peer.role].append(peer.task)
-        self.machines = {peer.task: self._method.build(job, plan, peer) for peer in peers}
+        self.machines = {peer.task: self._method.build(job, settings, peer) for peer in peers}
         self.refs = RefStore(backend, BlobTable(), "local")
         self.logs: dict[str, MemoryLog] = defaultdict(MemoryLog)
         """Each task's local storage, which some ops write to."""
@@ -131,9 +129,8 @@ class DirectTasks:
         while self._root not in finished:
             task, item = queue.popleft() if queue else self._fire_next_timer()
             if task not in finished:
-                self._perform_commands(
-                    task, machines[task].step(self.compute(task, item) if isinstance(item, RunOp) else item, self._now)
-                )
+                event = self.compute(task, item) if isinstance(item, RunOp) else item
+                self._perform_commands(task, machines[task].step(event, self._now))
                 if self.refs.needs_gc:
                     self._collect_garbage()
         return finished[self._root]
@@ -149,11 +146,12 @@ class DirectTasks:
             if op_spec.log:
                 inputs["log"] = self.logs[task]
             # An op on a message takes and returns a plain object, which is not stored as a ref.
-            if has_argument := isinstance(run, RunOpOnMessage) and run.argument is not None:
-                inputs["argument"] = run.argument
-            outputs, metrics = self._guards.get(task, self._backend).run(
-                run.op, task, inputs, with_model_group(run.numbers, self._peers[task])
-            )
+            argument = run.argument if isinstance(run, RunOpOnMessage) else None
+            has_argument = argument is not None
+            if has_argument:
+                inputs["argument"] = argument
+            runner = self._guards.get(task, self._backend)
+            outputs, metrics = runner.run(run.op, task, inputs, with_model_group(run.numbers, self._peers[task]))
             output_refs: dict[str, Ref] = {}
             for name in {**run.into, **outputs}:
                 if not (has_argument and name == "result"):
@@ -173,9 +171,8 @@ class DirectTasks:
                 continue
             match command:
                 case Send() if command.to in self.machines:
-                    queue.append(
-                        (command.to, Delivered(task, self._snapshot_refs(task, command.message, command.once)))
-                    )
+                    message = self._snapshot_refs(task, command.message, command.once)
+                    queue.append((command.to, Delivered(task, message)))
                 case Broadcast():
                     event = Delivered(task, self._snapshot_refs(task, command.message))
                     queue.extend((other, event) for other in self._tasks_by_role[command.role] if other != task)
@@ -190,7 +187,9 @@ class DirectTasks:
                 case SetTimer(when):
                     self._timers[task] = when
                 case CloseRound(record):
-                    self.closed_rounds[record.round], self._idle_timers, self._failure = record, 0, None
+                    self.closed_rounds[record.round] = record
+                    self._idle_timers = 0
+                    self._failure = None
                     self._on_close(record.round)
                 case Finish(why=reason) if reason:
                     raise self._job_failure(reason)
@@ -216,9 +215,8 @@ class DirectTasks:
         return task, TimerFired()
 
     def _describe_deadlock(self) -> str:
-        unfinished = [
-            task for task in sorted(self.machines, key=lambda task: task != self._root) if task not in self._finished
-        ]
+        root_first = sorted(self.machines, key=lambda task: task != self._root)
+        unfinished = [task for task in root_first if task not in self._finished]
         waits = [(task, wait) for task in unfinished if (wait := self.machines[task].waiting(self._now)) is not None]
         descriptions = [
             f"{task} waits for {wait.what}" + (f" ({format_list(wait.who, MAX_NAMED_TASKS)})" if wait.who else "")

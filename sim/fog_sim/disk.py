@@ -100,14 +100,11 @@ class JobDisk:
                         f"blob {blob.digest} of {record.task} is gone before its checkpoint", "missing_blob"
                     )
                 self.blobs[blob.digest] = data
-        others = [(old, is_replica) for old, is_replica in self.records if old.task != record.task]
-        task_records = {old.label: (old, is_replica) for old, is_replica in self.records if old.task == record.task} | {
-            record.label: (record, replica)
-        }
-        self.records[:] = [
-            *others,
-            *(task_records[label] for label in labels_to_keep(task_records, record.label, record.root_safe_label)),
-        ]
+        other_tasks_records = [(old, is_replica) for old, is_replica in self.records if old.task != record.task]
+        by_label = {old.label: (old, is_replica) for old, is_replica in self.records if old.task == record.task}
+        by_label[record.label] = (record, replica)
+        kept_labels = labels_to_keep(by_label, record.label, record.root_safe_label)
+        self.records[:] = [*other_tasks_records, *(by_label[label] for label in kept_labels)]
         needed = {digest for old, _ in self.records for digest in old.digests()}
         for digest in [digest for digest in self.blobs if digest not in needed]:
             del self.blobs[digest]

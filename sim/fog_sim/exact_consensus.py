@@ -37,12 +37,8 @@ class ExactBackend(TorchBackend):
         match op:
             case "spread" if not int(params.get("exact", 0)):
                 digests = [self._sketch_digest(inputs[f"sketch{i}"]) for i in range(len(inputs))]
-                return super().run(
-                    op,
-                    task,
-                    {f"sketch{i}": self._full_value(digest) for i, digest in enumerate(digests)},
-                    {**params, "exact": 1},
-                )
+                full_values = {f"sketch{i}": self._full_value(digest) for i, digest in enumerate(digests)}
+                return super().run(op, task, full_values, {**params, "exact": 1})
             case "sketch":
                 outputs, metrics = super().run(op, task, inputs, params)
                 if not metrics["exact"]:

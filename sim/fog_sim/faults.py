@@ -117,14 +117,13 @@ def random_schedule(
     drawn_faults = []
     for _ in range(faults):
         kind = rng.choice(allowed)
-        node = (
-            rng.choice(sites)
-            if kind == "cut_site"
-            else rng.choice(nodes)
-            if kind in (*NODE_FAULTS, "lose_disk")
-            else ""
-        )
-        drawn_faults.append(
-            Fault(round(rng.uniform(0.0, horizon_s), 3), kind, node, round(rng.uniform(0.5, max_duration_s), 3))
-        )
+        if kind == "cut_site":
+            target = rng.choice(sites)
+        elif kind in (*NODE_FAULTS, "lose_disk"):
+            target = rng.choice(nodes)
+        else:
+            target = ""
+        start_s = round(rng.uniform(0.0, horizon_s), 3)
+        duration_s = round(rng.uniform(0.5, max_duration_s), 3)
+        drawn_faults.append(Fault(start_s, kind, target, duration_s))
     return Schedule(sorted(drawn_faults, key=lambda fault: fault.at))

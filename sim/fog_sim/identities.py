@@ -19,6 +19,7 @@ from fog_common.wire.types import CipherName
 
 CERTIFICATE_BYTES: Final = 480
 SIGNATURE_BYTES: Final = 71
+_PUBLIC_KEY_BYTES: Final = 33
 WRAPPING_BYTES: Final = 49
 """The bytes that wrapping a secret (encrypting it for one recipient) adds to it."""
 
@@ -49,7 +50,8 @@ class SimKeys:
 
     def verify_certificate(self, certificate: bytes) -> CertificateHolder:
         kind, name = certificate.decode().split()
-        return CertificateHolder(name, cast(HolderKind, kind), _hash_to_size(33, name.encode()), 1, math.inf)
+        public_key = _hash_to_size(_PUBLIC_KEY_BYTES, name.encode())
+        return CertificateHolder(name, cast(HolderKind, kind), public_key, serial=1, expires_at=math.inf)
 
     def derive_secret(self, purpose: str) -> bytes:
         return _hash_to_size(32, self.local_holder.public_key, purpose.encode())

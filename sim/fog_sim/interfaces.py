@@ -57,7 +57,8 @@ class NetworkInterface:
         a job's traffic as opposed to control messages, the bytes use the node's dedicated block as far as its allowance
         goes, and later frames wait behind them.
         """
-        shared_bytes, block_s = size, 0.0
+        shared_bytes = size
+        block_s = 0.0
         if is_task_data and self.allowance is not None:
             shared_bytes -= self.allowance.take(size)
             block_s = (size - shared_bytes) / self.allowance.bytes_s

@@ -184,12 +184,10 @@ class CellModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
         """Return the Shannon rate on all blocks, for a transmit power of `dbm` on each."""
         noise_w = dbm_to_watts(self.noise_dbm_hz) * self.bandwidth_hz / self.blocks
         sinr = dbm_to_watts(dbm) * max(distance_m, 1.0) ** -self.path_loss / (interference_w + noise_w)
-        inside = self.expectation == "inside"
-        nats = (
-            math.log1p(sinr)
-            if inside
-            else sum(weight * math.log1p(sinr * gain) for gain, weight in RAYLEIGH_QUADRATURE)
-        )
+        if self.expectation == "inside":
+            nats = math.log1p(sinr)
+        else:
+            nats = sum(weight * math.log1p(sinr * gain) for gain, weight in RAYLEIGH_QUADRATURE)
         return self.bandwidth_hz * nats / math.log(2) / 8
 
 
@@ -338,10 +336,8 @@ def fleet(name: str) -> Fleet:
         loaded = load(Path(name), Fleet)
         if loaded.mobility is None or loaded.mobility.trace is None:
             return loaded
-        return replace(
-            loaded,
-            mobility=replace(loaded.mobility, trace=str(Path(name).parent / Path(loaded.mobility.trace).expanduser())),
-        )
+        trace_path = Path(name).parent / Path(loaded.mobility.trace).expanduser()
+        return replace(loaded, mobility=replace(loaded.mobility, trace=str(trace_path)))
     raise ConfigError(f"links {name!r}: neither a preset ({', '.join(PRESETS)}) nor a file")
 
 

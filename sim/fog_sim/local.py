@@ -92,16 +92,16 @@ def run_local(
 
 def fleet_for(job: JobFile, nodes: int | Sequence[NodeSpec] | None, backend: OpenBackend) -> Simulation:
     """Create a simulated fleet for `run_on`. The arguments are those of `run_local`."""
-    node_specs = (
-        shape_for(job, nodes or job.nodes.count or DEFAULT_NODES) if nodes is None or isinstance(nodes, int) else nodes
-    )
-    return Simulation(node_specs, PRESETS["lan"], backend)
+    if nodes is None or isinstance(nodes, int):
+        nodes = shape_for(job, nodes or job.nodes.count or DEFAULT_NODES)
+    return Simulation(nodes, PRESETS["lan"], backend)
 
 
 def run_on(world: Simulation, job: JobFile, on_round: Callable[[int, int], None]) -> LocalRun:
     """Run a job like `run_local`, on a newly created fleet. The fleet's clock must not be advanced afterwards."""
     job_record = _start_job(world, job)
-    shared, peers = world.shared_backend(job_record.id), [assignment.peer() for assignment in job_record.assignments]
+    shared = world.shared_backend(job_record.id)
+    peers = [assignment.peer() for assignment in job_record.assignments]
     data_peers = [peer for peer in peers if peer.slot >= 0]
     shared.backend.assign({peer.task: peer.slot for peer in data_peers}, len(job_record.roster), job_record.inputs)
     row_permissions = RowPermissions(
@@ -137,15 +137,18 @@ def run_on(world: Simulation, job: JobFile, on_round: Callable[[int, int], None]
 
 def submit_result(world: Simulation, job: JobFile, run: LocalRun) -> None:
     """Give the result of `run_on` to the fleet's coordinator, which then answers as for any finished job."""
-    coordinator, collection_policy = world.coordinator, personalised_model_terms(job)
+    coordinator = world.coordinator
+    collection_policy = personalised_model_terms(job)
     assert coordinator.core is not None
 
     def store_model(model: Any) -> StoredFile:
         return coordinator.files.put(bytes(run.backend.encode(model)))
 
     def personalised_blob(slot: int) -> Blob | MissingModelReason:
-        if slot not in run.own or (collection_policy is not None and collection_policy.stays_on_node):
-            return "stays" if slot in run.own else "untrained"
+        if slot not in run.own:
+            return "untrained"
+        if collection_policy is not None and collection_policy.stays_on_node:
+            return "stays"
         file = store_model(run.own[slot])
         return Blob(file.digest, file.size_bytes)
 
@@ -194,15 +197,14 @@ def _personalised_model(job: JobFile, tasks: DirectTasks, peer: Peer, root: str,
     """Return a task's personalised model, or None if the job collects none. An op may have to build it first."""
     if (collection_policy := personalised_model_terms(job)) is None:
         return None
-    global_model = (
-        tasks.refs.blob(root, finish.refs["weights"])
-        if collection_policy.derived_from_shared and "weights" in finish.refs
-        else None
-    )
+    global_model = None
+    if collection_policy.derived_from_shared and "weights" in finish.refs:
+        global_model = tasks.refs.blob(root, finish.refs["weights"])
     model = tasks.machines[peer.task].personalised_model(global_model)
     if not isinstance(model, RunOp):
         return model
-    if isinstance(outcome := tasks.compute(peer.task, model), OpFailed):
+    outcome = tasks.compute(peer.task, model)
+    if isinstance(outcome, OpFailed):
         raise JobFailed(f"{job.name}: the personalised model of {peer.task} cannot be built: {outcome.why}")
     # Ops call a personalised model "own".
     return outcome.refs.get("own") or outcome.refs.get("weights")

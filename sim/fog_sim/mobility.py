@@ -27,14 +27,13 @@ SENSING_INTERVAL_S: Final = 0.1
 
 def contact_duration_s(offset: complex, relative_velocity: complex, range_m: float) -> float:
     """Return the seconds until a node at this offset and relative velocity leaves the range, if neither turns."""
-    speed_squared, dot_product = abs(relative_velocity) ** 2, (offset * relative_velocity.conjugate()).real
+    speed_squared = abs(relative_velocity) ** 2
+    dot_product = (offset * relative_velocity.conjugate()).real
     if speed_squared < 1e-18:
         return FOREVER_S
-    return min(
-        FOREVER_S,
-        max(0.0, math.sqrt(dot_product**2 + speed_squared * (range_m**2 - abs(offset) ** 2)) - dot_product)
-        / speed_squared,
-    )
+    # Solve |offset + t * relative_velocity| = range_m for the later time t.
+    discriminant = dot_product**2 + speed_squared * (range_m**2 - abs(offset) ** 2)
+    return min(FOREVER_S, max(0.0, math.sqrt(discriminant) - dot_product) / speed_squared)
 
 
 class Mobility:
@@ -58,26 +57,31 @@ class Mobility:
     def add(self, name: str, terminal: Terminal | None, radio: LinkModel) -> None:
         """Register a node. One that is neither in the cell nor in the trace is in nobody's range."""
         if (mover := terminal or self.tracks.get(name)) is not None:
-            self._movers[name], self._radios[name] = mover, radio
+            self._movers[name] = mover
+            self._radios[name] = radio
 
     def takes_direct_link(self, sender: str, receiver: str, size_bytes: int, now: float) -> bool:
         """Whether a frame takes the direct link. If the nodes are out of range, it is counted in `detour_bytes`."""
         if sender == receiver or sender not in self._movers or receiver not in self._movers:
             return False
         direct = abs(self._movers[sender].position(now) - self._movers[receiver].position(now)) <= self.model.range_m
-        self.detour_bytes += 0 if direct else size_bytes
+        if not direct:
+            self.detour_bytes += size_bytes
         return direct
 
     def contacts(self, name: str, now: float) -> dict[str, float]:
         """Return the expected contact time in seconds for each node in range, including the node itself."""
         if (node_mover := self._movers.get(name)) is None:
             return {name: FOREVER_S}
-        position, velocity, range_m = node_mover.position(now), node_mover.velocity(now), self.model.range_m
-        return {
-            other: contact_duration_s(offset, mover.velocity(now) - velocity, range_m)
-            for other, mover in self._movers.items()
-            if abs(offset := mover.position(now) - position) <= range_m
-        }
+        position = node_mover.position(now)
+        velocity = node_mover.velocity(now)
+        range_m = self.model.range_m
+        contact_s = {}
+        for other, mover in self._movers.items():
+            offset = mover.position(now) - position
+            if abs(offset) <= range_m:
+                contact_s[other] = contact_duration_s(offset, mover.velocity(now) - velocity, range_m)
+        return contact_s
 
     def links(self, name: str, now: float) -> dict[str, Link]:
         """Return the links that the node reports to the coordinator, which should last until its next report."""

@@ -31,10 +31,10 @@ def run_check(check: CheckModel, store: FileStore) -> CheckOutcome:
     """Check a model, and put the files of its export into the store. No memory or time limit applies."""
     try:
         content = load_file(store, check.source)
-        if content.startswith(STANDIN_PREFIX) or (check.card is not None and not _has_tensors(content)):
-            return CheckOutcome(
-                check, "sound", check.claimed_export or Export("float32", check.source, STANDIN_SIGNATURE)
-            )
+        is_standin = content.startswith(STANDIN_PREFIX) or (check.card is not None and not _has_tensors(content))
+        if is_standin:
+            export = check.claimed_export or Export("float32", check.source, STANDIN_SIGNATURE)
+            return CheckOutcome(check, "sound", export)
         return _export_or_verify(check, store, content)
     except FogError as error:
         return CheckOutcome(check, "broken", reason=str(error))
@@ -51,7 +51,7 @@ def _export_or_verify(check: CheckModel, store: FileStore, content: bytes) -> Ch
     card = read_card("the file", content)[0] if check.card is None and is_result(content) else None
     try:
         files = export_source(content, check.card)
-    except Refused:  # valid, but not exportable here
+    except Refused:  # it has a custom module, which only a node can export
         return CheckOutcome(check, "sound", None, card)
     for file in files.contents.values():
         store.put(file)

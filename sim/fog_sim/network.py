@@ -15,7 +15,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 from functools import partial
-from typing import Protocol
+from typing import Final, Protocol
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -29,6 +29,8 @@ from fog_sim.interfaces import NetworkInterface, Port
 from fog_sim.mobility import Mobility
 from fog_sim.virtual_time import Action, Kernel
 
+_MQTT_HEADER_BYTES: Final = 8
+
 
 class FilterTable:
     """Finds the subscribers of a topic. Filters may use the wildcard '+', but not '#'."""
@@ -41,10 +43,8 @@ class FilterTable:
     def add(self, filter_: str, connection: Connection) -> None:
         self._subscribers.setdefault(filter_, {})[connection] = None
         levels = filter_.split("/")
-        wildcard_levels, known_patterns = (
-            tuple(index for index, level in enumerate(levels) if level == "+"),
-            self._wildcards.setdefault(len(levels), []),
-        )
+        wildcard_levels = tuple(index for index, level in enumerate(levels) if level == "+")
+        known_patterns = self._wildcards.setdefault(len(levels), [])
         if wildcard_levels not in known_patterns:
             known_patterns.append(wildcard_levels)
 
@@ -82,7 +82,8 @@ def _make_packet(topic: str, payload: bytes, retained: bool = False) -> Packet:
     parts = topic.split("/", 5)
     plane = parts[3] if len(parts) > 4 else ""
     stays_in_site = plane == "d2d" or (plane == "cast" and parts[4] != ALL_SITES)
-    return Packet(Received(topic, payload, retained), len(payload) + len(topic) + 8, plane, stays_in_site)
+    size_bytes = len(payload) + len(topic) + _MQTT_HEADER_BYTES
+    return Packet(Received(topic, payload, retained), size_bytes, plane, stays_in_site)
 
 
 class Carrier(Protocol):
@@ -233,8 +234,10 @@ class SimBroker:
 
     def subscribe(self, connection: Connection, filter_: str) -> None:
         self.filters.add(filter_, connection)
-        site, retained = connection.port.site, self.retained.get(filter_.count("/"), {})
-        for topic in retained if "+" in filter_ else [filter_]:
+        site = connection.port.site
+        retained = self.retained.get(filter_.count("/"), {})
+        candidate_topics = retained if "+" in filter_ else [filter_]
+        for topic in candidate_topics:
             if topic in retained and _matches(filter_, topic) and site not in self.severed_sites:
                 packet = _make_packet(topic, retained[topic], retained=True)
                 if site in self.bridges:
@@ -247,31 +250,29 @@ class SimBroker:
 
         The messages of one connection stay in order.
         """
-        port, packet = sender.port, _make_packet(topic, payload)
+        port = sender.port
+        packet = _make_packet(topic, payload)
         if self.mobility is not None:
-            endpoints = topic.split("/")[5:7] if packet.plane in ("d2d", "to") else None
-            packet = replace(
-                packet,
-                stays_in_site=endpoints is not None
-                and self.mobility.takes_direct_link(endpoints[1], endpoints[0], len(payload), self.kernel.now),
-            )
-        interface, is_task_data = self._interface_for(port, packet), f"/{BULK}~" in topic
+            is_direct = False
+            if packet.plane in ("d2d", "to"):
+                receiver_node, sender_node = topic.split("/")[5:7]
+                is_direct = self.mobility.takes_direct_link(sender_node, receiver_node, len(payload), self.kernel.now)
+            packet = replace(packet, stays_in_site=is_direct)
+        interface = self._interface_for(port, packet)
+        is_task_data = f"/{BULK}~" in topic
         if interface is port and port in self.carriers:
             self.carriers[port].send(sender, packet, partial(self._accept, sender, sender.session, packet, retain))
         elif qos == 0 and interface.link.loss and self._random.random() < interface.link.loss:
             self.lost_frames += 1
             interface.send(self.kernel, packet.size_bytes, lambda: None, sender.energy_account, is_task_data)
         else:
-            interface.send(
-                self.kernel,
-                packet.size_bytes,
-                partial(self._accept, sender, sender.session, packet, retain),
-                sender.energy_account,
-                is_task_data,
-            )
+            on_arrival = partial(self._accept, sender, sender.session, packet, retain)
+            interface.send(self.kernel, packet.size_bytes, on_arrival, sender.energy_account, is_task_data)
 
     def _interface_for(self, port: Port, packet: Packet) -> NetworkInterface:
-        return port.local if port.local is not None and (packet.stays_in_site or port.site in self.bridges) else port
+        if port.local is not None and (packet.stays_in_site or port.site in self.bridges):
+            return port.local
+        return port
 
     def _accept(
         self, sender: Connection, session: int, packet: Packet, retain: bool, is_retransmission: bool = False
@@ -342,7 +343,8 @@ class SimBroker:
     def _deliver(self, connection: Connection, packet: Packet) -> None:
         on_arrival = partial(self._on_delivered, connection, connection.session, packet.event)
         port = connection.port
-        if (interface := self._interface_for(port, packet)) is port and port in self.carriers:
+        interface = self._interface_for(port, packet)
+        if interface is port and port in self.carriers:
             self.carriers[port].receive(connection, packet, on_arrival)
         else:
             interface.receive(self.kernel, packet.size_bytes, on_arrival, connection.energy_account)
@@ -367,7 +369,8 @@ class SimBroker:
             self.connect(connection, self._random.uniform(0.2, 2.0))
 
     def _close_on_broker(self, connection: Connection, with_will: bool) -> None:
-        was_online, connection.online = connection.online, False
+        was_online = connection.online
+        connection.online = False
         self.connections.pop(connection, None)
         for filter_ in connection.filters:
             self.filters.discard(filter_, connection)
@@ -385,7 +388,7 @@ class SimBroker:
         """Take the cloud's broker down for `downtime_s`, losing its retained messages. Site brokers stay up."""
         self.up = False
         self.retained.clear()
-        for connection in [each for each in self.connections if each.port.site not in self.bridges]:
+        for connection in [c for c in self.connections if c.port.site not in self.bridges]:
             self.drop(connection, "broker restarted", with_will=False)
 
         def restore() -> None:
@@ -414,7 +417,7 @@ class SimBroker:
         port.black_hole_until = max(port.black_hole_until, self.kernel.now + seconds)
         if seconds > KEEPALIVE_S:
             for connection, session in [(c, c.session) for c in self.connections if c.port is port]:
-                self.kernel.after(KEEPALIVE_S, lambda c=connection, s=session: self.expire(c, s))  # type: ignore[misc]
+                self.kernel.after(KEEPALIVE_S, partial(self.expire, connection, session))
 
     def expire(self, connection: Connection, session: int) -> None:
         """Drop a connection whose keepalive has run out, unless it has reconnected since that session."""
@@ -426,12 +429,14 @@ class SimBroker:
 
         The node notices after `seconds`, or when its keepalive expires if that is sooner.
         """
+
+        def notice_drop(connection: Connection, session: int) -> None:
+            if connection.open and connection.session == session:
+                self.drop(connection, "half open", with_will=False)
+
         for connection, session in [(c, c.session) for c in self.connections if c.port is port]:
             self._close_on_broker(connection, with_will=True)
-            notice_drop = lambda c=connection, s=session: (  # noqa: E731
-                self.drop(c, "half open", with_will=False) if c.open and c.session == s else None
-            )
-            self.kernel.after(min(seconds, KEEPALIVE_S), notice_drop)
+            self.kernel.after(min(seconds, KEEPALIVE_S), partial(notice_drop, connection, session))
 
     def reset(self, port: Port) -> None:
         for connection in [c for c in self.connections if c.port is port]:

@@ -111,7 +111,7 @@ class SimNode:
         """Joules of the agent's messages."""
         self._worker_joules: dict[tuple[str, int], EnergyBreakdown] = {}
         """The last reported energy of each worker since the agent started, by job and incarnation (restart count)."""
-        self._exchange: AgentMessaging | None = None
+        self._messaging: AgentMessaging | None = None
         self._vanished: list[Connection] = []
         """Connections that were lost in a power cut, and that the broker may still consider open."""
         self._limits = limits
@@ -120,7 +120,8 @@ class SimNode:
 
     def _measured_profile(self) -> Profile:
         """Return the profile with the speed and power filled in, as if workers had already measured them."""
-        speed, board = self.speed_gauges(), self.board
+        speed = self.speed_gauges()
+        board = self.board
         watts = {"idle_w": board.idle_w, "core_w": board.core_w, "byte_j": self.port.link.facts().byte_j}
         return replace(self.profile, step_s=0.0, **speed_facts(speed), **watts)
 
@@ -164,18 +165,17 @@ class SimNode:
         if self.alive:
             return
         self._boots += 1
-        self.alive, self.frozen_until = True, 0.0
+        self.alive = True
+        self.frozen_until = 0.0
         self._postponed.clear()
         for connection in self._vanished:
             self.world.broker.drop(connection, "its client is back", with_will=True)
         self._vanished.clear()
         nonce = f"{self.name}-{self._boots}"
         now = self.world.kernel.now
-        self._boot_baseline, self._agent_joules, self._worker_joules = (
-            (now, self.port.tail_j(now)),
-            EnergyBreakdown(),
-            {},
-        )
+        self._boot_baseline = (now, self.port.tail_j(now))
+        self._agent_joules = EnergyBreakdown()
+        self._worker_joules = {}
         self.core = AgentCore(
             self.name,
             nonce,
@@ -187,23 +187,23 @@ class SimNode:
             self.disk.submitted_at,
             lambda: self.disk.files,
         )
-        exchange = self._exchange = AgentMessaging(self.world.fleet, self.core)
+        messaging = self._messaging = AgentMessaging(self.world.fleet, self.core)
         self.connection = Connection(
             self.world.broker,
             self.port,
             partial(self.when_awake, None, self._on_bus_event),
-            will=exchange.last_will,
+            will=messaging.last_will,
             energy_account=self._agent_joules,
         )
-        self.connection.subscribe(*exchange.topic_filters, qos=1)
+        self.connection.subscribe(*messaging.topic_filters, qos=1)
         self.core.on_start(StoredAssignments(tuple(self.disk.tables.values()), self.disk.job_ends), now)
         self.connection.start()
         self._perform_effects()
 
     def _boot_seed(self) -> int:
         """Return the seed for this boot. The generator is recreated each time, because it is too large to keep."""
-        stream = random.Random(self._seed)
-        return [stream.randrange(1 << 30) for _ in range(self._boots)][-1]
+        rng = random.Random(self._seed)
+        return [rng.randrange(1 << 30) for _ in range(self._boots)][-1]
 
     def power_loss(self, silent: bool = True) -> None:
         """End all processes at once, and keep the disk.
@@ -219,7 +219,9 @@ class SimNode:
         for worker in list(self.workers.values()):
             worker.end()
         self.workers.clear()
-        for connection in [each for each in connections if each is not None]:
+        for connection in connections:
+            if connection is None:
+                continue
             if silent:
                 connection.vanish()
                 self._vanished.append(connection)
@@ -229,17 +231,15 @@ class SimNode:
     def kill_worker(self) -> None:
         for worker in list(self.workers.values()):
             worker.kill()
-            self.on_worker_exited(worker, -9)
+            self.on_worker_exited(worker, -9)  # the exit code after SIGKILL
 
     def freeze(self, seconds: float) -> None:
         """SIGSTOP for a while. The broker drops the connections when their keepalive ends."""
         self.frozen_until = max(self.frozen_until, self.world.kernel.now + seconds)
         if seconds > KEEPALIVE_S:
             for connection in [c for c in self.world.broker.connections if c.port is self.port]:
-                self.world.kernel.after(
-                    KEEPALIVE_S,
-                    lambda connection=connection: self.world.broker.drop(connection, "keepalive", with_will=True),  # type: ignore[misc]
-                )
+                drop = partial(self.world.broker.drop, connection, "keepalive", with_will=True)
+                self.world.kernel.after(KEEPALIVE_S, drop)
 
     def stop(self) -> None:
         """Ask the agent to shut down cleanly, as SIGTERM does."""
@@ -281,10 +281,10 @@ class SimNode:
     # -- agent -----------------------------------------------------------------------------
 
     def _on_bus_event(self, event: BusEvent) -> None:
-        if self._exchange is not None:
+        if self._messaging is not None:
             self._report_link()
             with contextlib.suppress(WireError):
-                self._exchange.on_bus_event(self.world.kernel.now, event)
+                self._messaging.on_bus_event(self.world.kernel.now, event)
             self._perform_effects()
 
     def _on_timer(self) -> None:
@@ -300,17 +300,15 @@ class SimNode:
 
     def _sample(self) -> NodeSample:
         """Sample the energy used since the agent started, by category. Workers count as of their last report."""
-        now, (booted_at, tail_j) = self.world.kernel.now, self._boot_baseline
+        now = self.world.kernel.now
+        booted_at, tail_j = self._boot_baseline
         agent_joules = EnergyBreakdown(
             idle=self.board.idle_w * (now - booted_at) + self._agent_joules.work, tail=self.port.tail_j(now) - tail_j
         )
         total_joules = sum(self._worker_joules.values(), agent_joules)
         gauges = {} if self.battery is None else {"battery_ratio": self.battery}
-        return NodeSample(
-            gauges=gauges,
-            counters={name: use_j for use, name in ENERGY_COUNTERS.items() if (use_j := getattr(total_joules, use))},
-            energy_j={"modelled": total_joules.total},
-        )
+        counters = {name: joules for use, name in ENERGY_COUNTERS.items() if (joules := getattr(total_joules, use))}
+        return NodeSample(gauges=gauges, counters=counters, energy_j={"modelled": total_joules.total})
 
     def on_worker_state(self, worker: SimWorker, state: WorkerState, urgent: bool) -> None:
         if self.core is not None and self.alive:
@@ -319,8 +317,10 @@ class SimNode:
             if worker.connection is not None and (stats := worker.connection.stats) is not None:
                 active_transfers = worker.core.host.endpoint.transfers() if worker.core.host is not None else []
                 transfers = [
-                    TransferState(worker.job, each.node, each.sending, max(0, each.done_bytes), each.size_bytes)
-                    for each in active_transfers
+                    TransferState(
+                        worker.job, transfer.node, transfer.sending, max(0, transfer.done_bytes), transfer.size_bytes
+                    )
+                    for transfer in active_transfers
                 ]
                 self.core.on_worker_link_stats(worker.job, stats, transfers, self.world.kernel.now)
             self._perform_effects()
@@ -333,9 +333,9 @@ class SimNode:
             self._perform_effects()
 
     def _perform_effects(self) -> None:
-        core, exchange, connection = self.core, self._exchange, self.connection
+        core, messaging, connection = self.core, self._messaging, self.connection
         assert core is not None
-        assert exchange is not None
+        assert messaging is not None
         assert connection is not None
         for effect in core.take_effects():
             match effect:
@@ -345,16 +345,17 @@ class SimNode:
                     | agent_effects.ProbeLink()
                     | agent_effects.SendFileFrame()
                 ):
-                    for message in exchange.messages_for(effect):
+                    for message in messaging.messages_for(effect):
                         connection.publish(*message)
                 case agent_effects.SaveIncarnation(job, incarnation, submitted_at):
-                    self.disk.incarnations[job], self.disk.submitted_at[job] = incarnation, submitted_at
+                    self.disk.incarnations[job] = incarnation
+                    self.disk.submitted_at[job] = submitted_at
                 case agent_effects.StoreTable(job, assigned):
-                    core.on_stored(
-                        job, None if self.disk.write_table(job, assigned) else DISK_FULL_ERROR, self.world.kernel.now
-                    )
+                    error = None if self.disk.write_table(job, assigned) else DISK_FULL_ERROR
+                    core.on_stored(job, error, self.world.kernel.now)
                 case agent_effects.StoreJobEnds(ends):
-                    core.on_stored("", None if self.disk.write_ends(ends) else DISK_FULL_ERROR, self.world.kernel.now)
+                    error = None if self.disk.write_ends(ends) else DISK_FULL_ERROR
+                    core.on_stored("", error, self.world.kernel.now)
                 case agent_effects.StartWorker(job, incarnation):
                     self.workers[job] = SimWorker(self, job, incarnation)
                 case agent_effects.AssignWorker(job, desired):
@@ -363,20 +364,18 @@ class SimNode:
                         self.workers[job].assign(desired)
                 case agent_effects.StopWorker(job) | agent_effects.KillWorker(job):
                     if job in self.workers:
-                        worker = self.workers[job]
-                        self.world.kernel.after(0.0, lambda worker=worker: worker.stop() if worker.alive else None)  # type: ignore[misc]
+                        self.world.kernel.after(0.0, partial(_stop_if_alive, self.workers[job]))
                 case agent_effects.DeleteJobFiles(job):
-                    for table in (self.disk.blobs, self.disk.records, self.disk.logs, self.disk.submitted_at):
-                        table.pop(job, None)
+                    for by_job in (self.disk.blobs, self.disk.records, self.disk.logs, self.disk.submitted_at):
+                        by_job.pop(job, None)
                     self.disk.incarnations = dict(core.incarnations)
                 case agent_effects.UnsealChunks(digest) if self.keys is not None:  # decrypt a partly downloaded file
                     core.on_unsealed(
                         digest, open_spool(self.disk.files, digest, ChunkOpener(self.keys)), self.world.kernel.now
                     )
                 case agent_effects.SendLog(query):
-                    for message in exchange.messages_for(
-                        agent_effects.SendControl(LogChunk(self.name, query.request_id, refusal="it is simulated"))
-                    ):
+                    refusal = LogChunk(self.name, query.request_id, refusal="it is simulated")
+                    for message in messaging.messages_for(agent_effects.SendControl(refusal)):
                         connection.publish(*message)
                 case agent_effects.MeasureDataset(work_item):
                     core.stats_queries.on_measured(
@@ -389,6 +388,11 @@ class SimNode:
                     for worker in list(self.workers.values()):
                         worker.kill()
                     self.workers.clear()
-                    connection.close(exchange.last_will)
+                    connection.close(messaging.last_will)
         if self.alive:
             self._wakeup.set(core.next_timer())
+
+
+def _stop_if_alive(worker: SimWorker) -> None:
+    if worker.alive:
+        worker.stop()

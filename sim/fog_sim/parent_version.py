@@ -35,13 +35,15 @@ class ParentVersion(Struct, frozen=True):
         Raises ConfigError if it is missing, or is not the result of a job.
         """
         name = local_name(reference)
-        if (file := next((path for path in candidate_paths(name, {}, os.environ) if path.is_file()), None)) is None:
+        file = next((path for path in candidate_paths(name, {}, os.environ) if path.is_file()), None)
+        if file is None:
             raise ConfigError(
                 "retrain.model: a simulation has no registry, "
                 f"so {reference} means $FOGLEARN_DATA/{name}.safetensors, which is missing; "
                 f"put the result there, with `fogctl sim --out` or `fogctl model pull {reference}`"
             )
-        return cls(name, file, read_card(str(file), file.read_bytes())[0])
+        card = read_card(str(file), file.read_bytes())[0]
+        return cls(name, file, card)
 
     @property
     def weight_files(self) -> dict[str, str]:

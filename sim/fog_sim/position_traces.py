@@ -36,11 +36,9 @@ class Track(Struct, frozen=True):
 
     def velocity(self, now: float) -> complex:
         index = bisect_right(self.times, now)
-        return (
-            (self.points[index] - self.points[index - 1]) / (self.times[index] - self.times[index - 1])
-            if 0 < index < len(self.times)
-            else 0j
-        )
+        if not 0 < index < len(self.times):
+            return 0j
+        return (self.points[index] - self.points[index - 1]) / (self.times[index] - self.times[index - 1])
 
 
 def load_tracks(path: Path) -> dict[str, Track]:
@@ -50,7 +48,8 @@ def load_tracks(path: Path) -> dict[str, Track]:
     """
     # Blank out comments and Excel's "sep=" line, so that line numbers stay right.
     text = re.sub(r"(?m)^(#|sep=)[^\r\n]*", "", _read_text(path)).replace("\N{MINUS SIGN}", "-")
-    separator = max(",;\t", key=text.lstrip().partition("\n")[0].count)
+    header_line = text.lstrip().partition("\n")[0]
+    separator = max(",;\t", key=header_line.count)
     reader = csv.reader(io.StringIO(text, newline=""), delimiter=separator, skipinitialspace=True, strict=True)
     rows = ([cell.strip() for cell in row] for row in reader if "".join(row).strip())
     points: dict[str, dict[float, complex]] = {}
@@ -63,7 +62,9 @@ def load_tracks(path: Path) -> dict[str, Track]:
             if any(row[len(header) :]) or not all(map(cells.get, COLUMNS)):
                 raise ValueError(f"the values do not match the header; give one each for {', '.join(COLUMNS)}")
             time, x, y = (_parse_number(name, cells[name], separator) for name in ("time_s", "x_m", "y_m"))
-            if points.setdefault(cells["node"], {}).setdefault(round(time, 6), complex(x, y)) != complex(x, y):
+            position = complex(x, y)
+            positions_by_time = points.setdefault(cells["node"], {})
+            if positions_by_time.setdefault(round(time, 6), position) != position:
                 raise ValueError(
                     f"{cells['node'][:40]!r} is already elsewhere at {time:g} s; remove one of the two rows"
                 )
@@ -96,6 +97,8 @@ def _read_text(path: Path) -> str:
 
 def _parse_number(column: str, cell: str, separator: str) -> float:
     with suppress(ValueError):
-        if abs(number := float(cell.replace(",", ".") if separator == ";" else cell)) <= MAX_MAGNITUDE:
+        # A file with semicolons may have decimal commas.
+        number = float(cell.replace(",", ".") if separator == ";" else cell)
+        if abs(number) <= MAX_MAGNITUDE:
             return number
     raise ValueError(f"{column}: expected a number within ±{MAX_MAGNITUDE:g}, got {cell[:40]!r}")

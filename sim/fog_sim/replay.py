@@ -46,25 +46,23 @@ def replay(job: JobFile, backend: Backend, orders: Sequence[Sequence[Sequence[in
         raise ConfigError(
             "compression: the model of this job also follows from the nodes' residuals, which the history does not keep"
         )
-    method, plan = plan_of(job)
-    if not isinstance(plan, StarSettings):
+    method, settings = plan_of(job)
+    if not isinstance(settings, StarSettings):
         raise ConfigError(
             "method: the history of a tree does not record what happened inside its clusters, "
             "so only a star can be replayed"
         )
     assert job.rounds is not None
-    trainer = method.build(job, plan, Peer("trainer", "trainer", 0, "", "", ""))
+    trainer = method.build(job, settings, Peer("trainer", "trainer", 0, "", "", ""))
     assert isinstance(trainer, BufferTrainer)
-    # `plan` holds the method's settings, and `plan.layers` the personalised layers. Ditto, which trains a separate
-    # personalised model, does not count as stateful, because its shared model does not depend on that one.
-    ops, stateful = (
-        trainer.ops or FEDAVG_OPS,
-        bool(job.learner or plan.layers),
-    )
-    needed_until = {base: version for version, order in enumerate(orders) for _, _, base in order}
+    ops = trainer.ops or FEDAVG_OPS
+    # `settings.layers` are the personalised layers. Ditto, which trains a separate personalised model, does not count
+    # as stateful, because its shared model does not depend on that one.
+    stateful = bool(job.learner or settings.layers)
+    last_use = {base_version: version for version, order in enumerate(orders) for _, _, base_version in order}
     models = {0: backend.run("init", "", {}, ops.numbers)[0]["weights"]}
     states: dict[int, tuple[int, Any]] = {}  # slot -> (its last local round, its state after it)
-    strategy = ServerStrategy.for_job(job, plan)
+    strategy = ServerStrategy.for_job(job, settings)
     values: dict[Ref, Any] = {}  # the tensors behind the handles by which the server's ops name them
 
     def run_op(run: RunOp) -> dict[str, Ref]:
@@ -72,43 +70,40 @@ def replay(job: JobFile, backend: Backend, orders: Sequence[Sequence[Sequence[in
         values.update({Handle(f"{run.op}-{name}"): value for name, value in outputs.items()})
         return {name: Handle(f"{run.op}-{name}") for name in outputs}
 
+    def difference(after: Any, before: Any) -> Any:
+        return backend.run("difference", "", {"trained": after, "base": before}, {})[0]["change"]
+
     for version, order in enumerate(orders):
-        values[Handle("weights")], arrivals = models[version], list[SlotUpdate]()
-        for slot, local_round, base in order:
+        values[Handle("weights")] = models[version]
+        arrivals = list[SlotUpdate]()
+        for slot, local_round, base_version in order:
             params = {
                 **ops.numbers,
                 "slot": slot,
                 "round": local_round,
-                "steps": plan.nominal_steps,
-                "prox_mu": plan.prox_mu,
+                "steps": settings.nominal_steps,
+                "prox_mu": settings.prox_mu,
             }
             last_local_round, state = states.get(slot, (0, None))
-            trained, metrics = backend.run(
-                ops.train, "", {"weights": models[base], **({} if state is None else {"own": state})}, params
-            )
-            if stateful and local_round != last_local_round + 1 and (state is not None or "own" in trained):
+            state_input = {} if state is None else {"own": state}
+            trained, metrics = backend.run(ops.train, "", {"weights": models[base_version], **state_input}, params)
+            has_state = state is not None or "own" in trained
+            if stateful and local_round != last_local_round + 1 and has_state:
                 raise ConfigError(
                     f"turn {last_local_round + 1} of slot {slot} was refused, "
                     "so the history does not record what it added to the node's state"
                 )
             states[slot] = local_round, trained.get("own")
             change = Handle(f"change{len(arrivals)}")
-            values[change] = backend.run("difference", "", {"trained": trained["weights"], "base": models[base]}, {})[
-                0
-            ]["change"]
-            arrivals.append(
-                SlotUpdate(
-                    slot, LocalRoundUpdate(local_round, ModelVersion(base, ""), change, int(metrics["examples"]))
-                )
-            )
+            values[change] = difference(trained["weights"], models[base_version])
+            update = LocalRoundUpdate(local_round, ModelVersion(base_version, ""), change, int(metrics["examples"]))
+            arrivals.append(SlotUpdate(slot, update))
         output_refs = run_op(advance_op(job.averaging, job.rounds.server_lr, version, Handle("weights"), arrivals))
-        new_weights = (
-            strategy.apply_step_outputs(
-                run_op(strategy_op(strategy, version, Handle("weights"), output_refs, arrivals))
-            )
-            if strategy
-            else output_refs["weights"]
-        )
-        models = {base: model for base, model in models.items() if needed_until.get(base, 0) > version}
+        if strategy:
+            step_refs = run_op(strategy_op(strategy, version, Handle("weights"), output_refs, arrivals))
+            new_weights = strategy.apply_step_outputs(step_refs)
+        else:
+            new_weights = output_refs["weights"]
+        models = {number: model for number, model in models.items() if last_use.get(number, 0) > version}
         models[version + 1] = values[new_weights]
     return models[len(orders)]

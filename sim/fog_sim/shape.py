@@ -12,6 +12,7 @@ the updates of a cluster of children. A topology file looks like this:
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Annotated, Literal
@@ -63,16 +64,18 @@ def nodes_of_groups(groups: Iterable[Group]) -> list[NodeSpec]:
     """Return the nodes of these groups, with the lowest tier first."""
     sites: dict[str, list[str]] = {}
     for group in groups:
-        names = (
-            [f"site-{number}" for number in range(1, group.sites + 1)] if isinstance(group.sites, int) else group.sites
-        )
+        if isinstance(group.sites, int):
+            names = [f"site-{number}" for number in range(1, group.sites + 1)]
+        else:
+            names = group.sites
         sites.setdefault(group.tier, []).extend(site for site in names for _ in range(group.per_site))
     return [node for tier in TIERS if tier in sites for node in _name_nodes(tier, sites[tier])]
 
 
 def flat_fleet(nodes: int, tier: str = "edge", site: str = "home") -> list[NodeSpec]:
     """Return nodes of one tier at one site, named node-1, node-2 and so on."""
-    return [NodeSpec(f"node-{index:0{len(str(nodes))}d}", tier, site) for index in range(1, nodes + 1)]
+    digits = len(str(nodes))
+    return [NodeSpec(f"node-{index:0{digits}d}", tier, site) for index in range(1, nodes + 1)]
 
 
 def shape_for(job: JobFile, nodes: int) -> list[NodeSpec]:
@@ -95,23 +98,22 @@ def _leaf_tier(job: JobFile) -> str:
 
 def _name_nodes(tier: str, sites: list[str]) -> list[NodeSpec]:
     first = 2 if tier == "cloud" else 1  # cloud-1 always exists
-    return [NodeSpec(f"{tier}-{index:0{len(str(len(sites)))}d}", tier, site) for index, site in enumerate(sites, first)]
+    digits = len(str(len(sites)))
+    return [NodeSpec(f"{tier}-{index:0{digits}d}", tier, site) for index, site in enumerate(sites, first)]
 
 
 def _from_layers(layers: list[Layer], leaf_tier: str, nodes: int) -> list[NodeSpec]:
     """Return `nodes` leaves, with one site for each cluster of them, and the inner nodes of each layer of the tree."""
     size = layers[0].size or DEFAULT_CLUSTER_SIZE
-    cluster_count = -(-nodes // size)
+    cluster_count = math.ceil(nodes / size)
     sites: dict[str, list[str]] = {leaf_tier: [f"site-{1 + index * cluster_count // nodes}" for index in range(nodes)]}
     for layer_index, layer in enumerate(layers):
         if layer_index:
-            cluster_count = -(-cluster_count // (layer.size or DEFAULT_CLUSTER_SIZE))
+            cluster_count = math.ceil(cluster_count / (layer.size or DEFAULT_CLUSTER_SIZE))
         # `on` is the tier of the nodes that lead the clusters. With "member", a child leads, so no node is added.
         if layer.on != "member":
-            layer_sites = [
-                f"site-{k}" if not layer_index else f"{layer.on}-site-{k}" for k in range(1, cluster_count + 1)
-            ]
-            sites.setdefault(layer.on, []).extend(layer_sites)
+            prefix = "site" if layer_index == 0 else f"{layer.on}-site"
+            sites.setdefault(layer.on, []).extend(f"{prefix}-{number}" for number in range(1, cluster_count + 1))
     return [node for tier in TIERS if tier in sites for node in _name_nodes(tier, sites[tier])]
 
 
@@ -134,16 +136,14 @@ def _from_parents(parents: dict[str, str], leaf_tier: str) -> list[NodeSpec]:
         if name == "cloud-1":
             continue
         node_height = height[name]
-        site = (
-            parents[name]
-            if not node_height and parents[name] != "cloud-1"
-            else f"{name}-site"[-32:].lstrip("-")
-            if node_height > 1
-            else name
-        )
-        nodes.append(
-            NodeSpec(name, upper_tiers[min(node_height, len(upper_tiers)) - 1] if node_height else leaf_tier, site)
-        )
+        if node_height == 0 and parents[name] != "cloud-1":
+            site = parents[name]
+        elif node_height > 1:
+            site = f"{name}-site"[-32:].lstrip("-")  # an id has at most 32 characters
+        else:
+            site = name
+        tier = upper_tiers[min(node_height, len(upper_tiers)) - 1] if node_height else leaf_tier
+        nodes.append(NodeSpec(name, tier, site))
     if not nodes:
         raise ConfigError("topology.parents names no node beside cloud-1; there is nothing to simulate")
     return nodes

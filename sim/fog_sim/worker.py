@@ -13,7 +13,7 @@ schedule their updates, or sum them over the `air` as analogue signals.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import lru_cache, partial
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, Protocol
@@ -85,12 +85,13 @@ def all_slots(job: JobFile, desired: DesiredJob) -> tuple[dict[str, int], int]:
     One node's placement table may list only a few of these tasks.
     """
     slots = desired.placement.slots
-    return {
+    slot_by_task = {
         data_task_id(role.name, slot): slot
         for slot in range(slots)
         for role in method_of(job).roles
-        if role.bound == "slot"
-    }, slots
+        if role.bound == "slot"  # the role has one task for each slot
+    }
+    return slot_by_task, slots
 
 
 @lru_cache(maxsize=16)
@@ -197,9 +198,9 @@ class SimWorker:
             max_row_share=profile.max_row_share or None,
             backend="simulated",
         )
-        self.core = WorkerCore(
-            setup, world.kernel.now, lambda: self.joules, None if (keys := node.keys) is None else lambda: keys
-        )
+        keys = node.keys
+        get_keys = None if keys is None else lambda: keys
+        self.core = WorkerCore(setup, world.kernel.now, lambda: self.joules, get_keys)
         self._assigned: DesiredJob | None = None
         self._is_running = False
         """Whether the start-up delay is over, so that assignments go straight to the core."""
@@ -211,7 +212,7 @@ class SimWorker:
         """Whether an ordinary op and a concurrent op are running, indexed by `Compute.concurrent`."""
         self._pending_requests = PendingRequests()
         self._last_sensed: object = None
-        """The sensing interval, view and rounds for which the tasks were last told who is in range."""
+        """The sensing interval, view and set of tasks for which the tasks were last told who is in range."""
         self._wakeup = Wakeup(world.kernel, partial(node.when_awake, self, self._on_timer))
         self._wakeup.set(self.core.next_timer())
 
@@ -219,7 +220,8 @@ class SimWorker:
 
     def assign(self, desired: DesiredJob) -> None:
         desired.spec.update(_shared_spec(msgspec.msgpack.encode(desired.spec)))
-        is_first, self._assigned = self._assigned is None, desired
+        is_first = self._assigned is None
+        self._assigned = desired
         if self._is_running:
             self.core.on_assign(self._now, desired)
             self._perform_effects()
@@ -258,9 +260,11 @@ class SimWorker:
 
     def send_request(self, request: InferRequest, on_reply: Callable[[InferReply | None], None]) -> None:
         """See SimNode.send_request."""
-        request_id = self._pending_requests.register(
-            lambda reply: self.node.world.kernel.after(0.0, partial(on_reply, reply if self.alive else None))
-        )
+
+        def reply_later(reply: InferReply | None) -> None:
+            self.node.world.kernel.after(0.0, partial(on_reply, reply if self.alive else None))
+
+        request_id = self._pending_requests.register(reply_later)
         self.node.when_awake(self, self._on_request, request_id, request)
 
     def _on_request(self, request_id: int, request: InferRequest) -> None:
@@ -275,10 +279,13 @@ class SimWorker:
 
     def _report_contacts(self) -> None:
         """If nodes move, tell the tasks which other nodes are in radio range, before they act."""
-        mobility, host, port = self.node.world.broker.mobility, self.core.host, self.node.port
+        mobility = self.node.world.broker.mobility
+        host = self.core.host
+        port = self.node.port
         if mobility is None or host is None or self._shared is None or not self._shared.costs.method.contacts:
             return
-        if (state := (self._now // SENSING_INTERVAL_S, host.table.view, list(host.rounds()))) != self._last_sensed:
+        state = (self._now // SENSING_INTERVAL_S, host.table.view, list(host.rounds()))
+        if state != self._last_sensed:
             self._last_sensed = state
             host.on_nearby(self._now, mobility.contacts(self.node.name, self._now), (port.local or port).link.facts())
 
@@ -349,20 +356,15 @@ class SimWorker:
             return
         # If the shared backend's problems come from one slot, only the node that has this slot fails.
         failing_slot = getattr(shared.backend, "unfit_slot", None)
-        if shared.problems and (
-            failing_slot is None or failing_slot in hosting.slots_of(desired, node.name)[0].values()
-        ):
+        if shared.problems and (failing_slot is None or failing_slot in self._local_slots(desired)):
             self.core.on_prepare_failed(now, tuple(shared.problems))
             return
-        if node.world.station and node.world.station.air and shared.job.privacy.is_enabled:
+        sums_over_air = bool(node.world.station and node.world.station.air)
+        if sums_over_air and shared.job.privacy.is_enabled:
             self.core.on_prepare_failed(now, (AIR_PRIVACY_REASON,))
             return
-        if (
-            node.world.station
-            and node.world.station.air
-            and node.port.terminal is None
-            and hosting.slots_of(desired, node.name)[0]
-        ):
+        is_outside_cell = node.port.terminal is None
+        if sums_over_air and is_outside_cell and self._local_slots(desired):
             self.core.on_prepare_failed(now, (OUTSIDE_CELL_REASON,))
             return
         if shared.job.privacy.is_enabled and not shared.problems:
@@ -379,7 +381,7 @@ class SimWorker:
                 partial(node.disk.log, self.job),
                 node.disk.ledgers,
             )
-            if problems := self._guard.preflight(hosting.slots_of(desired, node.name)[0].values()):
+            if problems := self._guard.preflight(self._local_slots(desired)):
                 self.core.on_prepare_failed(now, tuple(problems))
                 return
         disk = node.disk.for_job(self.job)
@@ -397,12 +399,19 @@ class SimWorker:
         if self.core.host is not None and desired.placement.slots > MAX_SLOTS_WITH_EVENT_LOG:
             self.core.host.event_log.disable()
 
+    def _local_slots(self, desired: DesiredJob) -> Collection[int]:
+        slot_by_task, _ = hosting.slots_of(desired, self.node.name)
+        return slot_by_task.values()
+
     def _begin_ops(self) -> None:
-        for concurrent in (False, True) if self._shared and self._shared.costs.method.serves else (False,):
-            if (
-                not self._busy[concurrent]
-                and (compute := next((each for each in self._ops if each.concurrent == concurrent), None)) is not None
-            ):
+        """Begin the next ordinary op, and in a serving job the next concurrent one, unless such an op is running."""
+        is_serving = self._shared is not None and self._shared.costs.method.serves
+        op_kinds = (False, True) if is_serving else (False,)
+        for concurrent in op_kinds:
+            if self._busy[concurrent]:
+                continue
+            compute = next((queued for queued in self._ops if queued.concurrent == concurrent), None)
+            if compute is not None:
                 self._ops.remove(compute)
                 self._begin_op(compute)
 
@@ -416,9 +425,10 @@ class SimWorker:
         seconds = (node.model.op_overhead_s + flops / node.model.flops) * node.slowness
         node.op_joules += seconds * node.board.core_w
         self.joules.compute += seconds * node.board.core_w
-        station, extra_wait_s = node.world.station, 0.0
-        air = station and station.air
-        air_ops = air and air.ops(shared.backend, shared.costs.method, node.name, self.joules)
+        station = node.world.station
+        extra_wait_s = 0.0
+        air = station.air if station else None
+        air_ops = air.ops(shared.backend, shared.costs.method, node.name, self.joules) if air else None
         try:
             if compute.op == KEEP_MODEL_OP:  # save the node's personalised model to its disk
                 outputs, metrics = store_personalised_model(
@@ -469,7 +479,9 @@ class SimWorker:
         node.schedule(seconds, self, lambda: self._on_checkpoint_written(persist, seconds))
 
     def _on_checkpoint_written(self, persist: Persist, seconds: float) -> None:
-        host, record, replica = self.core.host, persist.record, persist.replica
+        host = self.core.host
+        record = persist.record
+        replica = persist.replica
         assert host is not None
         self.node.disk.for_job(self.job).write(record, replica, host.refs.blobs.get)
         self.node.world.on_checkpoint_written(self.node.name, record, replica)

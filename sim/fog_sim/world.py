@@ -104,7 +104,7 @@ class Simulation:
             trace: Receives the event log as JSON lines.
             heartbeat_s: The agents' heartbeat interval.
             tiers: Returns the tier and the site for a node's index, if `nodes` is a number.
-            rules: The coordinator's timeouts and policies.
+            rules: The coordinator's timeouts and limits.
             sealed: Whether the nodes and the coordinator get (fake) keys, so that jobs are encrypted end to end. The
                 CPU time of the encryption is not modelled.
         """
@@ -142,15 +142,14 @@ class Simulation:
             onnx=True,
         )
         self._add_node("cloud-1", cloud, fleet.cloud, Port(fleet.cloud_link or WIRED))
-        node_specs = (
-            [NodeSpec(node_spec.name, *tiers(index)) for index, node_spec in enumerate(flat_fleet(nodes))]
-            if isinstance(nodes, int)
-            else nodes
-        )
+        node_specs: Sequence[NodeSpec]
+        if isinstance(nodes, int):
+            node_specs = [NodeSpec(node_spec.name, *tiers(index)) for index, node_spec in enumerate(flat_fleet(nodes))]
+        else:
+            node_specs = nodes
         if fleet.mobility is not None:
-            self.broker.mobility = Mobility(
-                fleet.mobility, [node_spec.name for node_spec in node_specs if node_spec.tier in ("thing", "edge")]
-            )
+            mobile_nodes = [node_spec.name for node_spec in node_specs if node_spec.tier in ("thing", "edge")]
+            self.broker.mobility = Mobility(fleet.mobility, mobile_nodes)
             self.kernel.at(0.0, partial(self._report_links, self.broker.mobility))
         with scaled_gc_threshold(len(node_specs)):
             for node_spec in node_specs:
@@ -164,17 +163,15 @@ class Simulation:
         fleet = self.links
         rate_factor = 1.0 + fleet.spread * rng.uniform(-1.0, 1.0)
         tier_model = fleet.tiers.get(node_spec.tier, TierModel())  # type: ignore[call-overload]
-        link, d2d = tier_model.link or fleet.link, tier_model.d2d or fleet.d2d
-        local = _scale_link(d2d, rate_factor) if d2d is not None and node_spec.site != CLOUD_SITE else None
+        link = tier_model.link or fleet.link
+        d2d = tier_model.d2d or fleet.d2d
+        site_link = _scale_link(d2d, rate_factor) if d2d is not None and node_spec.site != CLOUD_SITE else None
         mobility = self.broker.mobility
         track = mobility.tracks.get(node_spec.name) if mobility is not None else None
-        port = Port(
-            _scale_link(link, rate_factor) if link is not None else self._cell.terminal(node_spec.name, track),
-            local,
-            node_spec.site,
-        )
-        if mobility is not None and local is not None:
-            mobility.add(node_spec.name, port.terminal, local)
+        uplink = _scale_link(link, rate_factor) if link is not None else self._cell.terminal(node_spec.name, track)
+        port = Port(uplink, site_link, node_spec.site)
+        if mobility is not None and site_link is not None:
+            mobility.add(node_spec.name, port.terminal, site_link)
         profile = Profile(
             tier=node_spec.tier,
             site=node_spec.site,
@@ -185,7 +182,7 @@ class Simulation:
             onnx=True,
             **asdict(port.link.facts()),
         )
-        if local is not None and fleet.bridge is not None and node_spec.site not in self.broker.bridges:
+        if site_link is not None and fleet.bridge is not None and node_spec.site not in self.broker.bridges:
             self.broker.bridges[node_spec.site] = NetworkInterface(fleet.bridge)
         self._add_node(node_spec.name, profile, tier_model.node or fleet.node, port)
         self.nodes[node_spec.name].slowness = 1.0 / (1.0 + fleet.spread * rng.uniform(-1.0, 1.0))
@@ -221,10 +218,7 @@ class Simulation:
 
     def prepare_backend(self, desired: DesiredJob) -> SharedBackend:
         # Reopen the backend if the job has changed, as when the coordinator splits the model at another layer.
-        if self._specs.get(desired.job) != (
-            desired.spec,
-            desired.submitted_at,
-        ):
+        if self._specs.get(desired.job) != (desired.spec, desired.submitted_at):
             job = job_from(desired.spec, f"job {desired.job}")
             self._shared_backends[desired.job] = SharedBackend(job, *self._backend(job, *all_slots(job, desired)))
             self._specs[desired.job] = (desired.spec, desired.submitted_at)
@@ -280,9 +274,9 @@ class Simulation:
             )
         with scaled_gc_threshold(len(self.nodes)):
             self.kernel.run(self.kernel.now + after_s)
-            reply = self.coordinator.request(
-                "job.submit", spec=spec if self.station is None else with_link_grants(spec, self._cell.model)
-            )
+            if self.station is not None:
+                spec = with_link_grants(spec, self._cell.model)
+            reply = self.coordinator.request("job.submit", spec=spec)
         if reply.exit_code:
             raise ConfigError(reply.error)
         return str(reply.body["job"])
@@ -296,7 +290,7 @@ class Simulation:
                     f"fault {fault.kind} at {fault.at:g} s: no node {fault.node!r}; "
                     f"there are {', '.join(sorted(node_names))}"
                 )
-            self.kernel.after(fault.at, lambda fault=fault: self._apply_fault(fault))  # type: ignore[misc]
+            self.kernel.after(fault.at, partial(self._apply_fault, fault))
 
     def _apply_fault(self, fault: Fault) -> None:
         self.trace("fault", fault.node, f"{fault.kind} {fault.seconds:g}")
@@ -305,11 +299,11 @@ class Simulation:
         match fault.kind:
             case "kill_coordinator":
                 self.coordinator.kill()
-                schedule_after(fault.seconds, lambda: None if self.coordinator.alive else self.coordinator.boot())
+                schedule_after(fault.seconds, self._boot_coordinator_if_down)
             case "restart_broker":
                 self.broker.restart(fault.seconds)
             case "cut_site":
-                if fault.node not in {each.port.site for each in self.nodes.values() if each.port.site}:
+                if fault.node not in {other.port.site for other in self.nodes.values() if other.port.site}:
                     raise ConfigError(
                         f"fault cut_site at {fault.at:g} s: "
                         f"no site {fault.node!r} with a broker of its own; links need `d2d`"
@@ -356,6 +350,10 @@ class Simulation:
             case "disk_full":
                 node.disk.full = True
                 schedule_after(fault.seconds, lambda: setattr(node.disk, "full", False))
+
+    def _boot_coordinator_if_down(self) -> None:
+        if not self.coordinator.alive:
+            self.coordinator.boot()
 
     def _join(self, name: str) -> None:
         if name not in self.nodes:
@@ -407,13 +405,11 @@ class Simulation:
         """
 
         def report() -> bool:
-            if (
-                on_progress is not None
-                and self.kernel.events % EVENTS_PER_PROGRESS == 0
-                and (rounds := self._round_progress(job)) is not None
-            ):
-                on_progress(*rounds)
-            return False
+            if on_progress is not None and self.kernel.events % EVENTS_PER_PROGRESS == 0:
+                rounds = self._round_progress(job)
+                if rounds is not None:
+                    on_progress(*rounds)
+            return False  # the kernel asks whether to stop
 
         until = self.kernel.now + limit_s
         with scaled_gc_threshold(len(self.nodes)):
@@ -437,11 +433,9 @@ class Simulation:
             return None
         root = entry.job.assignment_of(entry.job.root)
         worker = self.nodes[root.node].workers.get(job) if root is not None and root.node in self.nodes else None
-        current_round = (
-            worker.core.host.rounds().get(entry.job.root, 0)
-            if worker is not None and worker.core.host is not None
-            else 0
-        )
+        current_round = 0
+        if worker is not None and worker.core.host is not None:
+            current_round = worker.core.host.rounds().get(entry.job.root, 0)
         return max(entry.history.newest_round, current_round - 1), entry.job.rounds
 
     def _has_ended(self, job: str) -> bool:

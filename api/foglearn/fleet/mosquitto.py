@@ -74,25 +74,28 @@ class Listeners(NamedTuple):
     @classmethod
     def from_conf(cls, conf: str) -> Self:
         """Parse the listeners from the text of a mosquitto.conf."""
-        host, ports = "", {}
+        host = ""
+        ports = {}
         for block in re.split(r"^listener ", conf, flags=re.MULTILINE)[1:]:
             port, _, host = block.partition("\n")[0].partition(" ")
-            ports[
-                "certificates"
-                if "\nrequire_certificate true" in block
-                else "passwords"
-                if "\ncertfile " in block
-                else "plain"
-            ] = int(port)
+            if "\nrequire_certificate true" in block:
+                ports["certificates"] = int(port)
+            elif "\ncertfile " in block:
+                ports["passwords"] = int(port)
+            else:
+                ports["plain"] = int(port)
         return cls(host, **ports)
 
 
 def find_plugin(program: str | None) -> str:
     """Return the path of the dynamic security plugin of this mosquitto program, or Debian's path if none is found."""
-    prefixes = [*([Path(program).resolve().parents[1]] if program else []), Path("/usr"), Path("/usr/local")]
-    folders = [f"lib/{sysconfig.get_config_var('MULTIARCH') or ''}", "lib64", "lib"]
-    paths = [prefix / folder / "mosquitto_dynamic_security.so" for prefix in prefixes for folder in folders]
-    return str(next((path for path in paths if path.exists()), paths[-2 * len(folders)]))
+    program_prefixes = [Path(program).resolve().parents[1]] if program else []
+    prefixes = [*program_prefixes, Path("/usr"), Path("/usr/local")]
+    multiarch_folder = f"lib/{sysconfig.get_config_var('MULTIARCH') or ''}"
+    file_name = "mosquitto_dynamic_security.so"
+    paths = [prefix / folder / file_name for prefix in prefixes for folder in (multiarch_folder, "lib64", "lib")]
+    debian_path = Path("/usr") / multiarch_folder / file_name
+    return str(next((path for path in paths if path.exists()), debian_path))
 
 
 def new_password() -> str:
@@ -122,9 +125,12 @@ def parse_listen_address(text: str) -> tuple[str, int]:
     The port is 0 if none is given. An invalid address raises ConfigError.
     """
     match = re.fullmatch(r"\[([0-9A-Fa-f:.%\w]+)\](?::(\d+))?|([^:\s]+)(?::(\d+))?", text.strip())
-    host, port = ("", "") if match is None else (match[1] or match[3], match[2] or match[4])
     if match is None:
         host, port = text.strip(), ""  # a bare IPv6 address
+    else:
+        bracketed_host, bracketed_port, plain_host, plain_port = match.groups()
+        host = bracketed_host or plain_host
+        port = bracketed_port or plain_port
     try:
         ipaddress.ip_address(host.partition("%")[0])
     except ValueError:
@@ -166,7 +172,7 @@ def configuration(listeners: Listeners, folder: str, plugin: str, quotas: str = 
     out the dynamic security plugin.
     """
     tls = f"cafile {folder}/ca.crt\ncertfile {folder}/broker.crt\nkeyfile {folder}/broker.key\n"
-    with_tls = f"""\
+    tls_listeners = f"""\
 # Nodes, operators and the coordinator: the name in a client's certificate is its user.
 listener {listeners.certificates} {listeners.host}
 {tls}require_certificate true
@@ -181,7 +187,7 @@ listener {listeners.passwords} {listeners.host}
 {tls}max_connections 1000
 
 """
-    with_plugin = f"""\
+    plugin_section = f"""\
 # The coordinator makes one-time users here, and bars revoked nodes.
 plugin {plugin}
 plugin_opt_config_file {folder}/{STATE_FOLDER}/{USERS_FILE}
@@ -191,9 +197,16 @@ plugin_opt_config_file {folder}/{STATE_FOLDER}/{USERS_FILE}
         f"# Plain text: the network can read passwords and messages.\nlistener {listeners.plain} {listeners.host}\n"
         "max_connections 1000\n\n"
     )
+    listener_sections = ""
+    if listeners.certificates:
+        listener_sections += tls_listeners
+        if plugin:
+            listener_sections += plugin_section
+    if listeners.plain:
+        listener_sections += plaintext_listener
     return f"""\
 # A broker for foglearn. Start: mosquitto -c <this file>. After adding operators or devices: kill -HUP <its pid>.
-{with_tls + (with_plugin if plugin else "") if listeners.certificates else ""}{plaintext_listener if listeners.plain else ""}allow_anonymous false
+{listener_sections}allow_anonymous false
 password_file {folder}/passwords
 acl_file {folder}/acl
 # No state needs to survive a restart: nodes announce themselves again, and messages on their way are repaired end to end.
@@ -241,7 +254,7 @@ restart_timeout {"1 30" if folder else "1"}
 
 
 def bridge_user(site: str) -> str:
-    """Return the user name of a site's bridge. It is deliberately not a valid node id, so no node can have this name."""
+    """Return the user name of a site's bridge. It is deliberately not a valid node id, so no node can have it."""
     return f"bridge_{site}"
 
 
@@ -250,13 +263,17 @@ def bridge_acl(fleet: str, site: str, sites: Sequence[str]) -> str:
 
     A bridge may publish for all users of its site, because the site's broker has already checked them.
     """
-    root, targets = f"{topics.PREFIX}/{fleet}", [CLOUD_SITE, *(other for other in sites if other != site)]
-    rules = [
-        rule
-        for target in targets
-        for rule in (f"write {root}/to/{target}/#", f"deny {root}/to/{target}/+/{COORDINATOR}/#")
+    prefix = f"{topics.PREFIX}/{fleet}"
+    target_sites = [CLOUD_SITE, *(other for other in sites if other != site)]
+    rules = []
+    for target in target_sites:
+        rules += [f"write {prefix}/to/{target}/#", f"deny {prefix}/to/{target}/+/{COORDINATOR}/#"]
+    rules += [
+        f"write {prefix}/node/#",
+        f"write {prefix}/ctl/#",
+        f"read {prefix}/to/{site}/#",
+        f"readwrite {prefix}/cast/all/#",
     ]
-    rules += [f"write {root}/node/#", f"write {root}/ctl/#", f"read {root}/to/{site}/#", f"readwrite {root}/cast/all/#"]
     return f"\nuser {bridge_user(site)}\n" + "".join(f"topic {rule}\n" for rule in rules)
 
 

@@ -34,8 +34,9 @@ def parse_cluster(text: str) -> tuple[list[str], int]:
 
     Raises ConfigError for hosts that cannot form a cluster.
     """
-    addresses = [parse_listen_address(each) for each in text.split(",")]
-    hosts, ports = [host for host, _ in addresses], {port for _, port in addresses if port}
+    addresses = [parse_listen_address(address) for address in text.split(",")]
+    hosts = [host for host, _ in addresses]
+    ports = {port for _, port in addresses if port}
     if len(set(hosts)) < len(hosts) or len(ports) > 1 or len(hosts) > 16:
         raise ConfigError(f"--rabbitmq {text}: name each machine once, 16 at most; they all listen on the same port")
     if len(hosts) == 2:
@@ -43,7 +44,9 @@ def parse_cluster(text: str) -> tuple[list[str], int]:
             f"--rabbitmq {text}: a cluster needs more than half of its nodes, "
             "so two fail more often than one; name three"
         )
-    if any(":" in host or host == "0.0.0.0" for host in hosts) or len({"." in host for host in hosts}) > 1:
+    has_ipv6_or_wildcard = any(":" in host or host == "0.0.0.0" for host in hosts)
+    mixes_short_and_full_names = len({"." in host for host in hosts}) > 1
+    if has_ipv6_or_wildcard or mixes_short_and_full_names:
         raise ConfigError(
             f"--rabbitmq {text}: name the machines by their IPv4 addresses or full names, "
             "or else all by names without a dot"
@@ -78,14 +81,15 @@ def write_node_folders(
     `identities` is the fleet's certificate authority, and `admin` is the coordinator's login to RabbitMQ's management
     API. `aliases` are extra host names for the certificate that all hosts share.
     """
-    keys = identities.issue("broker", "broker", list(dict.fromkeys([*hosts, *aliases, *identities.hosts_of("broker")])))
-    cookie = next(
-        (file.read_text() for file in identities.folder.glob(f"rabbitmq-*/{COOKIE_FILE}")), secrets.token_hex(24)
-    )
+    certified_names = list(dict.fromkeys([*hosts, *aliases, *identities.hosts_of("broker")]))
+    keys = identities.issue("broker", "broker", certified_names)
+    existing_cookies = (file.read_text() for file in identities.folder.glob(f"rabbitmq-*/{COOKIE_FILE}"))
+    cookie = next(existing_cookies, secrets.token_hex(24))
     shared_files = {Path(file).name: Path(file).read_text() for file in (keys.ca, keys.certificate, keys.key)}
     shared_files |= {COOKIE_FILE: cookie, "definitions.json": definitions(fleet, admin)}
     for host in hosts:
-        (folder := node_folder(identities.folder, host)).mkdir(mode=0o700, exist_ok=True)
+        folder = node_folder(identities.folder, host)
+        folder.mkdir(mode=0o700, exist_ok=True)
         for name, text in (shared_files | configuration(host, hosts, listeners, admin.port)).items():
             write_text_atomically(folder / name, text, secret=True)
 
@@ -132,8 +136,8 @@ def configuration(host: str, hosts: Sequence[str], listeners: Listeners, managem
     except ValueError:
         address = "0.0.0.0"
     peers = "".join(
-        f"cluster_formation.classic_config.nodes.{number} = {_erlang_node_name(each)}\n"
-        for number, each in enumerate(hosts, 1)
+        f"cluster_formation.classic_config.nodes.{number} = {_erlang_node_name(peer)}\n"
+        for number, peer in enumerate(hosts, 1)
     )
     tls = (
         "{0}.cacertfile = {1}/ca.crt\n{0}.certfile = {1}/broker.crt\n{0}.keyfile = {1}/broker.key\n"

@@ -66,16 +66,17 @@ def start_services(cloud_file: Path) -> list[str]:
         coordinator.UNIT: coordinator.plan_service_files(FOLDER / "coordinator.yaml"),
         agent.UNIT: agent.plan_files(config, agent_file),
     }
-    lines = []
+    messages = []
     if (profile := apparmor.find_profile()) is not None:
         profile.allow(_apparmor_rules())
         # In the unit's own mount namespace AppArmor may refuse systemd's socket as a "disconnected path",
         # and the start would time out.
         unit_files[BROKER] |= BROKER.plan_drop_in("apparmor", ["Type=exec"])
-        lines.append(f"AppArmor confines mosquitto; {profile.local_rules_file} lets it use its files in {FOLDER}")
+        messages.append(f"AppArmor confines mosquitto; {profile.local_rules_file} lets it use its files in {FOLDER}")
     for unit, files in unit_files.items():
         unit.write(files, ROOT)
-    return [*lines, *(unit.start() for unit in unit_files), f"the agent of this machine is the node {config.node}"]
+    messages += [unit.start() for unit in unit_files]
+    return [*messages, f"the agent of this machine is the node {config.node}"]
 
 
 def _apparmor_rules() -> list[str]:
@@ -93,7 +94,8 @@ def install_operator_files(operator_file: Path) -> str:
         name: operator_file.with_name(name).read_text(encoding="utf-8")
         for name in referenced_files(operator_file, PEM_CONFIG_KEYS)
     }
-    config, text = folder / "fogctl.yaml", operator_file.read_text(encoding="utf-8")
+    config = folder / "fogctl.yaml"
+    text = operator_file.read_text(encoding="utf-8")
     # The keys identify the fleet and the operator. Without keys, the configuration's text has to.
     identifying_files = files or {config.name: text}
     if config.exists() and any(
@@ -103,7 +105,7 @@ def install_operator_files(operator_file: Path) -> str:
             f"{config} belongs to another fleet or operator, and was kept; for this fleet: "
             f"sudo fogctl --config {operator_file} …"
         )
-    root_ids = os.geteuid(), os.getegid()
+    root_uid, root_gid = os.geteuid(), os.getegid()
     # Write as the user, so that a symlink in their folder cannot redirect a write by root.
     os.setegid(user.pw_gid)
     os.seteuid(user.pw_uid)
@@ -118,6 +120,6 @@ def install_operator_files(operator_file: Path) -> str:
             f"the services run, but {folder} cannot be written: {error.strerror}; correct that, and run this again"
         ) from None
     finally:
-        os.seteuid(root_ids[0])
-        os.setegid(root_ids[1])
+        os.seteuid(root_uid)
+        os.setegid(root_gid)
     return f"fogctl is set up for {user.pw_name} in {config}"

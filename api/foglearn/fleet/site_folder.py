@@ -42,7 +42,8 @@ def parse_site_listeners(text: str) -> Listeners:
         raise ConfigError(
             f"--site: {text!r} must be the address of the site's broker, with room for a second port after its own"
         )
-    return Listeners(host, port or mosquitto.TLS_PORT, (port or mosquitto.TLS_PORT) + 1)
+    port = port or mosquitto.TLS_PORT
+    return Listeners(host, certificates=port, passwords=port + 1)
 
 
 def write_site_folder(
@@ -55,10 +56,8 @@ def write_site_folder(
     """
     folder = site_path(identities.folder, site)
     folder.mkdir(mode=0o700, exist_ok=True)
-    broker, bridge = (
-        identities.issue(f"site_{site}", "broker", [listeners.host]),
-        identities.issue(mosquitto.bridge_user(site), "bridge"),
-    )
+    broker = identities.issue(f"site_{site}", "broker", [listeners.host])
+    bridge = identities.issue(mosquitto.bridge_user(site), "bridge")
     copies = {CA_FILE: identities.ca, mosquitto.CRL_FILE: identities.folder / mosquitto.CRL_FILE}
     for name, files in (("broker", broker), ("bridge", bridge)):
         copies |= {f"{name}.crt": Path(files.certificate), f"{name}.key": Path(files.key)}

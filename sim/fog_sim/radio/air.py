@@ -31,7 +31,10 @@ class AirUplink:
     """The cell's analogue uplink, with a `log` of all transmissions. `kernel` is the simulator's event queue."""
 
     def __init__(self, cell: Cell, kernel: Kernel, nodes: Mapping[str, AirSender]) -> None:
-        self.channel, self._cell, self._kernel, self._nodes = AirChannel(cell.model, cell.seed), cell, kernel, nodes
+        self.channel = AirChannel(cell.model, cell.seed)
+        self._cell = cell
+        self._kernel = kernel
+        self._nodes = nodes
         self.log: list[AirTransmission] = []
         self._ops: AirOps | None = None
         self._energy_accounts: dict[str, EnergyBreakdown] = {}
@@ -53,7 +56,8 @@ class AirUplink:
         The base station first tells the nodes the power scaling factor and the start time. Their symbols then use
         the full band, as one flow that competes with those of ordinary messages.
         """
-        kernel, latency_s = self._kernel, self._cell.model.latency_s
+        kernel = self._kernel
+        latency_s = self._cell.model.latency_s
 
         def begin() -> None:
             self.log.append(transmission)

@@ -65,7 +65,9 @@ class AirOps:
 
     def __init__(self, backend: Backend, summable_op: str, channel: AirChannel) -> None:
         """Wrap a backend whose values are named tensors. `summable_op` is the op that produces an update."""
-        self.backend, self._summable_op, self._channel = backend, summable_op, channel
+        self.backend = backend
+        self._summable_op = summable_op
+        self._channel = channel
         self._signals: dict[int, dict[int, NodeSignal]] = {}
         """The kept signals, by slot and serial number."""
         self.pending_transmission: AirTransmission | None = None
@@ -75,10 +77,8 @@ class AirOps:
         self.pending_transmission = None
         match op:
             case "accumulate":
-                part, reports = (
-                    self._read_report(inputs["add"], float(params["n"])),
-                    inputs.get("sum") or Reports(inputs["like"], []),
-                )
+                part = self._read_report(inputs["add"], float(params["n"]))
+                reports = inputs.get("sum") or Reports(inputs["like"], [])
                 reports.parts.append(part)
                 return {"sum": reports}, {}
             case "accumulate_all":  # all reports are added, or none
@@ -90,12 +90,9 @@ class AirOps:
                 return self._mean(inputs["sum"])
         outputs, metrics = self.backend.run(op, task, inputs, params)
         if op == self._summable_op:
-            outputs = {
-                **outputs,
-                "weights": self._make_report(
-                    int(params["slot"]), int(params["round"]), inputs["weights"], outputs["weights"]
-                ),
-            }
+            slot, round_number = int(params["slot"]), int(params["round"])
+            report = self._make_report(slot, round_number, inputs["weights"], outputs["weights"])
+            outputs = {**outputs, "weights": report}
         return outputs, metrics
 
     def _make_report(self, slot: int, round_number: int, before: Any, after: Any) -> Any:
@@ -108,35 +105,30 @@ class AirOps:
         slot_signals[serial] = NodeSignal(slot, round_number, values)
         slot_signals.pop(serial - MAX_KEPT_SIGNALS, None)
         report = {REPORT_TENSOR: np.array([slot, serial, np.linalg.norm(to_float64(values))])}
-        return self._to_backend_value(
-            Arrays(report | {name: tensor for name, tensor in trained.items() if name not in analog_names})
-        )
+        untrained = {name: tensor for name, tensor in trained.items() if name not in analog_names}
+        return self._to_backend_value(Arrays(report | untrained))
 
     def _read_report(self, value: Any, n: float) -> tuple[float, NodeSignal, Arrays]:
         report = self._to_arrays(value)
-        slot, serial, length = report[REPORT_TENSOR]
+        slot, serial, norm = report[REPORT_TENSOR]
         if (signal := self._signals[int(slot)].get(int(serial))) is None:
             raise OpError(
                 f"the node has trained {MAX_KEPT_SIGNALS} times since this report, and no longer has its update"
             )
-        if not np.isfinite(length):
+        if not np.isfinite(norm):
             raise OpError("the length of its update is not finite")
         return n, signal, report
 
     def _mean(self, reports: Reports) -> OpResult:
-        base, parts = self._to_arrays(reports.base_model), sorted(reports.parts, key=lambda part: part[1].slot)
+        base = self._to_arrays(reports.base_model)
+        parts = sorted(reports.parts, key=lambda part: part[1].slot)
         examples = sum(n for n, _, _ in parts)
-        received, self.pending_transmission = self._channel.superpose(
-            parts[0][1].round, {signal.slot: (n, signal.values) for n, signal, _ in parts}
-        )
+        _, first_signal, _ = parts[0]
+        signals = {signal.slot: (n, signal.values) for n, signal, _ in parts}
+        received, self.pending_transmission = self._channel.superpose(first_signal.round, signals)
         analog_names = self._analog_names(base)
-        deltas = dict(
-            zip(
-                analog_names,
-                np.split(received, np.cumsum([base[name].size for name in analog_names])[:-1]),
-                strict=True,
-            )
-        )
+        tensor_ends = np.cumsum([base[name].size for name in analog_names])
+        deltas = dict(zip(analog_names, np.split(received, tensor_ends[:-1]), strict=True))
         reported = {name: tensor for _, _, report in parts for name, tensor in report.items() if name != REPORT_TENSOR}
         weights = Arrays()
         for name, tensor in (base | reported).items():
@@ -149,18 +141,14 @@ class AirOps:
                 )
             weights[name] = cast_to(mean, tensor.dtype)
         # Like the ordinary mean, the result is rounded to a fixed-point grid.
-        return {"weights": self._to_backend_value(round_to_grid(weights))}, {
-            "n": examples,
-            "bytes": float(weights.size_bytes),
-        }
+        outputs = {"weights": self._to_backend_value(round_to_grid(weights))}
+        return outputs, {"n": examples, "bytes": float(weights.size_bytes)}
 
     def _reported_tensor(self, report: Arrays, name: str) -> Array:
         """Return a reported tensor, or its initial value if it is a pretrained one that the node keeps frozen."""
-        return (
-            report[name]
-            if name in report
-            else cast("TensorBackend", self.backend).models.frozen_base.initial_weights[name]
-        )
+        if name in report:
+            return report[name]
+        return cast("TensorBackend", self.backend).models.frozen_base.initial_weights[name]
 
     def _analog_names(self, model: Arrays) -> list[str]:
         """Return the names of the tensors that are sent as an analogue signal, which are the trained ones."""

@@ -37,7 +37,8 @@ class Channel:
         self.noise_w = dbm_to_watts(model.noise_dbm_hz) * self.block_hz
         """The noise power on one block, without interference."""
         self._path_loss = model.path_loss
-        self._fading, self._weights = np.array([(1.0, 1.0)] if model.expectation == "inside" else RAYLEIGH_QUADRATURE).T
+        gains_and_weights = [(1.0, 1.0)] if model.expectation == "inside" else RAYLEIGH_QUADRATURE
+        self._fading, self._weights = np.array(gains_and_weights).T
 
     def gain(self, distance_m: ScalarOrArray) -> Floats:
         """Return the ratio of received to transmitted power, averaged over fading."""
@@ -60,9 +61,8 @@ class Channel:
         `waterfall_db` as a ratio. With "outside", it is averaged over a further Rayleigh gain, as in the paper.
         """
         with np.errstate(divide="ignore", over="ignore"):
-            return np.asarray(
-                np.minimum(1.0, -np.expm1(-(10 ** (waterfall_db / 10)) / self._apply_fading(sinr)) @ self._weights)
-            )
+            threshold = 10 ** (waterfall_db / 10)
+            return np.asarray(np.minimum(1.0, -np.expm1(-threshold / self._apply_fading(sinr)) @ self._weights))
 
     def max_power_within(self, unit_sinr: ScalarOrArray, size_bytes: ScalarOrArray, joules: ScalarOrArray) -> Floats:
         """Return the highest power in watts, up to `max_power_w`, that sends `size_bytes` with at most `joules`.
@@ -76,7 +76,9 @@ class Channel:
 
         high = np.full(np.broadcast(unit_sinr, size_bytes, joules).shape, self.max_power_w)
         low = np.where(fits(high), high, 0.0)
-        for _ in range(0 if low.all() else BISECTION_STEPS):
+        if low.all():
+            return low
+        for _ in range(BISECTION_STEPS):
             middle = (low + high) / 2
             within = fits(middle)
             low, high = np.where(within, middle, low), np.where(within, high, middle)

@@ -29,7 +29,8 @@ def with_link_grants(spec: dict[str, Any], model: CellModel) -> dict[str, Any]:
             f"this job of method {method.name} is not one. "
             "Choose another job, or a cell that all nodes share, such as lte-cell"
         )
-    return {**spec, "participation": {**(spec.get("participation") or {"fraction": 1.0}), "grants": True}}
+    participation = spec.get("participation") or {"fraction": 1.0}
+    return {**spec, "participation": {**participation, "grants": True}}
 
 
 def _over_the_air_problem(job: JobFile, method: Method) -> str | None:

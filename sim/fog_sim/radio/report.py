@@ -69,7 +69,7 @@ class RadioReport(Struct, frozen=True):
     @property
     def loss(self) -> float:
         """The loss of the last evaluated round, or NaN if there is none."""
-        return next((each.loss for each in reversed(self.rounds) if each.loss is not None), math.nan)
+        return next((round_.loss for round_ in reversed(self.rounds) if round_.loss is not None), math.nan)
 
     @property
     def seconds(self) -> float:
@@ -79,19 +79,19 @@ class RadioReport(Struct, frozen=True):
     @property
     def joules(self) -> float:
         """The energy that the nodes spent on training and radiated for their updates."""
-        return sum(each.send_j + each.train_j for each in self.rounds)
+        return sum(round_.send_j + round_.train_j for round_ in self.rounds)
 
     @property
     def reliability(self) -> float:
         """The fraction of granted updates that went into a model, or 0 if there were no grants."""
-        return sum(each.counted for each in self.rounds) / max(1, sum(each.granted for each in self.rounds))
+        return sum(round_.counted for round_ in self.rounds) / max(1, sum(round_.granted for round_ in self.rounds))
 
     def until(self, accuracy: float) -> RadioReport:
         """Return the report up to the first round that reaches this accuracy, or all of it if none does."""
-        reached = next(
-            (index for index, each in enumerate(self.rounds) if (each.accuracy or 0.0) >= accuracy), len(self.rounds)
-        )
-        return RadioReport(self.rounds[: reached + 1])
+        for index, round_ in enumerate(self.rounds):
+            if (round_.accuracy or 0.0) >= accuracy:
+                return RadioReport(self.rounds[: index + 1])
+        return RadioReport(self.rounds)
 
 
 def radio_report(log: Iterable[GrantUse], history: Sequence[RoundRecord], air: AirUplink | None = None) -> RadioReport:
@@ -105,11 +105,13 @@ def radio_report(log: Iterable[GrantUse], history: Sequence[RoundRecord], air: A
     rounds = [_radio_round(record, by_round.get(record.round, [])) for record in history]
     if air is not None:
         transmissions: dict[int, list[AirTransmission]] = {}
-        for each in air.log:
-            transmissions.setdefault(each.round, []).append(each)
+        for transmission in air.log:
+            transmissions.setdefault(transmission.round, []).append(transmission)
         rounds = [
-            _with_air_metrics(each, transmissions.get(each.round, []), len(air.channel.silent.get(each.round, ())))
-            for each in rounds
+            _with_air_metrics(
+                round_, transmissions.get(round_.round, []), len(air.channel.silent.get(round_.round, ()))
+            )
+            for round_ in rounds
         ]
     return RadioReport(tuple(rounds))
 
@@ -118,14 +120,14 @@ def _with_air_metrics(digital: RadioRound, transmissions: Sequence[AirTransmissi
     last = transmissions[-1] if transmissions and transmissions[-1].signal_energy else None
     air = AirRound(
         silent=silent,
-        symbols=sum(each.symbols for each in transmissions),
+        symbols=sum(transmission.symbols for transmission in transmissions),
         error=last.squared_error / last.signal_energy if last else None,
         formula=last.expected_error / last.signal_energy if last else None,
     )
     return replace(
         digital,
-        send_s=sum(each.seconds for each in transmissions),
-        send_j=sum(sum(each.radiated_j.values()) for each in transmissions),
+        send_s=sum(transmission.seconds for transmission in transmissions),
+        send_j=sum(sum(transmission.radiated_j.values()) for transmission in transmissions),
         air=air,
     )
 

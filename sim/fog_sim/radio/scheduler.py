@@ -93,7 +93,9 @@ class BlockScheduler:
 
     def __init__(self, model: CellModel, seed: int) -> None:
         assert model.scheduler is not None
-        self.settings, self.channel, self._seed = model.scheduler, Channel(model), seed
+        self.settings = model.scheduler
+        self.channel = Channel(model)
+        self._seed = seed
         self.interference_w = np.array(self.settings.interference(model.up_interference_w))
         self.idle_s = self.settings.time_s or 0.0
         self._rates: dict[str, tuple[int, float]] = {}
@@ -101,27 +103,25 @@ class BlockScheduler:
 
     def estimate_blocks(self, candidates: Sequence[GrantCandidate]) -> BlockEstimates:
         settings, channel = self.settings, self.channel
-        facts = np.array(
+        candidate_table = np.array(
             [
                 (candidate.distance_m, candidate.bytes, candidate.train_s, candidate.train_j, candidate.down_s)
                 for candidate in candidates
             ]
         )
-        distance_m, size, train_s, train_j, down_s = facts.T[:, :, None]
+        distance_m, size, train_s, train_j, down_s = candidate_table.T[:, :, None]
         unit_sinr = channel.sinr(1.0, distance_m, self.interference_w)
         power_w = channel.max_power_within(unit_sinr, size, (settings.energy_j or math.inf) - train_j)
         bytes_s = channel.bytes_s(power_w * unit_sinr)
         with np.errstate(divide="ignore"):
             # The chosen nodes share the downlink.
             seconds = down_s * min(settings.blocks, len(candidates)) + train_s + size / bytes_s
-        error = (
-            np.zeros_like(unit_sinr)
-            if settings.waterfall_db is None
-            else channel.error_probability(power_w * unit_sinr, settings.waterfall_db)
-        )
-        return BlockEstimates(
-            power_w, bytes_s, error, np.where(seconds <= (settings.time_s or math.inf), seconds, math.inf)
-        )
+        if settings.waterfall_db is None:  # without an SINR threshold, no update is lost
+            error = np.zeros_like(unit_sinr)
+        else:
+            error = channel.error_probability(power_w * unit_sinr, settings.waterfall_db)
+        in_time = seconds <= (settings.time_s or math.inf)
+        return BlockEstimates(power_w, bytes_s, error, np.where(in_time, seconds, math.inf))
 
     def grants(self, round_number: int, candidates: Sequence[GrantCandidate]) -> list[Grant]:
         """Return the grants for a round, each of which is one node's permission to send.
@@ -129,20 +129,20 @@ class BlockScheduler:
         The draw for a packet error depends only on the seed, the round and the node, so that different rules are
         compared on the same fading.
         """
-        estimates, grants = self.estimate_blocks(candidates), []
+        estimates = self.estimate_blocks(candidates)
+        grants = []
         for pair in sorted(self._match_blocks(round_number, candidates, estimates)):
             if math.isfinite(estimates.seconds[pair]):
-                candidate, error, bytes_s = (
-                    candidates[pair[0]],
-                    float(estimates.error_probability[pair]),
-                    float(estimates.bytes_s[pair]),
-                )
+                candidate_index, block = pair
+                candidate = candidates[candidate_index]
+                error = float(estimates.error_probability[pair])
+                bytes_s = float(estimates.bytes_s[pair])
                 garbled = Random(f"fading-{self._seed}-{round_number}-{candidate.node}").random() < error
                 power_w = float(estimates.power_w[pair])
                 grants.append(
                     Grant(
                         slot=candidate.slot,
-                        block=pair[1],
+                        block=block,
                         power_w=power_w,
                         bytes=candidate.bytes,
                         bytes_s=bytes_s,
@@ -150,17 +150,16 @@ class BlockScheduler:
                         garbled=garbled,
                     )
                 )
-                self._rates[candidate.node] = (
-                    round_number,
-                    self._mean_rate(candidate.node, round_number) + bytes_s / RATE_WINDOW_ROUNDS,
-                )
+                mean_rate = self._mean_rate(candidate.node, round_number) + bytes_s / RATE_WINDOW_ROUNDS
+                self._rates[candidate.node] = (round_number, mean_rate)
         return grants
 
     def _match_blocks(
         self, round_number: int, candidates: Sequence[GrantCandidate], estimates: BlockEstimates
     ) -> Pairs:
         """Match nodes to blocks by the configured rule. The random rules may return pairs that exceed a budget."""
-        rule, rng = self.settings.by, Random(f"blocks-{self._seed}-{round_number}")
+        rule = self.settings.by
+        rng = Random(f"blocks-{self._seed}-{round_number}")
         if rule == "fastest":
             return bottleneck_matching(estimates.seconds)
         if rule == "proportional_fair":
@@ -171,11 +170,8 @@ class BlockScheduler:
         if rule == "random":
             nodes = rng.sample(range(len(candidates)), min(len(candidates), self.settings.blocks))
         else:
-            best = max_weight_matching(
-                estimates.feasible
-                * np.array([[candidate.rows] for candidate in candidates])
-                * (1.0 - estimates.error_probability)
-            )
+            examples = np.array([[candidate.rows] for candidate in candidates])
+            best = max_weight_matching(estimates.feasible * examples * (1.0 - estimates.error_probability))
             if rule == "joint":
                 return best
             nodes = [node for node, _ in best]

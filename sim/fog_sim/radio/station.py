@@ -74,7 +74,9 @@ class BaseStation:
     """Issues the grants of each round, and records the time and energy that nodes spend under them."""
 
     def __init__(self, mode: LinkMode, kernel: Kernel, nodes: Mapping[str, CellNode]) -> None:
-        self.mode, self._kernel, self._nodes = mode, kernel, nodes
+        self.mode = mode
+        self._kernel = kernel
+        self._nodes = nodes
         self.log: list[GrantUse] = []
         self._current_grants: dict[str, GrantUse] = {}
         """The grants that are in force, by task."""
@@ -105,19 +107,17 @@ class BaseStation:
         The metrics encode which slots must stay silent, and whose updates will be corrupted. `peers` describes the
         job's tasks by id. A node outside the cell may always send.
         """
-        round_number, candidate_slots = int(params["round"]), set(requested_slots(params))
+        round_number = int(params["round"])
+        candidate_slots = set(requested_slots(params))
         cell_peers = {
             peer.slot: peer
             for peer in peers.values()
             if peer.slot in candidate_slots and peer.live and self._nodes[peer.node].port.terminal
         }
-        outside_slots = {
-            peer.slot for peer in peers.values() if peer.slot in candidate_slots and peer.live
-        } - cell_peers.keys()
-        max_examples, round_cost = (
-            max([1, *(peer.examples for peer in cell_peers.values())]),
-            costs.node_round_cost(job),
-        )
+        live_slots = {peer.slot for peer in peers.values() if peer.slot in candidate_slots and peer.live}
+        outside_slots = live_slots - cell_peers.keys()
+        max_examples = max([1, *(peer.examples for peer in cell_peers.values())])
+        round_cost = costs.node_round_cost(job)
         candidates = {}
         for slot, peer in sorted(cell_peers.items()):
             node = self._nodes[peer.node]
@@ -146,7 +146,8 @@ class BaseStation:
             self.log.append(self._current_grants[peer.task])
         silent = candidate_slots - outside_slots - {grant.slot for grant in grants}
         answer = GrantAnswer(frozenset(silent), frozenset(grant.slot for grant in grants if grant.garbled))
-        return answer.to_metrics(), self.mode.idle_s if silent == candidate_slots else 0.0
+        wait_s = self.mode.idle_s if silent == candidate_slots else 0.0
+        return answer.to_metrics(), wait_s
 
     def record_work(self, task: str, round_number: int, seconds: float, joules: float) -> None:
         """Add the time and energy of an op to the task's grant, if that grant is for the same round."""

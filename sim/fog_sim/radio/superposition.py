@@ -51,7 +51,9 @@ class AirChannel:
 
     def __init__(self, model: CellModel, seed: int) -> None:
         assert model.air is not None
-        self._channel, self._seed, self._hz = Channel(model), seed, model.bandwidth_hz
+        self._channel = Channel(model)
+        self._seed = seed
+        self._bandwidth_hz = model.bandwidth_hz
         self._noise_w = self._channel.noise_w + model.up_interference_w
         self._min_gain = model.air.cutoff * float(self._channel.gain(model.radius_m))
         self.nodes: dict[int, GrantCandidate] = {}
@@ -63,10 +65,8 @@ class AirChannel:
 
     def coefficient(self, round_number: int, node: str, distance_m: float) -> complex:
         """Draw a node's channel coefficient h for a round, a circular Gaussian whose mean square is the path gain."""
-        rng, deviation = (
-            Random(f"air-{self._seed}-{round_number}-{node}"),
-            math.sqrt(self._channel.gain(distance_m) / 2),
-        )
+        rng = Random(f"air-{self._seed}-{round_number}-{node}")
+        deviation = math.sqrt(self._channel.gain(distance_m) / 2)
         return complex(rng.gauss(0.0, deviation), rng.gauss(0.0, deviation))
 
     def noise(self, round_number: int, symbols: int) -> Array:
@@ -100,28 +100,33 @@ class AirChannel:
         p_i s_i, where p_i = eta / h_i inverts its channel and s_i = n_i x values. eta is the largest factor that keeps
         every node within the power limit.
         """
-        size = len(next(iter(signals.values()))[1])
+        _, first_values = next(iter(signals.values()))
+        size = len(first_values)
         symbols = (size + 1) // 2
-        h = {
+        coefficients = {
             slot: self.coefficient(round_number, self.nodes[slot].node, self.nodes[slot].distance_m)
             for slot in sorted(signals)
         }
-        max_inverted_energy = max(_squared_norm(_to_symbols(*signals[slot])) / abs(h[slot]) ** 2 for slot in h)
+        max_inverted_energy = max(
+            _squared_norm(_to_symbols(*signals[slot])) / abs(coefficients[slot]) ** 2 for slot in coefficients
+        )
         eta = math.sqrt(self._channel.max_power_w * symbols / max_inverted_energy) if max_inverted_energy else 0.0
-        y, exact, radiated_j = self.noise(round_number, symbols), np.zeros(symbols, np.complex128), {}
-        for slot, coefficient in h.items():
+        at_antenna = self.noise(round_number, symbols)
+        exact = np.zeros(symbols, np.complex128)
+        radiated_j = {}
+        for slot, coefficient in coefficients.items():
             signal = _to_symbols(*signals[slot])
             sent = eta / coefficient * signal
             radiated_j[slot] = _squared_norm(sent) / self._channel.block_hz  # a symbol lasts 1 / block_hz seconds
-            y += coefficient * sent
+            at_antenna += coefficient * sent
             exact += signal
         total = exact.view(np.float64)[:size]
         # eta is 0 only if all values are 0, which the base station knows from the reported norms.
-        received = (y / eta).view(np.float64)[:size] if eta else total
+        received = (at_antenna / eta).view(np.float64)[:size] if eta else total
         return received, AirTransmission(
             round=round_number,
             symbols=symbols,
-            seconds=symbols / self._hz,
+            seconds=symbols / self._bandwidth_hz,
             radiated_j=radiated_j,
             signal_energy=_squared_norm(total),
             squared_error=_squared_norm(received - total),

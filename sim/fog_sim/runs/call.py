@@ -35,7 +35,7 @@ def call_identity(value: Any) -> str:
     if isinstance(value, partial):
         arguments = [
             *map(call_identity, value.args),
-            *(f"{name}={call_identity(each)}" for name, each in sorted(value.keywords.items())),
+            *(f"{name}={call_identity(argument)}" for name, argument in sorted(value.keywords.items())),
         ]
         return f"{call_identity(value.func)}({', '.join(arguments)})"
     if ismethod(value):

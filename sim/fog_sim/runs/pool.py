@@ -47,17 +47,19 @@ class ExecutorPool:
         self, calls: Mapping[str, partial[Any]], report: Callable[[dict[str, float]], None]
     ) -> Iterator[tuple[str, RunResult]]:
         running: dict[Future[RunResult], str] = {}
-        waiting, retried = list(calls), set[str]()
+        waiting = list(calls)
+        retried = set[str]()
         try:
             while waiting or running:
                 for key in waiting:
                     running[self._executor.submit(perform_call, calls[key], _ignore_progress)] = key
                 waiting = []
                 report({})
-                for future in sorted(
-                    wait(running, None, FIRST_COMPLETED).done, key=lambda future: future.exception() is not None
-                ):
-                    key, error = running.pop(future), future.exception()
+                done = wait(running, None, FIRST_COMPLETED).done
+                # Yield the successes first, so that they are stored before an error is raised.
+                for future in sorted(done, key=lambda future: future.exception() is not None):
+                    key = running.pop(future)
+                    error = future.exception()
                     if error is None or isinstance(error, FogError) or key in retried:
                         yield key, future.result()
                     else:  # each kind of executor has its own error for a lost worker
@@ -90,16 +92,19 @@ class RunPool:
         self, calls: Mapping[str, partial[Any]], report: Callable[[dict[str, float]], None]
     ) -> Iterator[tuple[str, RunResult]]:
         """See Pool."""
-        waiting, free_slots, retried = deque(calls), list(range(len(self._fractions))), set[str]()
+        waiting = deque(calls)
+        idle_processes = list(range(len(self._fractions)))
+        retried = set[str]()
         running: dict[Future[RunResult], tuple[str, int]] = {}
         while waiting or running:
-            while waiting and free_slots:
-                key, slot = waiting.popleft(), free_slots.pop()
-                running[self._submit(calls[key], slot)] = key, slot
-            report({key: self._fractions[slot] for key, slot in running.values()})
+            while waiting and idle_processes:
+                key = waiting.popleft()
+                process_index = idle_processes.pop()
+                running[self._submit(calls[key], process_index)] = key, process_index
+            report({key: self._fractions[process_index] for key, process_index in running.values()})
             for future in wait(running, REPORT_INTERVAL_S, FIRST_COMPLETED).done:
-                key, slot = running.pop(future)
-                free_slots.append(slot)
+                key, process_index = running.pop(future)
+                idle_processes.append(process_index)
                 if not isinstance(future.exception(), BrokenExecutor):
                     yield key, future.result()
                 elif key in retried:
@@ -115,18 +120,20 @@ class RunPool:
         for executor in self._executors.values():
             executor.shutdown()
 
-    def _submit(self, call: partial[Any], slot: int) -> Future[RunResult]:
-        self._fractions[slot] = 0.0
-        if slot in self._executors:
+    def _submit(self, call: partial[Any], process_index: int) -> Future[RunResult]:
+        self._fractions[process_index] = 0.0
+        if process_index in self._executors:
             try:
-                return self._executors[slot].submit(_perform_in_child, call, slot)
+                return self._executors[process_index].submit(_perform_in_child, call, process_index)
             except BrokenExecutor:
-                self._executors[slot].shutdown()
-        self._executors[slot] = ProcessPoolExecutor(1, self._context, _init_child, (os.getpid(), self._fractions))
+                self._executors[process_index].shutdown()
+        self._executors[process_index] = ProcessPoolExecutor(
+            1, self._context, _init_child, (os.getpid(), self._fractions)
+        )
         old_children = set(multiprocessing.active_children())
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)  # a new child inherits the mask
         try:
-            return self._executors[slot].submit(_perform_in_child, call, slot)
+            return self._executors[process_index].submit(_perform_in_child, call, process_index)
         finally:
             self._children |= set(multiprocessing.active_children()) - old_children
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
@@ -141,5 +148,5 @@ def _init_child(parent: int, fractions: Any) -> None:
     _shared["fractions"] = fractions
 
 
-def _perform_in_child(call: partial[Any], slot: int) -> RunResult:
-    return perform_call(call, partial(_shared["fractions"].__setitem__, slot))
+def _perform_in_child(call: partial[Any], process_index: int) -> RunResult:
+    return perform_call(call, partial(_shared["fractions"].__setitem__, process_index))

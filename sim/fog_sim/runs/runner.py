@@ -37,7 +37,9 @@ class Runner:
     """
 
     def __init__(self, store: RunStore | None = None, pool: Pool | None = None, fresh: bool = False) -> None:
-        self._store, self._pool, self._fresh = store, pool, fresh
+        self._store = store
+        self._pool = pool
+        self._fresh = fresh
         self.finished: dict[str, FinishedRun] = {}
         """The finished runs, keyed by the identity of their call, with the oldest first."""
         self.on_progress: Callable[[RunsProgress], None] = lambda progress: None
@@ -54,23 +56,17 @@ class Runner:
                 if key not in self.finished and (stored := self._store.get(key)) is not None:
                     self.finished[key] = FinishedRun(title, label, stored, resumed=True)
         missing = {key: call for key, _, call in keyed if key not in self.finished}
-        count = reused = len(labels) - len(missing)
+        finished_count = reused = len(labels) - len(missing)
 
         def report(running: dict[str, float]) -> None:
             if labels:
-                self.on_progress(
-                    RunsProgress(
-                        title,
-                        count,
-                        len(labels),
-                        reused,
-                        tuple((labels[key], fraction) for key, fraction in running.items()),
-                    )
-                )
+                under_way = tuple((labels[key], fraction) for key, fraction in running.items())
+                self.on_progress(RunsProgress(title, finished_count, len(labels), reused, under_way))
 
-        for key, result in (self._pool.results if self._pool is not None else _run_serially)(missing, report):
+        execute = self._pool.results if self._pool is not None else _run_serially
+        for key, result in execute(missing, report):
             self.finished[key] = FinishedRun(title, labels[key], result)
-            count += 1
+            finished_count += 1
             if self._store is not None:
                 self._store.put(key, result)
         report({})

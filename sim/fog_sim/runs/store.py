@@ -43,9 +43,8 @@ class RunStore:
         self._source = _list_files(source or package_folders(PACKAGES))
         self._source_stats = _file_stats(self._source)
         versions = [platform.machine(), platform.python_version(), *map(_library_version, LIBRARIES)]
-        self._context_digest = blake3(
-            repr((_content_digests(self._source), versions, _file_stats(_list_files(data)))).encode()
-        ).digest()
+        context = (_content_digests(self._source), versions, _file_stats(_list_files(data)))
+        self._context_digest = blake3(repr(context).encode()).digest()
 
     def get(self, call: str) -> RunResult | None:
         """Return the result for a call's identity, or None if it is missing or damaged."""
@@ -82,17 +81,10 @@ class RunStore:
 
 def source_digest(packages: Sequence[str]) -> str:
     """Return a digest of the Python files of these packages, which does not depend on where they are installed."""
-    return blake3(
-        repr(
-            _content_digests(
-                [
-                    file
-                    for file in _list_files(package_folders(packages))
-                    if file.suffix == ".py" and "/foglearn/share/" not in str(file)
-                ]
-            )
-        ).encode()
-    ).hexdigest()
+    files = _list_files(package_folders(packages))
+    # foglearn/share holds the examples that a wheel bundles.
+    python_files = [file for file in files if file.suffix == ".py" and "/foglearn/share/" not in str(file)]
+    return blake3(repr(_content_digests(python_files)).encode()).hexdigest()
 
 
 def cache_folder(name: str) -> Path:

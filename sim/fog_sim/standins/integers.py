@@ -89,10 +89,8 @@ class StandinBackend(BackendDefaults):
                 slot = int(params.get("slot", self.slots.get(task, -1)))
                 added = training_increment(slot, int(params["round"]))
                 trained = array("q", [number + added for number in self._weights(inputs, "weights").values])
-                return {"weights": Value(trained)}, {
-                    "examples": float(examples(slot)),
-                    "loss": 1 / (1 + int(params["round"])),
-                }
+                loss = 1 / (1 + int(params["round"]))
+                return {"weights": Value(trained)}, {"examples": float(examples(slot)), "loss": loss}
             case "grant":  # ask which nodes may send; an empty answer allows all
                 return {}, {}
             case "value_updates":  # score the contribution of each update
@@ -101,24 +99,21 @@ class StandinBackend(BackendDefaults):
                 self._check_shape(inputs)
                 return {}, {}
             case "combine":  # the median stands in for every robust rule
-                rows = [inputs[f"add{i}"].values for i in range(int(params["updates"]))]
-                return {
-                    "weights": Value(array("q", [sorted(column)[len(rows) // 2] for column in zip(*rows, strict=True)]))
-                }, {}
+                updates = [inputs[f"add{i}"].values for i in range(int(params["updates"]))]
+                medians = [sorted(column)[len(updates) // 2] for column in zip(*updates, strict=True)]
+                return {"weights": Value(array("q", medians))}, {}
             case "accumulate":
                 self._check_shape(inputs)
                 return {"sum": self._accumulate(inputs, params)}, {}
             case "accumulate_all":
-                return {
-                    "sum": accumulate_each(partial(self.run, "accumulate", task), inputs.get("sum"), inputs, params)
-                }, {}
+                accumulate = partial(self.run, "accumulate", task)
+                return {"sum": accumulate_each(accumulate, inputs.get("sum"), inputs, params)}, {}
             case "mean":
                 total = inputs.get("sum")
                 if not isinstance(total, Value) or total.n <= 0:
                     raise OpError("no update to average; the method should have kept the round open")
-                return {"weights": Value(array("q", [number // total.n for number in total.values]))}, {
-                    "n": total.n / WEIGHT_SCALE
-                }
+                mean = array("q", [number // total.n for number in total.values])
+                return {"weights": Value(mean)}, {"n": total.n / WEIGHT_SCALE}
             case "pair" if "before" not in inputs:  # start a consensus with y = n * weights
                 scaled = round(params["n"] * CONSENSUS_SCALE)
                 value = Value(array("q", [scaled * number for number in self._weights(inputs, "weights").values]))
@@ -126,7 +121,8 @@ class StandinBackend(BackendDefaults):
             case "mix":
                 return self._mix(inputs, params)
             case "settle" if int(params["of"]) == 1:  # end a consensus; `of` is the number of slices of the result
-                y, m = inputs["value"].values, float(params["m"]) * CONSENSUS_SCALE
+                y = inputs["value"].values
+                m = float(params["m"]) * CONSENSUS_SCALE
                 return {"weights": Value(array("q", [math.floor(number / m + 1 / WEIGHT_SCALE) for number in y]))}, {}
             case "sketch":  # summarise y, here without loss
                 return {"sketch": inputs["value"]}, {"exact": 1.0}
@@ -146,12 +142,12 @@ class StandinBackend(BackendDefaults):
             case "evaluate" | "evaluate_local":
                 first = self._weights(inputs, "weights").values[0]
                 error = 1000.0 / (first + 1000.0)
-                scores = (
-                    regression_partial_result([error], [0.0], [1.0])
-                    if self.job.regression
-                    else {"accuracy": first / (first + 1000.0)}
-                )
-                scores = scores_partial_result([error] * 100) if self.job.finds_anomalies else scores
+                if self.job.regression:
+                    scores = regression_partial_result([error], [0.0], [1.0])
+                else:
+                    scores = {"accuracy": first / (first + 1000.0)}
+                if self.job.finds_anomalies:
+                    scores = scores_partial_result([error] * 100)
                 return {}, {**scores, "loss": error, "examples": 100.0}
             case _ if op in vertical.OPS:
                 parts, metrics = vertical.run(
@@ -197,7 +193,8 @@ class StandinBackend(BackendDefaults):
         value, sent = inputs["value"], inputs["sent"].values
         mixed = list(value.values)
         for i in range(sum(name.startswith("from") for name in inputs)):
-            other, w = inputs[f"from{i}"].values, params[f"w{i}"]
+            other = inputs[f"from{i}"].values
+            w = params[f"w{i}"]
             if len(other) != len(sent) or max(map(abs, other)) > MAX_MAGNITUDE:
                 return {"value": value, "sent": inputs["sent"]}, {"bad": i + 1.0}
             mixed = [
@@ -209,7 +206,8 @@ class StandinBackend(BackendDefaults):
 
     def _advance(self, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> Value:
         """Apply an asynchronous round: add the weighted mean of the changes, whichever rule the job names."""
-        updates, total = range(int(params["updates"])), None
+        updates = range(int(params["updates"]))
+        total = None
         for i in updates:
             total = self._accumulate(
                 {"sum": total, "add": inputs[f"add{i}"]}, {"n": params[f"n{i}"] * params[f"factor{i}"]}
@@ -222,13 +220,14 @@ class StandinBackend(BackendDefaults):
 
     def _accumulate(self, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> Value:
         total, update = inputs.get("sum"), inputs["add"]
-        scaled, n = (
-            (1, update.n) if update.n else (round(params["n"] * WEIGHT_SCALE), round(params["n"] * WEIGHT_SCALE))
-        )
+        if update.n:  # it is a weighted sum already
+            factor, n = 1, update.n
+        else:
+            factor = n = round(params["n"] * WEIGHT_SCALE)
         if total is None:
             total = Value(array("q", bytes(8 * len(update.values))))
         if len(total.values) != len(update.values):
             raise OpError(f"{len(update.values)} numbers cannot be added to {len(total.values)}")
         return Value(
-            array("q", [a + scaled * b for a, b in zip(total.values, update.values, strict=True)]), total.n + n
+            array("q", [a + factor * b for a, b in zip(total.values, update.values, strict=True)]), total.n + n
         )

@@ -50,10 +50,12 @@ def standin_outputs(content: bytes, signature: Signature, inputs: Sequence[Infer
 
 class _StandinSession:
     def __init__(self, content: bytes, signature: Signature) -> None:
-        self._digest, self._signature, self._runs = blake3(content).digest(), signature, 0
-        self._disagrees, self._slow, self._failing = (
-            b"standin:" + word in content for word in (b"contrary", b"slow", b"failing")
-        )
+        self._digest = blake3(content).digest()
+        self._signature = signature
+        self._runs = 0
+        self._disagrees = b"standin:contrary" in content
+        self._slow = b"standin:slow" in content
+        self._failing = b"standin:failing" in content
 
     def options(self) -> Terminable:
         return SimpleNamespace(terminate=False)
@@ -72,11 +74,13 @@ class _StandinSession:
         ]
 
     def seconds(self, outputs: list[str], feed: Feed) -> float:
-        return RUN_S * (1 + self._slow)
+        return 2 * RUN_S if self._slow else RUN_S
 
     def _output(self, spec: TensorSpec, row: bytes) -> NDArray[Any]:
         shape = [abs(size) for size in spec.shape[1:]]
         # 16-bit noise divided by 2^23 stays below 1 %.
         values = 1.0 + np.frombuffer(blake3(self._digest + row).digest(2 * prod(shape)), "<u2") / (1 << 23)
-        values[(blake3(row).digest()[0] + self._disagrees) % len(values)] += 1 + self._disagrees
+        class_shift = 1 if self._disagrees else 0
+        predicted_class = (blake3(row).digest()[0] + class_shift) % len(values)
+        values[predicted_class] += 1 + class_shift
         return values.reshape(shape)

@@ -27,9 +27,8 @@ class SharesBackend(BackendDefaults):
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         if op == "accumulate_all":  # add several updates to the running sum
-            return {
-                "sum": accumulate_each(partial(self.run, "accumulate", task), inputs.get("sum"), inputs, params)
-            }, {}
+            accumulate = partial(self.run, "accumulate", task)
+            return {"sum": accumulate_each(accumulate, inputs.get("sum"), inputs, params)}, {}
         if op not in OPS:
             raise OpError(f"no op {op!r} on shares")
         outputs, metrics = OPS[op](task, dict(inputs), dict(params))

@@ -40,7 +40,8 @@ def _train(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
     metrics = {"examples": examples(slot), "loss": 1.0}
     if "gain" in params:
         delta = after - inputs["weights"][0]
-        after, metrics["norm"] = inputs["weights"][0] + params["gain"] * delta, abs(delta)
+        after = inputs["weights"][0] + params["gain"] * delta
+        metrics["norm"] = abs(delta)
     return {"weights": [after, *(1.0 if slot == other else 0.0 for other in range(SLOTS))]}, metrics
 
 
@@ -77,7 +78,8 @@ def _mean(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
 
 def _pair(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
     """Start a consensus with the node's initial value, which is also what it has `sent` to its neighbours."""
-    gain, before = params.get("gain", 1.0), inputs["before"] if "before" in inputs else inputs["weights"]
+    gain = params.get("gain", 1.0)
+    before = inputs["before"] if "before" in inputs else inputs["weights"]
     # Gradient tracking appends values to the weights. They have no earlier value, so they are paired with 0.
     value = [(old + gain * (w - old)) * params["n"] for w, old in zip_longest(inputs["weights"], before, fillvalue=0.0)]
     return {"value": value, "sent": value}, {}
@@ -95,7 +97,9 @@ def _mix(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
 
 def _settle(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
     """Return the node's estimate of the mean, or slice number `part` if it is cut into `of` slices."""
-    mean, part, part_count = [y / params["m"] for y in inputs["value"]], int(params["part"]), int(params["of"])
+    mean = [y / params["m"] for y in inputs["value"]]
+    part = int(params["part"])
+    part_count = int(params["of"])
     return {"weights": mean[part * len(mean) // part_count : (part + 1) * len(mean) // part_count]}, {}
 
 
@@ -112,14 +116,19 @@ def _spread(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]
     For node i, sketch{i} is its value, m{i} its mass and part{i} its component.
     """
     assert params["exact"] == 1
-    rows, m = [inputs[f"sketch{i}"] for i in range(len(inputs))], [params[f"m{i}"] for i in range(len(inputs))]
-    parts = [[j for j in range(len(m)) if params.get(f"part{j}") == params.get(f"part{i}")] for i in range(len(m))]
-    means = [
-        [sum(column[j] for j in part) / sum(m[j] for j in part) for column in zip(*rows, strict=True)] for part in parts
+    values = [inputs[f"sketch{i}"] for i in range(len(inputs))]
+    masses = [params[f"m{i}"] for i in range(len(inputs))]
+    components = [
+        [j for j in range(len(masses)) if params.get(f"part{j}") == params.get(f"part{i}")] for i in range(len(masses))
     ]
-    return {}, {
-        "error": max(math.dist([y / mass for y in row], mean) for row, mass, mean in zip(rows, m, means, strict=True))
-    }
+    means = [
+        [sum(column[j] for j in component) / sum(masses[j] for j in component) for column in zip(*values, strict=True)]
+        for component in components
+    ]
+    distances = (
+        math.dist([y / mass for y in value], mean) for value, mass, mean in zip(values, masses, means, strict=True)
+    )
+    return {}, {"error": max(distances)}
 
 
 OPS: dict[str, Any] = {
@@ -155,7 +164,8 @@ def expected_accuracy(slots: Collection[int]) -> float:
 
 def expected_fedavg_parameter(rounds: int, slots: int) -> float:
     """Return the parameter after `rounds` rounds of federated averaging over the first `slots` slots."""
-    w, total = 0.0, sum(examples(slot) for slot in range(slots))
+    w = 0.0
+    total = sum(examples(slot) for slot in range(slots))
     for _ in range(rounds):
         w = sum(examples(slot) * (0.5 * w + training_increment(slot)) for slot in range(slots)) / total
     return w

@@ -43,7 +43,8 @@ def run(op: str, inputs: DigestInputs, params: Mapping[str, Any], slots: int) ->
     The weights of the first segment are [blocks, column of slot 0, column of slot 1, …]. Those of any other segment are
     [blocks].
     """
-    weights, step = inputs.get("weights", ()), int(params.get("step", 0))
+    weights = inputs.get("weights", ())
+    step = int(params.get("step", 0))
     match op:
         case "branch_init":
             slot = int(params["slot"])
@@ -54,17 +55,18 @@ def run(op: str, inputs: DigestInputs, params: Mapping[str, Any], slots: int) ->
         case "align" if params.get("holdout"):
             return {"rows": [ALL_IDS], "ids": [ALL_IDS], "held": [ALL_IDS], "held_ids": [ALL_IDS]}, {}
         case "align":
-            return {"rows": [ALL_IDS], "ids": [ALL_IDS]}, {
-                f"same{slot}": float(slot % 2 == 0) for slot in _indices(inputs, "rows")
-            }
+            has_all_ids = {f"same{slot}": float(slot % 2 == 0) for slot in _indices(inputs, "rows")}
+            return {"rows": [ALL_IDS], "ids": [ALL_IDS]}, has_all_ids
         case "branch_forward":
             slot = int(params["slot"])
-            ids = inputs["ids"][0] if "ids" in inputs else ALL_IDS if slot % 2 == 0 else slot
+            local_ids = ALL_IDS if slot % 2 == 0 else slot
+            ids = inputs["ids"][0] if "ids" in inputs else local_ids
             z = [digest(*weights, step, ids)]
             return {"features": z, "graph": z}, {}
         case "segment_init":
             segment = int(params["segment"])
-            return {"weights": [digest(-1, segment, index) for index in range(1 if segment else 1 + slots)]}, {}
+            column_count = slots if segment == 0 else 0
+            return {"weights": [digest(-1, segment, index) for index in range(1 + column_count)]}, {}
         case "segment_forward":
             z = [_output(weights, inputs, step)]
             return {"features": z, "graph": [*z, *_indices(inputs, "features")]}, {"examples": float(BATCH)}
@@ -132,7 +134,8 @@ def _full_model(parts: DigestInputs) -> list[int]:
 
     The columns of slots without a branch are left out, because no output depends on them.
     """
-    slots, (blocks, *columns) = _indices(parts, "branch"), parts["segment0"]
+    slots = _indices(parts, "branch")
+    blocks, *columns = parts["segment0"]
     others = [number for index in _indices(parts, "segment") if index for number in parts[f"segment{index}"]]
     return [*(parts[f"branch{slot}"][0] for slot in slots), blocks, *(columns[slot] for slot in slots), *others]
 
@@ -151,37 +154,37 @@ def train_reference(
     Returns:
         The full model, with the branches of all slots that ever took part, and the loss and accuracy of each round.
     """
-    steps, share_every = int(method["round_steps"]), int(method.get("share_branches_every", 0))
+    steps = int(method["round_steps"])
+    share_every = int(method.get("share_branches_every", 0))
     branches: dict[int, Digests] = {}
     segments = [
         run("segment_init", {}, {"segment": number}, slots)[0] for number in range(1 + len(method.get("stages", ())))
     ]
-    round_metrics, shared = [], dict[str, list[int]]()
-    for number, present in enumerate(rounds):
-        if resize_params := {f"add{slot}": 1 for slot in present if number and slot not in branches}:
+    round_metrics = []
+    shared = dict[str, list[int]]()
+    for round_index, present in enumerate(rounds):
+        resize_params = {f"add{slot}": 1 for slot in present if slot not in branches}
+        if round_index > 0 and resize_params:
             segments[0] |= run("resize_junction", segments[0], resize_params, slots)[0]
         branches |= {
             slot: {"weights": run("branch_init", {}, {"slot": slot}, slots)[0]["weights"]}
             for slot in present
             if slot not in branches
         }
-        total = 0.0
-        for step in range(1 + number * steps, 1 + (number + 1) * steps):
-            total += _train(step, {slot: branches[slot] for slot in sorted(present)}, segments, slots)
+        loss_sum = 0.0
+        for step in range(1 + round_index * steps, 1 + (round_index + 1) * steps):
+            loss_sum += _train(step, {slot: branches[slot] for slot in sorted(present)}, segments, slots)
             if share_every and step % share_every == 0:
-                mean = run("split_mean", {f"local{slot}": branches[slot]["weights"] for slot in present}, {}, slots)[0][
-                    "local"
-                ]
+                local_weights = {f"local{slot}": branches[slot]["weights"] for slot in present}
+                mean = run("split_mean", local_weights, {}, slots)[0]["local"]
                 for slot in present:
                     branches[slot]["weights"] = mean
         shared = {f"segment{index}": segment["weights"] for index, segment in enumerate(segments)}
-        evaluation = run(
-            "joint_rate", {**shared, **{f"branch{slot}": branches[slot]["weights"] for slot in present}}, {}, slots
-        )[1]
-        round_metrics.append((total / steps, evaluation["accuracy"]))
-    return _full_model(
-        {**shared, **{f"branch{slot}": branch["weights"] for slot, branch in branches.items()}}
-    ), round_metrics
+        present_branches = {f"branch{slot}": branches[slot]["weights"] for slot in present}
+        _, evaluation = run("joint_rate", {**shared, **present_branches}, {}, slots)
+        round_metrics.append((loss_sum / steps, evaluation["accuracy"]))
+    all_branches = {f"branch{slot}": branch["weights"] for slot, branch in branches.items()}
+    return _full_model({**shared, **all_branches}), round_metrics
 
 
 def _train(step: int, branches: Mapping[int, Digests], segments: Sequence[Digests], slots: int) -> float:
@@ -192,7 +195,8 @@ def _train(step: int, branches: Mapping[int, Digests], segments: Sequence[Digest
         )[0]
         for slot, branch in branches.items()
     }
-    features, graphs = {f"features{slot}": outputs["features"] for slot, outputs in forward.items()}, []
+    features = {f"features{slot}": outputs["features"] for slot, outputs in forward.items()}
+    graphs = []
     for segment in segments[:-1]:
         outputs = run("segment_forward", {**features, "weights": segment["weights"]}, {"step": step}, slots)[0]
         features = {"features0": outputs["features"]}
@@ -203,15 +207,8 @@ def _train(step: int, branches: Mapping[int, Digests], segments: Sequence[Digest
         gradients = run("segment_step", {**segment, "graph": graph, "gradient": gradients["gradient0"]}, {}, slots)[0]
         _apply_step(segment, gradients)
     for slot, branch in branches.items():
-        _apply_step(
-            branch,
-            run(
-                "segment_step",
-                {**branch, "graph": forward[slot]["graph"], "gradient": gradients[f"gradient{slot}"]},
-                {},
-                slots,
-            )[0],
-        )
+        step_inputs = {**branch, "graph": forward[slot]["graph"], "gradient": gradients[f"gradient{slot}"]}
+        _apply_step(branch, run("segment_step", step_inputs, {}, slots)[0])
     return metrics["loss"]
 
 
