@@ -1,9 +1,10 @@
-"""Runs a job on a fixed placement of tasks, in virtual time.
+"""Simulates one training job in virtual time, for experiments that must have exactly a paper's topology.
 
-The workers, transfer layer, state machines and ops are the real ones, while links and nodes are modelled. There is
-neither a coordinator nor an agent, because no node fails and the topology must be exactly the paper's. Each node has up
-to two network interfaces: a "near" one for the device-to-device (`d2d`) topics inside its site, and a "far" one for all
-other messages.
+The caller places each task (one participant of the job, such as its server or a trainer) on a node of its own. The
+workers, the protocol and the ops (tensor computations, such as `train`) are the real ones, while links and nodes are
+modelled. There is neither a coordinator nor an agent, because no node fails. Each node has up to two network
+interfaces: a "near" one for device-to-device (`d2d`) messages inside its site (its local network), and a "far" one for
+all other messages.
 """
 
 from __future__ import annotations
@@ -44,8 +45,9 @@ CLOUD_NODE = NodeModel(flops=50e9, disk_bytes_s=200e6)
 class FixedTask(Struct, frozen=True):
     """A task of a FixedFleet. It runs alone on a node of the same name.
 
-    `slot` numbers the task's share of the training data, and is -1 for a task without data. `parent` names the task
-    above it in the star or tree.
+    `role` is what it does in the training method, such as "server" or "trainer". `slot` numbers the task's part of the
+    training data, and is -1 for a task without data. `parent` names the task above it in the star or tree. `tier` is
+    the kind of its node: thing, edge, fog or cloud.
     """
 
     name: str
@@ -55,9 +57,9 @@ class FixedTask(Struct, frozen=True):
     tier: str = "edge"
     site: str = "home"
     rows: int = 0
-    """The number of training rows that the placement table lists for the task's slot, or 0 if it is unknown."""
+    """The number of training examples in the slot, as the other tasks are told it, or 0 if it is unknown."""
     link: NodeLink = NodeLink()
-    """The link that the placement table lists for the task's node."""
+    """The link rates that the task's node declares to the other tasks."""
 
 
 class InterfaceTraffic(Struct, frozen=True):
@@ -85,8 +87,9 @@ class FixedFleetResult(Struct, frozen=True):
     """The round history, traffic and energy of one run of a FixedFleet."""
 
     history: tuple[RoundRecord, ...]
+    """One record per round, whose `numbers` holds the metrics of that round."""
     virtual_s: float
-    """Modelled seconds from the first message of the job to the root's end."""
+    """Modelled seconds from the start of the job until its root, the task that closes rounds, has finished."""
     far: dict[str, InterfaceTraffic]
     """Node -> bytes through its interface to other sites."""
     near: dict[str, InterfaceTraffic]
@@ -121,7 +124,7 @@ class FixedFleet:
         links: Returns the far link and the near link (or None) of a task's node. The far link may be a terminal of a
             radio cell.
         node_model: Returns the hardware model of a task's node.
-        backend: Opens the backend that all nodes share. The default is `open_backend`.
+        backend: Opens the backend, which runs the ops of all nodes. The default is `open_backend`.
         seed: Seeds the simulated network and nodes.
         redraw_s: The seconds between two random draws of the data nodes' speeds. With 0 they keep the speeds of their
             models.
@@ -131,6 +134,7 @@ class FixedFleet:
     """
 
     fleet = "stage"
+    """The fleet's name, which the nodes use in their MQTT topics."""
 
     def __init__(
         self,
@@ -152,9 +156,8 @@ class FixedFleet:
         self.station = None if cell is None else BaseStation.of(cell, self.kernel, self.nodes)
         spec = spec if cell is None or self.station is None else with_link_grants(spec, cell.model)
         self.job = job_from(spec, "the experiment's job")
-        if (
-            self.job.own_models is None and personalised_model_terms(self.job) is not None
-        ):  # keep personalised models on their nodes, because an experiment counts only the bytes of training
+        if self.job.own_models is None and personalised_model_terms(self.job) is not None:
+            # Keep personalised models (`own_models`) on their nodes, so that only the bytes of training are counted.
             spec = {**spec, "own_models": {"to": "nowhere"}}
             self.job = job_from(spec)
         if backend is None:
@@ -194,7 +197,7 @@ class FixedFleet:
             self.nodes[task.name] = node
             self.workers[task.name] = node.workers[self.job.name] = SimWorker(node, self.job.name, 1)
 
-    # -- for nodes (fog_sim.worker.World) ----------------------------------------------------
+    # -- called by the simulated nodes (the protocol fog_sim.worker.World) --------------------
 
     def prepare_backend(self, desired: DesiredJob) -> SharedBackend:
         if self._shared_backend is None:
@@ -281,7 +284,7 @@ class FixedFleet:
 
     def root_state(self) -> TaskState:
         """Move the root's newly closed rounds into this fleet's history, and return the root's state."""
-        host = self.workers[self.root].core.host
+        host = self.workers[self.root].core.host  # the part of the worker that runs its tasks
         assert host is not None
         while True:
             state = next(
@@ -294,7 +297,10 @@ class FixedFleet:
             host.on_history_seen(state.history[-1].round)
 
     def _assign_tasks(self, view: int, live: bool) -> None:
-        """Give every worker version `view` of the placement table. `live` marks all peers as running."""
+        """Give every worker version `view` of the placement table, which lists each task with its node.
+
+        `live` marks all tasks as running.
+        """
         peers = tuple(
             Peer(
                 task.name,
@@ -345,9 +351,7 @@ def first_round_reaching(accuracy: float, history: Sequence[RoundRecord]) -> Rou
 
 
 def star_tasks(spec: dict[str, Any], nodes: int) -> list[FixedTask]:
-    """Return the tasks of a star: the method's root in the cloud, and each of its data roles for `nodes` slots on one
-    site.
-    """
+    """Return the tasks of a star: the root in the cloud, and each role with data once for each of `nodes` slots."""
     method, _ = resolve_method(job_from(spec, "the experiment's job"))
     root = method.root
     data_roles = [role for role in method.roles if role.bound == "slot"]

@@ -1,6 +1,8 @@
-"""Writes the outcome of an experiment as JSON, Markdown and plots.
+"""Writes the report of an experiment that reproduces a paper, as JSON, Markdown and plots, for `fogctl paper run`.
 
-matplotlib (the extra `plot`) is imported only for drawing. If it is missing, the report is written without plots.
+The report sets our results beside the paper's. An experiment consists of many independent runs, some of which may be
+reused from an interrupted command. matplotlib (the extra `plot`) is imported only for drawing. If it is missing, the
+report is written without plots.
 """
 
 from __future__ import annotations
@@ -61,6 +63,7 @@ def as_json(
 
 
 def as_markdown(experiment: Experiment, outcome: ExperimentOutcome, data: dict[str, Any]) -> str:
+    """Return the Markdown report. `data` is the result of `as_json`."""
     parts = [
         f"# {experiment.name}: {experiment.title}",
         f"{experiment.source}. `{data['command']}`, {data['date']}, {data['took_s']} s.",
@@ -96,7 +99,7 @@ def as_markdown(experiment: Experiment, outcome: ExperimentOutcome, data: dict[s
 
 
 def row_cells(rows: Sequence[TableRow]) -> list[list[str]]:
-    """Return the cells of each row: row, column, paper, ours ± std, unit and note."""
+    """Return six cells for each result: its row and column labels, the paper's value, ours ± std, unit and note."""
     return [[row.row, row.column, format_number(row.paper), format_our_value(row), row.unit, row.note] for row in rows]
 
 
@@ -107,7 +110,7 @@ def format_our_value(row: TableRow) -> str:
 
 
 def format_number(value: float | None) -> str:
-    """Format a number with four significant digits, or in full from 10 000 up. A missing or non-finite one becomes '-'."""
+    """Format a number with four significant digits, or in full from 10 000 up. None, NaN and infinity become '-'."""
     if value is None or not isfinite(value):
         return "-"
     return f"{value:,.0f}" if abs(value) >= 10_000 else f"{value:.4g}"
@@ -129,7 +132,8 @@ def write_report(
 ) -> tuple[list[Path], str | None]:
     """Write NAME.md, NAME.json, NAME-PLOT.png and NAME-ANIMATION.svg to `folder`, creating it if necessary.
 
-    `data` is the result of `as_json`. With `gif`, each animation is also written as a GIF.
+    `data` is the result of `as_json`. An animation shows a recorded flight of simulated drones. With `gif`, each is
+    also written as a GIF.
 
     Returns:
         The written files, and the reason why the plots were left out (None if they were not).

@@ -1,6 +1,8 @@
-"""Measures how well each aggregation rule withstands four hostile (Byzantine) nodes out of twenty.
+"""An experiment on how well each aggregation rule withstands four hostile (Byzantine) nodes out of twenty.
 
-The baseline is the accuracy of the plain mean when no node is hostile.
+The rules include the median and trimmed mean (Yin et al. 2018) and Krum (Blanchard et al. 2017). The baseline is the
+accuracy of the plain mean when no node is hostile. No messages are sent: the experiment directly calls the ops, the
+tensor computations that a backend runs by name. Each node trains on one slot, its numbered part of the data.
 """
 
 from __future__ import annotations
@@ -32,8 +34,10 @@ ATTACKS: Final[dict[Attack, str]] = {
     "nan": "every value is NaN",
 }
 RULES: Final[tuple[Rule, ...]] = tuple(rule for rule in get_args(Rule) if rule != "each")
+"""All aggregation rules except "each", which is just the mean unless the job has a custom strategy."""
 PARTITIONS: Final = ("iid", "dirichlet")
 MAX_IID_LOSS, MAX_DIRICHLET_LOSS = 0.03, 0.05
+"""The largest drops in accuracy that still pass, for each partition of the data."""
 ROBUST_RULES: Final = ("trimmed_mean", "multi_krum", "median")
 
 
@@ -67,6 +71,7 @@ class HostileFleet(Struct, frozen=True, kw_only=True):
         job = self.job(rule, partition, seed)
         backend = HostileBackend(job, {}, self.nodes, device="cpu", threads=1, evaluates=True, read=load_dataset_cached)
         backend.attack, backend.hostile_slots = attack, self.hostile
+        # An op names its inputs by refs, such as these handles. `values` holds the tensors behind each ref.
         model, total = Handle("model"), Handle("sum")
         values: dict[Ref, Any] = {model: backend.run("init", "server", {}, {})[0]["weights"]}
 
@@ -90,7 +95,7 @@ class HostileFleet(Struct, frozen=True, kw_only=True):
                     accumulated = run_op(
                         accept_update_op(job.averaging, (update, metrics["examples"]), model, total, ("added",))
                     )
-                except OpError:  # refused
+                except OpError:  # the server refuses this update, for example because it is not finite
                     continue
                 updates.append((update, metrics["examples"]))
                 values |= {total: accumulated["sum"]} if accumulated else {}
@@ -109,6 +114,7 @@ class HostileBackend(TorchBackend):
             return super().run(op, task, inputs, params)
         labels = self.rows.train(int(params["slot"])).y
         if self.attack == "labels":
+            # Flip the labels in place. Flipping them again after training restores them.
             labels.neg_().add_(self.models.spec.classes - 1)
         outputs, metrics = super().run(op, task, inputs, params)
         if self.attack == "labels":

@@ -1,7 +1,8 @@
-"""Measures how many of a node's training images an observer can reconstruct.
+"""A privacy experiment that measures how many of a node's training images an observer can reconstruct.
 
-One attack uses the node's update, without a defence and with each defence. The other uses the activations that the node
-sends at a cut point in split training (the method `fcddt`).
+One attack (Geiping et al. 2020) uses the node's update: undefended, under secure aggregation, and under differential
+privacy (DP) that protects either a row (one training example) or a whole node. The other (He et al. 2019) uses the
+activations that the node sends at the cut point of split learning, which is the method `fcddt`.
 """
 
 from __future__ import annotations
@@ -51,9 +52,11 @@ CODECS: Final = {
     "quantize 2": Scheme("quantize", 2),
     "topk 0.05": Scheme("topk", 0.05),
 }
+"""The ways to compress the activations: not at all, to 8 or 2 bits, or to their largest 5 %."""
 CUTS: Final = ("c1", "c2", "f1", "f2")
 """The cut points, each named after the last block of LeNet-5 that stays on the node."""
 PIXEL_MEAN, PIXEL_STD = 33.32, 78.57
+"""The statistics of MNIST's pixels, on a scale from 0 to 255."""
 
 
 def _standardise(images: Tensor) -> Tensor:
@@ -87,7 +90,10 @@ class CuriousObserver(Struct, frozen=True, kw_only=True):
         }
 
     def reconstruct_from_update(self, scenario: str, seed: int) -> ReconstructionScore:
-        """Rebuild the images of slot 0. From a sum, the observer rebuilds those of all its nodes."""
+        """Rebuild the images of the first node. From a sum, the observer rebuilds those of all its nodes.
+
+        Each node trains on one slot, its numbered part of the data.
+        """
         slots, max_nodes = range(NODES_BY_SCENARIO[scenario]), max(NODES_BY_SCENARIO.values())
         privacy = (
             {"dp": {"epsilon": 3, "unit": "row" if scenario == DP_PER_ROW else "node"}}
@@ -104,6 +110,7 @@ class CuriousObserver(Struct, frozen=True, kw_only=True):
         initial_weights, secrets = backend.initial_arrays(), NodeSecrets(job.name, Random(seed).randbytes)
 
         def run(op: str, inputs: dict[str, Any], **params: Any) -> Arrays:
+            """Run the tensor computation named `op` through the guard, which applies the job's DP, if it has any."""
             guard = PrivacyGuard(job, backend, len(slots), secrets, lambda name: MemoryLog(), MemoryLedgerStore())
             return as_arrays(guard.run(op, "", inputs, params)[0]["weights"])
 
@@ -143,7 +150,7 @@ class CuriousObserver(Struct, frozen=True, kw_only=True):
         )
 
     def reconstruct_from_activations(self, cut: str, codec: str, seed: int) -> ReconstructionScore:
-        """Rebuild training images from what a node sends up."""
+        """Rebuild training images from the activations that a node sends to the server."""
         backend, weights = _train_split_model(self, seed)
         front_blocks = backend.models.build_module(0, CUTS.index(cut) + 1)
         front_blocks.load_state_dict({name: weights[name] for name in front_blocks.state_dict()})

@@ -1,4 +1,8 @@
-"""Two published attacks that reconstruct training images, and a score for their success. Pixels are in [0, 1]."""
+"""Two published attacks that reconstruct a node's private training images, and a score for their success.
+
+The privacy experiment applies them to what an observer receives: a model update, or the activations of split learning.
+Pixels are in [0, 1].
+"""
 
 from __future__ import annotations
 
@@ -13,8 +17,10 @@ IMAGES_SHOWN = 8
 
 
 class ReconstructionScore(Struct, frozen=True):
+    """How well an attack did. Its images have one byte per pixel, and are shown in the report."""
+
     identified: float
-    """The share of the private images that some reconstruction resembles more than any other image of the pool."""
+    """The fraction of the private images that some reconstruction resembles more than any other candidate image."""
     psnr_db: float
     """The mean peak signal-to-noise ratio of each private image's best reconstruction."""
     images: list[bytes]

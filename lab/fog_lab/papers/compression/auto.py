@@ -1,6 +1,7 @@
-"""Compares `compression.up: auto`, which picks a codec for each node, with using one codec for all nodes.
+"""An experiment that compares the automatic choice of a codec for each node's updates with one codec for all nodes.
 
-The job mixes nodes on LAN, WiFi and LTE, and the measure is the simulated time to a target accuracy.
+The automatic choice is the job setting `compression.up: auto`. The federated averaging job mixes nodes on LAN, WiFi and
+LTE, and the measure is the simulated time to a target accuracy.
 """
 
 from __future__ import annotations
@@ -39,18 +40,19 @@ class TargetRunResult(Struct, frozen=True):
     rounds: int
     seconds: float
     note: str
-    """The server's status note."""
+    """The line that the server adds to the job's status, which the report quotes."""
 
 
 def run_to_target(
     setup: CompressionSetup, links: Sequence[LinkModel], uplink_codec: str, target: float, seed: int
 ) -> TargetRunResult:
-    """Simulate a job until it reaches the target accuracy.
+    """Simulate a job with one training node per link, until it reaches the target accuracy.
 
-    `uplink_codec` is a `str(Scheme)`, "auto", or AUTO_UNANNOUNCED, in which case the nodes do not declare their link
-    rates.
+    `uplink_codec` is a codec with its parameter (such as "topk 0.01"), "auto", or AUTO_UNANNOUNCED, in which case the
+    nodes do not declare their link rates.
     """
     spec = setup.spec(CodecPair("auto" if uplink_codec == AUTO_UNANNOUNCED else uplink_codec), seed)
+    # A task is the server or a trainer. Its slot numbers its part of the data, and is negative for the server.
     tasks = [
         task
         if task.slot < 0

@@ -1,6 +1,10 @@
-"""Compares codecs for federated averaging by rounds and bytes to a target accuracy, and by final accuracy.
+"""An experiment that compares codecs for federated averaging, by bytes to a target accuracy and by final accuracy.
 
-"Dense" is the uncompressed baseline. A saving is the factor by which a codec sends fewer bytes than that baseline.
+"Dense" is the uncompressed baseline, and a saving is the factor by which a codec sends fewer bytes than it. Payload
+counts only tensors, while "wire" adds the protocol's overhead. A CodecPair names the uplink codec and, if it differs,
+the downlink codec, such as "union", which sends back just the values that the sparse updates have changed. The
+reference values come from a standalone prototype, and from the survey by Chen et al. 2021, "Distributed Learning in
+Wireless Networks".
 """
 
 from __future__ import annotations
@@ -29,7 +33,7 @@ from fog_lab.papers.base import (
 from fog_lab.papers.compression.runs import DENSE, CodecPair, CompressionSetup, RunHistory
 
 SURVEY_SAVING: Final = 2000
-"""The saving that the survey of distributed learning over wireless networks reports."""
+"""The saving that the survey reports for sparsified updates."""
 ACCURACY_TOLERANCE: Final = 0.01
 SIMULATION_NOTES: Final = [
     (
@@ -45,6 +49,8 @@ SIMULATION_NOTES: Final = [
 class CodecComparison(Struct, frozen=True):
     """A comparison of codecs on one data partition, up to a target accuracy.
 
+    The partition "shards" is the non-IID one, in which a node has only a few classes.
+
     The best codec must save at least the factor `min_saving` in payload. `prototype` has the codecs to compare, each
     with the rounds and the saving that a standalone prototype measured, where they are known.
     """
@@ -54,7 +60,7 @@ class CodecComparison(Struct, frozen=True):
     min_saving: float
     prototype: Mapping[CodecPair, tuple[float | None, float | None]]
     divide: float | None = None
-    """The value of `CompressionSetup.divide` for all codecs except the dense baseline."""
+    """If set, compressed runs divide their inputs by this value, instead of standardising them as dense runs do."""
 
     @property
     def name(self) -> str:
@@ -65,7 +71,7 @@ class CodecComparison(Struct, frozen=True):
 
 
 TCS: Final = CodecPair("tcs 0.011", "union")
-"""Time-correlated sparsification with the setting of Ozfatura et al."""
+"""Time-correlated sparsification (TCS) with the setting of Ozfatura et al. 2021."""
 SPARSE_TCS: Final = CodecPair("tcs 0.002", "union")
 SPARSE_TOPK: Final = CodecPair("topk 0.0005", "union")
 COMPARISONS: Final = (
@@ -107,6 +113,7 @@ COMPARISONS: Final = (
     ),
 )
 SURVEY_CODECS: Final = (TCS, SPARSE_TCS, SPARSE_TOPK)
+"""The codecs that are checked against SURVEY_SAVING."""
 QUICK_CODECS: Final = (DENSE, CodecPair("ternary 0.01"))
 
 
@@ -326,14 +333,19 @@ _BYTE_USE_TITLES: Final[dict[ByteUse, str]] = {
     "acks": "acknowledgements",
     "copies": "copies of Saves",
 }
+"""The column title for each purpose of a sent byte.
+
+"Saves" are checkpoints, and "joiners" nodes that need a full model to catch up.
+"""
 
 
 def _mean_bytes(histories: Sequence[RunHistory], kind: str) -> float:
-    """Return the mean of the LinkBytes field `kind` at the end of these runs."""
+    """Return the mean final bytes through a trainer's link. `kind` is "up", "down", "payload" or "wire"."""
     return fmean(getattr(history.link_bytes[-1], kind) for history in histories)
 
 
 def _curve(history: RunHistory) -> list[tuple[float, float]]:
+    """Return the cumulative payload bytes and the accuracy at each evaluated round."""
     return [
         (sent.payload, accuracy)
         for sent, accuracy in zip(history.link_bytes, history.accuracies, strict=True)

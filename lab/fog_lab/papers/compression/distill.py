@@ -1,7 +1,9 @@
-"""Compares federated distillation with plain and compressed averaging, by accuracy and by bytes per epoch.
+"""An experiment that compares federated distillation with plain and compressed averaging, by accuracy and bytes.
 
-It reproduces a figure from the slides on distributed learning over wireless networks. The distillation variants are FD,
-which needs no public data, and FedMD and DS-FL, which exchange predictions on a public data set.
+It reproduces a figure from the slides that summarise Chen et al. 2021, "Distributed Learning in Wireless Networks". In
+FD (federated distillation, Jeong et al. 2018) nodes exchange their mean output per label, and gamma weighs the
+distillation loss. In FedMD (Li and Wang 2019) and DS-FL (distillation-based semi-supervised federated learning, Itahara
+et al. 2021) they exchange predictions on public rows, which are unlabelled examples that every node has.
 """
 
 from __future__ import annotations
@@ -132,6 +134,7 @@ def _methods(setup: DistillationSetup) -> dict[str, dict[str, Any]]:
 
 
 def _mean_payload(results: Sequence[DistillationResult]) -> float:
+    """Return the bytes of tensors in a whole run, averaged over the seeds."""
     return fmean(result.payload[-1] for result in results)
 
 
@@ -163,6 +166,7 @@ def _bytes_table(results: RunsByCase, setup: DistillationSetup) -> ResultTable:
 
 
 def _mixed_table(results: RunsByCase, setup: DistillationSetup) -> ResultTable:
+    """Return the accuracy per architecture in the runs that mix two. A slot numbers a node's part of the data."""
     groups = [slot for slot in range(setup.nodes) if slot not in setup.other_slots], setup.other_slots
     rows = [
         [name, *(f"{fmean(result.by_slot[slot] for result in each for slot in slots):.3f}" for slots in groups)]

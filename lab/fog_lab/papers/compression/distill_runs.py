@@ -1,4 +1,9 @@
-"""One run of the experiment `distill`: a simulated star that records accuracy and bytes after each round."""
+"""Simulates one run of the experiment that compares federated distillation with federated averaging.
+
+A server and its trainers form a star, and the run records accuracy and bytes after each round. Each trainer holds one
+slot, a numbered part of the training rows (examples). Some distillation methods also use public rows, which are
+unlabelled examples that every node has.
+"""
 
 from __future__ import annotations
 
@@ -44,6 +49,7 @@ class DistillationSetup(Struct, frozen=True, kw_only=True):
 
     Each node has `rows` training rows, and a round is one pass over them. The models are evaluated on a common test set
     of `test_rows` rows, once in `every` rounds. In the case with two architectures, `other_slots` train `other_model`.
+    `few_public_rows` replaces `public_rows` in the case with a small public set.
     """
 
     data: str = "mnist"
@@ -68,7 +74,7 @@ class DistillationSetup(Struct, frozen=True, kw_only=True):
     def spec(
         self, method: dict[str, Any], partition: str, seed: int, public_rows: int = 0, **sections: Any
     ) -> dict[str, Any]:
-        """The job file."""
+        """Return the content of the job file."""
         data = {
             "name": self.data,
             "partition": PARTITIONS[partition],
@@ -107,4 +113,8 @@ class DistillationSetup(Struct, frozen=True, kw_only=True):
         )
 
     def _payload_bytes(self, run: FixedFleetResult) -> int:
+        """Count a broadcast at each receiver.
+
+        `ideal_bytes` counts each tensor once, and `ideal_cast_bytes` is the part of it that was broadcast.
+        """
         return run.ideal_bytes + (self.nodes - 1) * run.ideal_cast_bytes

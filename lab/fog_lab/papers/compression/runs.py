@@ -1,4 +1,7 @@
-"""One run of the experiment `compression`: a simulated star that records accuracy and bytes after each round."""
+"""Simulates one run of the experiments that compare compression codecs for federated averaging.
+
+A server (the root) and its trainers form a star, and the run records accuracy and bytes after each round.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ computation after the target is reached.
 
 
 class CodecPair(Struct, frozen=True):
-    """The uplink and downlink codecs, each written as `str(Scheme)`. An empty `down` means the same codec as `up`."""
+    """The uplink and downlink codecs, each written like "topk 0.01". An empty `down` means the same codec as `up`."""
 
     up: str
     down: str = ""
@@ -35,6 +38,7 @@ DENSE: Final = CodecPair("none")
 
 
 def _scheme_as_job_value(text: str) -> Any:
+    """Convert a codec with its parameter (a scheme) to the form in a job file: "topk 0.01" becomes {"topk": 0.01}."""
     scheme = Scheme.parse(text)
     return (
         {scheme.codec: int(scheme.amount) if scheme.amount >= 1 else scheme.amount} if scheme.amount else scheme.codec
@@ -56,12 +60,11 @@ class LinkBytes(Struct, frozen=True):
     """The mean bytes through one trainer's link since the job began. A broadcast counts at each receiver."""
 
     up: float
-    """Tensors that the trainer has sent."""
+    """The bytes of the tensors that the trainer has sent."""
     down: float
-    """Tensors for the trainer, full models included."""
+    """The bytes of the tensors sent to the trainer, including uncompressed models."""
     wire: float
-    """All bytes in both directions, including headers, topics, acknowledgements and replicas of the root's checkpoints.
-    """
+    """All bytes in both directions, with headers, MQTT topics, acknowledgements and the root's checkpoint replicas."""
 
     @property
     def payload(self) -> float:
@@ -74,7 +77,7 @@ class RunHistory(Struct, frozen=True):
     accuracies: list[float | None]
     link_bytes: list[LinkBytes]
     parts: dict[ByteUse, int]
-    """Bytes that all nodes have published until the last of these rounds, by use."""
+    """The bytes that all nodes have sent up to the last of these rounds, by purpose (payload, headers and so on)."""
 
     def rounds_to_accuracy(self, accuracy: float) -> int | None:
         """Return the number of the first round that reaches the accuracy, or None if no round does."""
@@ -107,7 +110,7 @@ class CompressionSetup(Struct, frozen=True, kw_only=True):
     divide: float | None = None
 
     def spec(self, codecs: CodecPair, seed: int) -> dict[str, Any]:
-        """The job file."""
+        """Return the content of the job file."""
         scale = "shared" if self.divide is None else {"shift": [0], "divide": [self.divide]}
         return {
             "name": "compression",
@@ -148,6 +151,7 @@ class CompressionSetup(Struct, frozen=True, kw_only=True):
         )
 
     def _link_bytes(self, run: FixedFleetResult, root: str) -> LinkBytes:
+        # The "ideal" counters hold the bytes of tensors alone, and count a broadcast ("cast") only once.
         up = run.ideal_bytes - run.ideal_root_bytes
         down = run.ideal_root_bytes + (self.nodes - 1) * run.ideal_cast_bytes
         wire = sum(traffic.total for name, traffic in run.far.items() if name != root)

@@ -1,1 +1,1 @@
-"""The tables and figures of the FCDDT paper on decomposed (split) training. Read `training.py` first."""
+"""Reproduces the results of FCDDT, the split learning of Qian and Barzegaran 2021. Read `training.py` first."""

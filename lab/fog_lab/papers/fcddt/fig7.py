@@ -1,4 +1,9 @@
-"""FCDDT, Fig. 7: accuracy by batch size. The paper shows VGG-16 on CIFAR-10 without numbers in the text."""
+"""Reproduces Fig. 7 of Qian and Barzegaran 2021, "A Decomposed Deep Training Solution for Fog Computing Platforms":
+accuracy by batch size.
+
+The paper's method, FCDDT, is split learning: the nodes run the first layers, and the cloud the rest. B is the batch
+size of one node. The paper shows VGG-16 on CIFAR-10, and gives no numbers in its text.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,9 @@
-"""Reproduces Fig. 8 of the FCDDT paper on split training: accuracy by straggler rate and batch size.
+"""Reproduces Fig. 8 of Qian and Barzegaran 2021, "A Decomposed Deep Training Solution for Fog Computing Platforms":
+accuracy by straggler rate and batch size.
 
-It uses p = 20 nodes, because the paper's "even with four FNs" (fog nodes) fits 20 nodes at a straggler rate of 0.8.
+The paper's method, FCDDT, is split learning: the nodes run the first layers, and the cloud the rest. The straggler rate
+is the fraction of the nodes that the cloud does not wait for in a step. The number of nodes is p = 20, because the
+paper's "even with four FNs" (fog nodes) fits 20 nodes at a straggler rate of 0.8.
 """
 
 from __future__ import annotations
@@ -32,7 +35,7 @@ from fog_lab.papers.fcddt.training import (
 NODES: Final = 20
 STRAGGLER_RATES: Final = (0.0, 0.2, 0.4, 0.6, 0.8)
 BATCHES: Final = (100, 200, 500, 1000)
-"""Batch of all nodes together; each node takes 5 to 50 images."""
+"""The batch sizes of all nodes together. Each node takes 5 to 50 images."""
 
 
 def run(
@@ -118,7 +121,7 @@ def _report_verdicts(
     batches: tuple[int, ...],
     rates: tuple[float, ...],
 ) -> None:
-    """Compare with the paper: at the highest rate the smallest batch loses much accuracy, the two largest hardly any."""
+    """Check the paper's claim that at the highest rate the smallest batch loses much, and the two largest little."""
     low, high = min(rates), max(rates)
     accuracy_lost = {batch: accuracy[batch, low] - accuracy[batch, high] for batch in batches}
     summary = ", ".join(f"batch {batch}: {accuracy_lost[batch]:+.3f}" for batch in batches)

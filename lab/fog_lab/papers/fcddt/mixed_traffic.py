@@ -1,8 +1,8 @@
-"""A small deterministic network model for Table 4 of the FCDDT paper, in virtual time.
+"""A small deterministic network model in virtual time, for Table 4 of Qian and Barzegaran 2021.
 
 It measures how much learning traffic delays the critical traffic (periodic requests and replies) on the same network.
-FN is the paper's word for a fog node. FCDDT is split training, FL is federated learning, and CC is centralised
-training.
+FN is the paper's word for a fog node. FCDDT is its method of split learning, FL is federated learning, and CC is
+centralised training in the cloud.
 
     FN_i ==access== switch ==trunk== cloud
 
@@ -24,7 +24,12 @@ from msgspec import Struct
 from fog_sim.virtual_time import Kernel
 
 Method = Literal["none", "FCDDT", "FCDDT as the paper counts", "FL", "CC"]
+"""The source of the learning traffic.
+
+"FCDDT as the paper counts" sends activations up and weights down, without the gradients that training really needs.
+"""
 PERIODS_MS: Final = (200, 300, 400)
+"""The possible periods of the requests between neighbouring FNs."""
 CLOUD_PERIOD_MS: Final = 400
 STEP_MS: Final = 1000
 BASE_PERIOD_MS: Final = 100
@@ -69,6 +74,7 @@ class LearningTraffic(Struct, frozen=True, kw_only=True):
 
     @property
     def local_parameters(self) -> int:
+        """The number of parameters before the cut, which are on the FN."""
         return (self.inputs + 1) * self.hidden
 
     @property
@@ -129,10 +135,10 @@ class TrafficResult(Struct, frozen=True):
     the first hyperperiod only.
     """
     mbit_s: float
-    """Bytes that entered the network, per second."""
+    """The rate at which all messages entered the network."""
     messages: int
     learning_bytes: float
-    """Tensors of learning that one FN sends and receives per step."""
+    """The bytes of the tensors that one FN sends and receives per step."""
     header_bytes: float
     """Further bytes of learning per FN and step: the cloud's request and the overhead of all frames."""
 
@@ -153,6 +159,8 @@ class _LinkQueue:
 
 
 class _NetworkModel:
+    """The links' queues during one hyperperiod, with the delays and bytes measured so far."""
+
     def __init__(self, nodes: int, network: Network) -> None:
         self.kernel, self.network = Kernel(), network
         self.up = [_LinkQueue(network.access_bits_s) for _ in range(nodes)]
@@ -162,9 +170,7 @@ class _NetworkModel:
         self.offered_bytes = self.learning_bytes = self.header_bytes = 0
 
     def send(self, source: int, target: int, size: int, on_arrival: Callable[[], None] | None, critical: bool) -> None:
-        """Send a message from FN `source` to FN `target`, where -1 is the cloud. Call `on_arrival` when its last bit
-        arrives.
-        """
+        """Send a message between two FNs, where -1 is the cloud. Call `on_arrival` when its last bit arrives."""
         first_hop = self.from_cloud if source < 0 else self.up[source]
         second_hop = self.to_cloud if target < 0 else self.down[target]
         released_at, remaining_bytes = self.kernel.now, size
@@ -257,7 +263,7 @@ class ExchangePhases:
         self._rng = random.Random(f"mixed-{seed}-{nodes}-{samples}")
         self.samples = samples
         self.exchanges: list[tuple[int, int, int, float, list[float]]] = []
-        """(source, target, reply, period, phase in each sample)"""
+        """(source FN, target FN or -1 for the cloud, reply bytes, period in s, phase in s for each sample)"""
         for node in range(nodes):
             self._add_exchange(node, -1, CLOUD_REPLY_BYTES, CLOUD_PERIOD_MS)
             for other in sorted({(node - 1) % nodes, (node + 1) % nodes} - {node}):

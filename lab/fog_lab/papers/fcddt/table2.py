@@ -1,6 +1,8 @@
-"""Reproduces Table 2 of the FCDDT paper: the accuracy of a two-layer MLP and a two-layer CNN on MNIST.
+"""Reproduces Table 2 of Qian and Barzegaran 2021, "A Decomposed Deep Training Solution for Fog Computing Platforms":
+the accuracy of a two-layer MLP and a two-layer CNN on MNIST.
 
-Each model is trained centrally (CC), by federated learning (FL) and by decomposed, or split, training (FCDDT).
+The table has a column for each way to train a model: centrally in the cloud (CC), by federated learning (FL), and by
+the paper's method of split learning (FCDDT).
 """
 
 from __future__ import annotations
@@ -75,7 +77,11 @@ def compare_methods(
     row_count: int,
     byte_table: ByteTable,
 ) -> None:
-    """Run the three columns of one model, and add rows, a plot, bytes and findings to the outcome."""
+    """Train one model with all three methods, and add results, a plot and findings to the outcome.
+
+    `paper` holds the published accuracies, and `row_count` is the number of training examples. The bytes of each method
+    are added to `byte_table`.
+    """
     means: dict[Column, float] = {}
     lines: list[PlotLine] = []
     for column, runs in settings.run_per_seed(

@@ -1,6 +1,8 @@
-"""Reproduces Table 3 of the FCDDT paper: accuracy on CIFAR-10 with centralised, federated and split training.
+"""Reproduces Table 3 of Qian and Barzegaran 2021, "A Decomposed Deep Training Solution for Fog Computing Platforms":
+accuracy on CIFAR-10.
 
-LeNet-5 runs on the CPU. VGG-16 runs only if there is a GPU.
+The table has a column for each way to train a model: centrally in the cloud (CC), by federated learning (FL), and by
+the paper's method of split learning (FCDDT). LeNet-5 runs on the CPU. VGG-16 runs only if there is a GPU.
 """
 
 from __future__ import annotations

@@ -1,9 +1,13 @@
-"""Reproduces Table 4 of the FCDDT paper: how much learning traffic delays critical traffic, for 4 to 18 fog nodes
-(FNs).
+"""Reproduces Table 4 of Qian and Barzegaran 2021, "A Decomposed Deep Training Solution for Fog Computing Platforms":
+how much learning traffic delays critical traffic (periodic requests and replies), for 4 to 18 fog nodes (FNs).
 
-The paper finds that split training (FCDDT) costs less than federated learning (FL), which costs less than centralised
-training (CC). This module also finds the batch sizes B and hidden widths h for which that order holds. The network is
-modelled in `mixed_traffic.py`.
+The paper finds that its split learning (FCDDT) costs less than federated learning (FL), which costs less than
+centralised training in the cloud (CC). This module also finds the batch sizes B, hidden widths h and values of
+`sync_every` (the steps between two averagings of the FNs' layers) for which that order holds.
+
+The network is modelled in `mixed_traffic.py`: each FN has an access link to one switch, which has a trunk link to the
+cloud. Results are means over hyperperiods, the time after which the traffic's schedule repeats. The base load is the
+bandwidth that the critical traffic uses alone.
 """
 
 from __future__ import annotations
@@ -38,6 +42,7 @@ PAPER: Final[dict[int, dict[Method, tuple[float, float]]]] = {
 }
 """FNs -> method -> (mean delay in us, bandwidth in %)."""
 PAPER_WITHOUT_LEARNING: Final = (55.0, 20.0)
+"""The paper's mean delay in us and bandwidth in % without learning traffic."""
 METHODS: Final[tuple[Method, ...]] = ("none", "FCDDT", "FCDDT as the paper counts", "FL", "CC")
 COMPARED_METHODS: Final[tuple[Method, ...]] = ("FCDDT", "FL", "CC")
 BATCHES: Final = (25, 50, 100, 150, 200, 300, 400, 600, 800)
@@ -56,7 +61,7 @@ and all delays are not fitted.
 
 
 class TrafficCase(Struct, frozen=True):
-    """A column: a method and its learning traffic."""
+    """A column of the table: a method and the sizes of its learning traffic."""
 
     name: str
     method: Method
@@ -173,9 +178,10 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
 
 
 def hyperperiod_count(settings: ExperimentSettings, nodes: int) -> int:
-    """Return how many hyperperiods to average over, as a multiple of the sync cycles of all SYNC_INTERVALS.
+    """Return how many hyperperiods to average over.
 
-    A smaller fleet exchanges fewer messages, and so needs more hyperperiods.
+    A smaller fleet exchanges fewer messages, and so needs more. The count is rounded up so that it contains the exact
+    proportion of averaging steps for each of SYNC_INTERVALS.
     """
     cycle = lcm(*(LearningTraffic(sync_every=every).sync_cycle for every in SYNC_INTERVALS))
     return cycle * ceil((60 if settings.quick else 100) * 18 / nodes / cycle)
@@ -184,6 +190,7 @@ def hyperperiod_count(settings: ExperimentSettings, nodes: int) -> int:
 def _report_mean_cost(
     nodes: int, case: TrafficCase, results: list[TrafficResult], outcome: ExperimentOutcome
 ) -> MeanCost:
+    """Add the delay and the bandwidth of one case to the outcome, and return them."""
     paper = PAPER[nodes].get(case.method)
     delay, delay_std = mean_std([result.delay_us for result in results])
     load, load_std = mean_std([100 * result.load for result in results])
@@ -235,7 +242,7 @@ def _report_ratios(outcome: ExperimentOutcome, means: dict[tuple[int, str], Mean
                 name = fcddt if denominator == "FCDDT" else denominator
                 paper_ratio = paper[numerator][index] / paper[denominator][index]  # type: ignore[index]
                 ours = means[nodes, numerator][index] / means[nodes, name][index]
-                if name != "FL" or fcddt == "FCDDT":  # CC/FL once
+                if name != "FL" or fcddt == "FCDDT":  # CC/FL is the same for every FCDDT column, so add it once
                     outcome.rows.append(
                         TableRow(
                             row=f"{nodes} FNs",
@@ -256,6 +263,7 @@ def _report_ratios(outcome: ExperimentOutcome, means: dict[tuple[int, str], Mean
 def _report_order(
     outcome: ExperimentOutcome, means: dict[tuple[int, str], MeanCost], fcddt: str, scenario: str = ""
 ) -> None:
+    """Judge whether FCDDT < FL < CC holds at every fleet size. `fcddt` names the column that stands for FCDDT."""
     for index, metric in enumerate(("delay", "bandwidth")):
         violations = [
             str(n) for n in PAPER if not means[n, fcddt][index] < means[n, "FL"][index] < means[n, "CC"][index]
@@ -286,7 +294,7 @@ def _report_added_delay(outcome: ExperimentOutcome, means: dict[tuple[int, str],
 
 
 def _report_delay_growth(outcome: ExperimentOutcome, means: dict[tuple[int, str], MeanCost], scenario: str) -> None:
-    """Judge the paper's shape: delays grow with the number of FNs."""
+    """Judge the paper's finding that delays grow with the number of FNs."""
     small, large = min(PAPER), max(PAPER)
     ours = {method: means[large, method].delay_us / means[small, method].delay_us - 1 for method in COMPARED_METHODS}
     paper_growth = {method: PAPER[large][method][0] / PAPER[small][method][0] - 1 for method in COMPARED_METHODS}
@@ -401,9 +409,7 @@ def _report_order_region(outcome: ExperimentOutcome, settings: ExperimentSetting
 
 
 def batch_size_bounds(hidden: int, sync_every: int) -> tuple[float, float]:
-    """Return the lower and upper bound of the batch size. FL < CC holds above the lower one, and FCDDT < FL below the
-    upper one.
-    """
+    """Return the batch size above which FL sends less than CC, and that below which FCDDT sends less than FL."""
     learning = LearningTraffic(hidden=hidden)
     return 2 * learning.total_parameters / learning.inputs, (
         learning.total_parameters - learning.local_parameters / sync_every

@@ -1,7 +1,10 @@
-"""Trains FCDDT (decomposed, or split, training) and its baselines on one simulated star.
+"""Trains a model by split learning and by two baselines, on a simulated star, and counts the bytes of each.
 
-The baselines are centralised training (CC) and federated learning (FL), and each of the three is a `Column` of the
-paper's tables. All use the same partition, the same batch in each step, and the same number of steps.
+It serves the experiments that reproduce Qian and Barzegaran 2021, "A Decomposed Deep Training Solution for Fog
+Computing Platforms". In that paper's method, FCDDT, the nodes run the layers before a cut and the cloud runs the rest
+(the trunk). The baselines are centralised training in the cloud (CC) and federated learning (FL), and each of the three
+is a `Column` of the paper's tables. All use the same partition, the same batch in each step, and the same number of
+steps.
 """
 
 from __future__ import annotations
@@ -32,8 +35,11 @@ class TrainingSetup(Struct, frozen=True, kw_only=True):
     """The configuration that the three methods share.
 
     `steps` counts optimiser steps. `evaluations` is the approximate number of evaluations on the full test set. They
-    take place at the same steps for all methods, including the last step. `redraw_s` and `spread` vary the nodes'
-    speeds, as FixedFleet describes.
+    take place at the same steps for all methods, including the last step. If `redraw_s` is set, each node's speed is
+    drawn anew at that interval, from 1 ± `spread`.
+
+    In FCDDT, the nodes run the first `cut` blocks of the model and average them once in `sync_every` steps. In each
+    step the cloud goes on without the slowest fraction `straggler_rate` of the nodes.
     """
 
     data: str
@@ -52,15 +58,14 @@ class TrainingSetup(Struct, frozen=True, kw_only=True):
     device: Literal["cpu", "cuda"] = "cpu"
 
     def spec(self, column: Column, seed: int) -> dict[str, Any]:
-        """The job file."""
+        """Return the content of the job file."""
         round_steps = self.steps_per_round(column)
         method: dict[str, Any] = {"name": METHOD[column]}
         match column:
             case "FL":
                 method |= {"local_steps": 1}
-                if (
-                    self.momentum
-                ):  # a trainer's optimiser is reset each round, so the server applies momentum to the mean step
+                if self.momentum:
+                    # A trainer's optimiser is reset each round, so the server applies momentum to the mean step.
                     method |= {"server_optimizer": "momentum", "beta1": self.momentum}
             case "CC":
                 method |= {"round_steps": round_steps}
@@ -89,8 +94,9 @@ class TrainingSetup(Struct, frozen=True, kw_only=True):
         }
 
     def steps_per_round(self, column: Column) -> int:
-        """Return the steps in a round: 1 for FL, and otherwise the largest divisor of `steps` up to 50 that fits
-        `sync_every`.
+        """Return the steps in a round, which is 1 for FL.
+
+        Otherwise it is the largest divisor of `steps` up to 50 that is a multiple of `sync_every`.
         """
         return 1 if column == "FL" else self._longest_round_steps()
 
@@ -136,9 +142,9 @@ class StepBytes(Struct, frozen=True):
     """The bytes that the data nodes send and receive in one step. A broadcast counts at each receiver."""
 
     measured: float
-    """All bytes, with headers, acknowledgements and repairs."""
+    """All bytes, with headers, acknowledgements and retransmissions."""
     tensors: float
-    """Part of `measured` that are tensors which tasks sent."""
+    """The part of `measured` that consists of tensors."""
     formula: float
     """Bytes of tensors by the formula of this implementation."""
     paper: float
@@ -154,12 +160,12 @@ class StepBytes(Struct, frozen=True):
 
 
 def bytes_per_step(setup: TrainingSetup, column: Column, run: FixedFleetResult, rows: int) -> StepBytes:
-    """Return a run's measured and predicted bytes per step. `rows` is the number of training rows of all nodes
-    together.
-    """
+    """Return a run's measured and predicted bytes per step. `rows` counts the training examples of all nodes."""
     spec, p = setup.model_spec(), setup.nodes
     batches = [min(setup.batch, rows // p)] * p
     devices = [name for name in run.far if not name.startswith(("center", "server", "trunk"))]
+    # `far` and `near` are a node's two network interfaces. The "ideal" counters hold the bytes of tensors alone, and
+    # count a broadcast ("cast") only once.
     measured = sum(run.far[name].total + run.near[name].total for name in devices) / setup.steps
     tensors = (run.ideal_bytes + (p - 1) * run.ideal_cast_bytes) / setup.steps
     match column:
@@ -172,9 +178,10 @@ def bytes_per_step(setup: TrainingSetup, column: Column, run: FixedFleetResult, 
             )
             awaited_nodes = plan.quorum_size(p)
             traffic = fcddt.traffic_per_step(spec, plan, batches[:awaited_nodes], FLOAT_BYTES)
+            # A straggler sends activations and gets no gradient back, just like a node whose layers are frozen.
             late_traffic = fcddt.traffic_per_step(
                 spec, Plan(cut=setup.cut, backward="frozen_front"), batches[awaited_nodes:], FLOAT_BYTES
-            )  # activations without an answer
+            )
             formula = traffic.up + traffic.down + p * traffic.broadcast + late_traffic.up
             paper = fcddt.paper_values_per_step(spec, trunk_block_range(plan, spec.block_names)[0], batches)
         case "FL":

@@ -1,8 +1,12 @@
-"""Computes the accuracy by round of fog learning and of a star, by calling the job's ops in one process.
+"""Computes the accuracy by round of fog learning (Hosseinalipour et al. 2020) and of a federated star, in one process.
+
+In fog learning, the members of a cluster average their models by consensus, and the cluster's head takes the result
+from one randomly sampled member. The heads then do the same under the cloud's server. Each device trains on one slot,
+its numbered part of the data.
 
 No messages are needed, because consensus is linear: after k iterations with the mixing matrix W, member i holds the
 mean of the updates weighted by n_j (W^k)_ij, where n_j counts member j's examples. The graph and the sampled member
-come from the cluster head's real `ConsensusLeader`, so the models equal those of a distributed run up to rounding.
+come from the head's real `ConsensusLeader`, so the models equal those of a distributed run up to rounding.
 """
 
 from __future__ import annotations
@@ -23,7 +27,11 @@ from fog_learning.validation.job_reader import job_from
 
 
 def accuracy_by_round(workload: Workload, schedule: ClusterSchedule, seed: int) -> list[float]:
-    """Return the test accuracy after each cloud round, until the target or `workload.most_trainings` is reached."""
+    """Return the test accuracy after each cloud round, until it reaches the target.
+
+    A device trains `schedule.period` times per cloud round, and at most `workload.most_trainings` times in all. A
+    schedule without consensus iterations stands for the star.
+    """
     rounds, devices = workload.most_trainings // schedule.period, workload.clusters * schedule.size
     spec = workload.spec(schedule, rounds, seed)
     backend = open_torch_backend(job_from(spec, "the experiment's job"), devices)

@@ -1,6 +1,7 @@
-"""Measures how much of the accuracy lost to non-IID data is regained by sharing a small sample of each node's rows.
+"""An experiment on how much of the accuracy lost to non-IID data is regained by sharing a few training examples.
 
-The fog learning paper calls this caching. A task named "keeper" collects the samples, and all nodes train on them.
+The fog learning paper (Hosseinalipour et al. 2020) calls this caching. A cloud node named "keeper" collects a small
+sample of each node's rows (examples), and all nodes train on them. Each compared variant is called an arm.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ class CacheCase(Struct, frozen=True, kw_only=True):
     shared_fractions: tuple[float, ...] = SHARED_FRACTIONS
 
     def spec(self, partition: dict[str, Any], shared_fraction: float, seed: int) -> dict[str, Any]:
+        """Return the content of the job file."""
         shared = {"shared": {"part": shared_fraction}} if shared_fraction else {}
         return {
             "name": "cache",
@@ -104,6 +106,7 @@ def run(settings: ExperimentSettings, case: CacheCase | None = None) -> Experime
                 )
             )
         if shared_fraction:
+            # `far` holds the bytes that each node exchanged with other sites.
             shared_mb[arm] = fmean(run.far["keeper"].total / 1e6 for run in runs)
             outcome.rows.append(TableRow(row=arm, column="rows up and down", ours=shared_mb[arm], unit="MB"))
     no_sharing, *_, iid = accuracies.values()
@@ -132,6 +135,7 @@ def _simulate(case: CacheCase, partition: dict[str, Any], shared_fraction: float
 
 
 def _accuracy(run: FixedFleetResult, round_number: int) -> float:
+    """Return the mean of the last three evaluations up to this round. `numbers` holds the metrics of a round."""
     accuracies = [
         record.numbers["accuracy"]
         for record in run.history

@@ -1,7 +1,8 @@
-"""Checks a job's estimates of how much each of eight nodes contributes to the model.
+"""An experiment that checks a federated job's estimates of how much each of eight nodes contributes to the model.
 
-One part compares them with exact Shapley values under graded label noise. The other adds a free rider that does not
-train.
+Each node trains on one slot, its numbered part of the data, and its gain is the fall in test loss that is credited to
+it. One half of the experiment compares the estimates with exact Shapley values under graded label noise. The other adds
+a free rider that does not train. Both work by overriding the op (a backend's named tensor computation) `train`.
 """
 
 from __future__ import annotations
@@ -34,13 +35,14 @@ from fog_sim.local import run_local
 
 NODES: Final = 8
 NOISE_PER_SLOT: Final = 0.1
-"""Slot k has k times this share of its labels replaced by wrong ones."""
+"""Slot k has k times this fraction of its labels replaced by wrong ones."""
 SAMPLED, LEAVE_ONE_OUT, EXACT, RETRAINED = "sampled Shapley", "leave-one-out", "exact, by round", "exact, by retraining"
 CONTRIBUTION_SECTIONS: Final[dict[str, Any]] = {
     SAMPLED: "shapley",
     LEAVE_ONE_OUT: "leave_one_out",
     EXACT: {"permutations": 2**NODES},
 }
+"""The value of the job file's section `contributions` for each rule of valuation."""
 UNCHANGED, COPY, HONEST = "returns the weights unchanged", "sends a copy of another's update", "trains honestly"
 """What the last node does, among nodes with true labels."""
 PARTITIONS: Final = ("iid", "dirichlet", "shards")
@@ -61,7 +63,7 @@ def _job(rounds: int, seed: int, **sections: Any) -> JobFile:
 
 
 class NoisyBackend(TorchBackend):
-    """A backend that trains each slot with its share of wrong labels."""
+    """A backend that trains each slot with its fraction of wrong labels."""
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         if op != "train":
@@ -106,7 +108,7 @@ BACKENDS: Final = {HONEST: TorchBackend, UNCHANGED: UnchangedBackend, COPY: Copy
 def reported_gains(
     rule: str, rounds: int, seed: int, last_node: str | None = None, partition: str = "iid"
 ) -> list[float]:
-    """Return each slot's gain as the job's root computes it.
+    """Return each slot's gain as the job's server computes it, summed over the metrics (`numbers`) of all rounds.
 
     If `last_node` is a key of BACKENDS, the last node behaves in that way and there is no label noise.
     """
@@ -150,9 +152,7 @@ def percent_shares(gains: Sequence[float]) -> list[float]:
 
 
 def free_rider_table(settings: ExperimentSettings, rounds: int, seeds: Sequence[int]) -> ResultTable:
-    """Compare the last node's share with the others', for each partition of the data and each thing that the node may
-    do.
-    """
+    """Compare the last node's share of the gains with the others', for each data partition and each behaviour."""
     cases = {
         (partition, last_node, rule): partial(reported_gains, rule, rounds, last_node=last_node, partition=partition)
         for partition, last_node, rule in product(

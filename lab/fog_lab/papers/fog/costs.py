@@ -1,7 +1,9 @@
-"""Computes the bytes, seconds and joules of a point on the grid of `grid.py`.
+"""Computes the bytes, seconds and joules of a round, for the comparison of fog learning with federated learning.
 
-One simulated round is enough, because no node fails and so all rounds cost the same. A radio spends extra energy on
-waking up (promotion) and on staying awake after a transfer (the tail).
+A GridPoint is one compared configuration: a star, or a tree of devices, edge nodes and cloud (Hosseinalipour et al.
+2020). Its wiring gives that shape and the kind of link, and its schedule the size of the clusters. One simulated round
+is enough, because no node fails and so all rounds cost the same. A radio spends extra energy on waking up (promotion)
+and on staying awake after a transfer (the tail).
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from fog_lab.papers.fog.grid import GridPoint, LinkName, Workload
 from fog_sim.links import LinkModel
 
 LATENCY_S: Final[dict[LinkName, float]] = {"wifi": 0.003, "lan": 0.001, "lte": 0.04}
-"""One way, between a node and its broker."""
+"""The one-way latency between a node and its broker."""
 
 
 class RoundCost(Struct, frozen=True, kw_only=True):
@@ -77,7 +79,7 @@ class _RecordedTail(RadioTail):
 
 
 def build_fleet(workload: Workload, point: GridPoint, rounds: int, seed: int = 0) -> FixedFleet:
-    """The point's job on its nodes and links. Edge nodes and cloud are wired."""
+    """Return the simulated fleet for the point's job. Edge nodes and cloud are wired."""
     wiring, size = point.wiring, point.schedule.size
     spec = workload.spec(point.schedule, rounds, seed)
     tasks = (
@@ -87,7 +89,8 @@ def build_fleet(workload: Workload, point: GridPoint, rounds: int, seed: int = 0
     )
 
     def links(task: FixedTask) -> tuple[LinkModel, LinkModel | None]:
-        if task.slot < 0:
+        """Return a node's link to other sites, and its separate link inside its site, if it has one."""
+        if task.slot < 0:  # it has no training data, so it is an edge node or the cloud
             return _link("lan"), _link("lan")
         if wiring.shape == "star" or wiring.link == "lte":  # one radio, so one tail
             return _link(wiring.link), None
@@ -124,7 +127,10 @@ def simulate_round_cost(workload: Workload, point: GridPoint) -> RoundCost:
 
 
 def _traffic(point: GridPoint, run: FixedFleetResult) -> tuple[int, int, int]:
-    """Return the bytes to and from the cloud, those above the devices, and the total."""
+    """Return the bytes to and from the cloud, all bytes except those between two devices, and the total.
+
+    `run.near` has each node's traffic inside its site (its local network), and `run.far` the rest.
+    """
     all_bytes = sum(traffic.received for traffic in (*run.far.values(), *run.near.values()))
     if point.wiring.shape == "star":
         return all_bytes, all_bytes, all_bytes

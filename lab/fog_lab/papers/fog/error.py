@@ -1,7 +1,9 @@
-"""Measures the consensus error in a two-layer tree whose clusters are rings.
+"""An experiment on the error that a finite consensus leaves in fog learning (Hosseinalipour et al. 2020).
 
-It compares the reported error bound with the true error of each round's model. It also compares `turns: auto` with
-fixed values of `turns`, the job's key for the number of consensus iterations.
+The devices of each cluster form a ring and average their models by device-to-device (D2D) consensus. The cluster's head
+passes the result to the server (the root). The experiment compares the error bound that the job reports with the true
+error of each round's model. It also compares `turns: auto` with fixed values of `turns`, the job's key for the number
+of consensus iterations.
 """
 
 from __future__ import annotations
@@ -36,7 +38,11 @@ ACCURACY_TOLERANCE: Final = 0.005
 
 
 class ErrorMeasuringBackend(ExactBackend):
-    """Compares each model that the root evaluates with the mean of that round's updates in float64."""
+    """Compares each model that the root evaluates with the mean of that round's updates in float64.
+
+    It sees both because it runs the ops (named tensor computations) of all tasks, which are the server, heads and
+    trainers.
+    """
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
@@ -59,8 +65,10 @@ def _flatten(weights: Mapping[str, torch.Tensor]) -> torch.Tensor:
 
 
 class ConsensusRun(Struct, frozen=True):
+    """The result of one simulated job."""
+
     accuracy: float
-    """Mean of the last five rounds."""
+    """The mean accuracy of the last five rounds."""
     d2d_mb: float
     seconds: float
     ratios: list[float]
@@ -68,11 +76,18 @@ class ConsensusRun(Struct, frozen=True):
 
 
 class RingFleet(Struct, frozen=True, kw_only=True):
+    """The size of the simulated job: `clusters` rings of `members` devices each."""
+
     clusters: int = 4
     members: int = 6
     rounds: int = 30
 
     def simulate(self, iterations: int | str, partition: str, uplink: str, seed: int) -> ConsensusRun:
+        """Run one job.
+
+        `uplink` says how a cluster's result reaches its head. With "sample" one random member sends all of it, and with
+        "diversity" each member sends a different slice.
+        """
         spec = {
             "name": "error",
             "method": {
@@ -89,6 +104,8 @@ class RingFleet(Struct, frozen=True, kw_only=True):
         heads = [
             FixedTask(f"head-{index}", "aggregator", parent="server", site="hub") for index in range(self.clusters)
         ]
+        # A slot numbers a trainer's part of the data. A trainer is a small device (the tier "thing"), and each ring is
+        # a site (a local network) named after its head.
         head_of_slot = [head.name for head in heads for _ in range(self.members)]
         trainers = [
             FixedTask(f"trainer-{slot}", "trainer", slot, head, "thing", head) for slot, head in enumerate(head_of_slot)

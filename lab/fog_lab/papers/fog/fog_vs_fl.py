@@ -1,7 +1,12 @@
-"""Compares fog learning with federated learning by traffic, time and device energy up to the same accuracy.
+"""An experiment that compares fog learning with federated learning by traffic, time and device energy.
 
-The comparison covers every point of the grid in `grid.py`. The goal is to reach both of the paper's savings,
-PAPER_SAVINGS.
+In fog learning (Hosseinalipour et al. 2020), clusters of devices average by consensus below edge nodes, while federated
+learning is a star. Both train to the same accuracy. The goal is to reach both of the paper's savings, PAPER_SAVINGS.
+
+A point of the grid in `grid.py` is a wiring (the topology and its links) with a schedule: the cluster size, the
+consensus iterations ("turns") and the local trainings per cloud round ("period"). Each point is compared with its
+baseline, a star over LTE with period 1, and with its matched star, which has the point's own period and uplink.
+`_assumptions` describes the kinds of traffic and the energy models.
 """
 
 from __future__ import annotations
@@ -41,13 +46,17 @@ from fog_lab.papers.fog.grid import (
 from fog_lab.papers.fog.live import report_live_runs
 
 TRAFFIC_HEADINGS: Final = {"uplink_saved": "cloud", "above_device_saved": "above device", "all_traffic_saved": "all"}
-"""Key in JSON -> heading."""
+"""The table heading for each JSON key of a traffic saving."""
 ENERGY_HEADINGS: Final = {
     "energy_per_byte_saved": "per byte",
     "energy_saved": "radio states",
     "energy_rounds_apart_saved": "apart",
     "energy_with_idle_saved": "with idle",
 }
+"""The same for each energy model.
+
+"Radio states" adds the energy of waking a radio up (promotion), and of its staying awake after a transfer (the tail).
+"""
 
 
 class GridResults(Struct, frozen=True):

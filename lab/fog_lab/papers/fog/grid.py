@@ -1,6 +1,8 @@
-"""The grid of configurations on which fog learning is compared with federated learning.
+"""The grid of configurations on which an experiment compares fog learning with federated learning.
 
-The grid, the goal and the target accuracy were all fixed before the first run. There are three wirings:
+In fog learning (Hosseinalipour et al. 2020), each cluster of devices averages its models by consensus and passes the
+result to its edge node. Federated learning is a star. The grid, the goal and the target accuracy were all fixed before
+the first run. There are three wirings, in which ==== is a link within a site (a local network):
 
 star:              device ---- cloud
 edge behind LTE:   devices ==== each other; device --LTE-- edge node; edge nodes ==== each other; edge node -- cloud
@@ -23,10 +25,12 @@ CLUSTER_SIZES: Final = (5, 10, 25)
 CONSENSUS_ITERATIONS: Final = (1, 3)
 PERIODS: Final = (1, 2, 5)
 GRAPH: Final = {"graph": "small_world", "degree": 4, "rewire": 0.5}
-"""Four neighbours on average; with three or five members it is the full graph."""
+"""The consensus graph. A member has four neighbours on average, so with three or five members it is complete."""
 PAPER_SAVINGS: Final = {"above_device_saved": 0.8, "energy_saved": 0.5}
-"""The paper's savings. We apply them to all bytes above the devices, and to the devices' energy including radio
-wake-ups and tails.
+"""The fractions that fog learning saves in the paper.
+
+We apply them to all bytes except those between two devices, and to the devices' energy. That includes waking a radio
+up, and its staying awake after a transfer.
 """
 
 
@@ -121,7 +125,10 @@ class Workload(Struct, frozen=True, kw_only=True):
     test_limit: int = 5000
 
     def spec(self, schedule: ClusterSchedule, rounds: int, seed: int) -> dict[str, Any]:
-        """The job file."""
+        """Return the content of the job file.
+
+        In its device-to-device (`d2d`) consensus, one sampled member sends the result up, and one relays the new model.
+        """
         star = {"name": "fedavg", "local_steps": self.local_steps * schedule.period}
         fog = {
             "name": "fog",
@@ -146,9 +153,11 @@ class Workload(Struct, frozen=True, kw_only=True):
         }
 
     def tree_tasks(self, size: int, on_site: bool = False) -> list[FixedTask]:
-        """Return the tasks of a fog tree: the cloud, and for each cluster an edge node and a site of `size` devices.
+        """Return the tasks (the job's participants, one per node) of a fog tree.
 
-        The edge nodes share one site, unless `on_site` puts each on the site of its cluster.
+        These are the cloud's server and, for each cluster, an edge node (the head) and a site of `size` devices. Each
+        device has the tier "thing" and one slot, its numbered part of the data. The edge nodes share one site, unless
+        `on_site` puts each on the site of its cluster.
         """
         tasks = [FixedTask("server", "server", tier="cloud", site="cloud")]
         for cluster in range(self.clusters):

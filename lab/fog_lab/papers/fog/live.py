@@ -1,4 +1,9 @@
-"""The live part of fog-vs-fl: a star and a tree on agents and bridged brokers of this machine."""
+"""The part of the experiment `fog-vs-fl` that runs on real processes, to check the simulated savings in traffic.
+
+It runs federated averaging (a star) and fog learning (a tree whose clusters average by device-to-device, or `d2d`,
+consensus; Hosseinalipour et al. 2020) on this machine. Each site (a local network with one cluster) has its own MQTT
+broker, which is bridged to the cloud's.
+"""
 
 from __future__ import annotations
 
@@ -18,8 +23,10 @@ def report_live_runs(
     log: Callable[[str], None],
     run_on_fleet: Callable[[dict[str, Any], int, int], dict[str, Any]],
 ) -> None:
-    """Run fedavg and fog on agents and brokers of this machine; add rows with the bytes of the jobs' status, and
-    findings.
+    """Run both methods, and add their bytes, accuracies and verdicts to the outcome.
+
+    `run_on_fleet(job, agents, sites)` returns the job's final status. In it, `bytes` is split by kind of route (plane):
+    up, down, `cast` (broadcast) and `d2d`. `stray_bytes` is a site's internal traffic that reached another broker.
     """
     name = f"live: {LIVE_WORKLOAD.clusters} sites of {CLUSTER_SIZE}"
     devices = LIVE_WORKLOAD.clusters * CLUSTER_SIZE
@@ -81,8 +88,6 @@ def report_live_runs(
 
 
 def _cloud_broker_bytes(status: dict[str, Any]) -> int:
-    """Return the payload bytes of direct messages (`to`) and broadcasts (`cast`) at the cloud's broker, including
-    control messages.
-    """
+    """Return the payload bytes at the cloud's broker: direct messages (`to`) and broadcasts, control included."""
     broker_bytes = status["broker_bytes"]["cloud"]
     return int(broker_bytes["to"] + broker_bytes["cast"])

@@ -1,6 +1,8 @@
-"""Compares a star, fixed clusters and re-formed clusters while the nodes move through a radio cell.
+"""An experiment on fog learning (Hosseinalipour et al. 2020) with nodes that move through a radio cell.
 
-It also runs moving nodes under injected faults, and on unusual mobility traces.
+It compares a star with two trees of clusters, in which nearby nodes send their updates to a cluster head. One tree
+keeps its first clusters, and in the other the coordinator re-forms them as the nodes move. It also runs moving nodes
+under injected faults, and on unusual mobility traces (CSV files of positions over time).
 """
 
 from __future__ import annotations
@@ -37,10 +39,16 @@ JOBS: Final[dict[str, dict[str, Any]]] = {
     FIXED_CLUSTERS: {"topology": "auto", "placement": {**PLACEMENT, "margin": 1}},
     REFORMED_CLUSTERS: {"topology": "auto", "placement": {**PLACEMENT, "hold_s": 0}},
 }
+"""The job sections for each compared topology.
+
+A new tree must be cheaper by the fraction `margin` for `hold_s` seconds, so a margin of 1 keeps the first tree.
+"""
 METRICS: Final = ("accuracy", "seconds", "joules", "uplink MB", "new trees")
 
 
 class MobileFleet(Struct, frozen=True, kw_only=True):
+    """The size of the simulated job and of its radio cell."""
+
     nodes: int = 12
     rounds: int = 40
     hidden: int = 1024
@@ -48,7 +56,7 @@ class MobileFleet(Struct, frozen=True, kw_only=True):
     bandwidth_hz: float = 5e6
 
     def simulate(self, topology: str, links: Fleet, seed: int) -> dict[str, float]:
-        """Return METRICS of one job, and the updates that its rounds lack."""
+        """Return the METRICS of one job, and under "missing" the number of updates that its rounds lack."""
         spec = {
             **JOBS[topology],
             "name": "mobility",
@@ -60,6 +68,7 @@ class MobileFleet(Struct, frozen=True, kw_only=True):
         }
         world = Simulation(self.nodes, links, open_backend, seed=seed)
         trees = set[object]()
+        # Collect the tree of every placement table (the assignment of roles to nodes) that the coordinator sends.
         world.nodes["cloud-1"].on_table = lambda table: trees.add(table.tree)
         world.start(600.0)
         if (status := world.run(world.submit(spec), 1e5))["state"] != "finished":
@@ -75,6 +84,7 @@ class MobileFleet(Struct, frozen=True, kw_only=True):
             uplink / 1e6,
             len(trees) - 1,
         )
+        # A round's "slots" counts the nodes whose updates went into it.
         return dict(zip(METRICS, values, strict=True)) | {
             "missing": sum(self.nodes - record["slots"] for record in history)
         }
@@ -86,7 +96,10 @@ class MobileFleet(Struct, frozen=True, kw_only=True):
 
 
 def run_fault_campaign(count: int, seed: int) -> tuple[list[str], int]:
-    """Run `count` fault schedules. Return the first violation of each failing schedule, and the number of tree changes."""
+    """Run `count` random schedules of faults.
+
+    Return the first violated invariant of each failing schedule, and the number of tree changes.
+    """
     results = chaos.campaign(seed * count, count, scenarios=chaos.MOBILE)
     return [f"{each.scenario} {each.seed}: {each.violations[0]}" for each in results if each.violations], sum(
         each.new_trees for each in results

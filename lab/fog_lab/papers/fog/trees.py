@@ -1,7 +1,8 @@
-"""Checks the tree search behind `topology: auto`.
+"""An experiment that checks the coordinator's search for the cheapest aggregation tree (`topology: auto` in a job).
 
-On small random fleets it is compared with a brute-force search over all trees. On fleets with planted groups of
-well-connected nodes it should find those groups.
+A tree maps each node to its head, the node that aggregates its update, and the root to "". On small random fleets the
+search is compared with a brute-force search over all trees. On fleets with planted groups of well-connected nodes it
+should find those groups. Nothing is trained.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ CLOUD: Final = NodeProfile("cloud-1", NodeFacts(tier="cloud", site="cloud", rtt_
 
 
 def _tree_costs(node_profiles: Sequence[NodeProfile], roster: Sequence[str], hidden: int) -> TreeCosts:
+    """Return the cost model for training an MLP on these nodes. `roster` names those that have training data."""
     job = job_from(
         {
             "name": "trees",
@@ -50,8 +52,7 @@ def _tree_costs(node_profiles: Sequence[NodeProfile], roster: Sequence[str], hid
 
 
 def cost_ratios(fleet_index: int, max_nodes: int, seed: int) -> tuple[float, float]:
-    """Return the costs of the found tree and of the best star on one random fleet, each divided by that of the best
-    tree.
+    """Return the costs of the found tree and of the best star on one random fleet, relative to the best tree's.
 
     `max_nodes` limits the size of the fleet, including the cloud.
     """
@@ -105,9 +106,10 @@ def cost_ratios_of_fleets(fleets: int, max_nodes: int, seed: int) -> list[tuple[
 
 
 def check_planted_groups(fleet_index: int, seed: int) -> tuple[bool, bool]:
-    """Return whether no branch below the root mixes planted groups, and whether the branches are exactly these.
+    """Return whether no branch (a subtree below the root) mixes planted groups, and whether each group is one branch.
 
-    There are 2 to 6 groups of 3 to 8 nodes, with shuffled names, one site, and a few slow links between them.
+    There are 2 to 6 groups of 3 to 8 nodes, with shuffled names, one site (local network), and a few slow links between
+    them.
     """
     rng = Random(f"groups/{seed}/{fleet_index}")
     planted = [group for group in range(rng.randint(2, 6)) for _ in range(rng.randint(3, 8))]
@@ -132,6 +134,7 @@ def check_planted_groups(fleet_index: int, seed: int) -> tuple[bool, bool]:
 
 
 def planted_group_recovery(fleets: int, seed: int) -> list[float]:
+    """Return the fraction of the fleets that pass each of the two checks of `check_planted_groups`."""
     return [
         fmean(column)
         for column in zip(*(check_planted_groups(fleet_index, seed) for fleet_index in range(fleets)), strict=True)

@@ -1,1 +1,1 @@
-"""The table and figures of the paper on flexible parallel learning (FPL). Read `learning.py` first."""
+"""Reproduces flexible parallel learning (FPL; Malandrino and Chiasserini 2021). Read `learning.py` first."""

@@ -1,7 +1,9 @@
-"""Computes the parameters, bytes, time and energy of the methods (arms) that the flexible parallel learning paper
-compares.
+"""Computes the parameters, bytes, time and energy of the methods (arms) that a paper compares.
 
-Some costs follow from formulas. The others come from simulating epochs in an LTE cell.
+The paper is "Flexible Parallel Learning in Edge Scenarios" (Malandrino and Chiasserini 2021), in which five sources
+(nodes with data) train together. In a joint arm, such as split learning (SL), they send activations to one shared
+model. In an averaged arm they average the weights of some `layers`. The centralised arm uploads the images. Some costs
+follow from formulas, and the others come from simulating epochs in an LTE cell.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ from fog_sim.runs.progress import progress_listener
 FLOAT_BYTES: Final = 4
 CELL: Final = CellModel()
 SOURCE_ROLES: Final = ("source", "trainer")
-"""Roles of the tasks at the sources."""
+"""The prefixes of the sources' node names in the simulator, which depend on the method."""
 
 
 # -- by formula --------------------------------------------------------------------------------
@@ -86,6 +88,8 @@ def break_even_examples(setup: FiveSourceSetup, averaged_arm: str, joint_arm: st
 
 
 class SimulatedCost(Struct, frozen=True, kw_only=True):
+    """The time, traffic and energy of a part of a simulated training."""
+
     seconds: float
     computing_s: float
     """The seconds that the same work takes on unconstrained links."""
@@ -105,6 +109,8 @@ class SimulatedCost(Struct, frozen=True, kw_only=True):
 
 
 class TrainingCost(Struct, frozen=True):
+    """The cost of a training, as a linear function of its number of epochs."""
+
     start: SimulatedCost
     """The one-off cost, which does not depend on the number of epochs."""
     epoch: SimulatedCost
@@ -114,9 +120,10 @@ class TrainingCost(Struct, frozen=True):
 
 
 class RepeatingBackend(ExactBackend):
-    """A backend that computes each op once and replays its result, because the costs depend only on sizes and FLOPs.
+    """A backend that runs each op (a named tensor computation) once per task (participant), and replays its result.
 
-    One value is changed each time, because identical tensors would be transferred only once.
+    That is enough because the costs depend only on sizes and FLOPs. One value is changed each time, because identical
+    tensors would be transferred only once.
     """
 
     def __init__(self, *args: Any, **options: Any) -> None:
@@ -125,7 +132,7 @@ class RepeatingBackend(ExactBackend):
         self._op_count = 0
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
-        cache_key = op, task, "defer" in params  # a deferred step has other outputs
+        cache_key = op, task, "defer" in params  # "defer" postpones the optimiser step, and changes the outputs
         if cache_key not in self._results:
             outputs, metrics = super().run(op, task, inputs, {**params, "steps": 1} if "steps" in params else params)
             copies = {

@@ -1,4 +1,8 @@
-"""FPL, Fig. 5: validation loss by epoch, and the epoch of its minimum. The paper gives no numbers in the text."""
+"""Reproduces Fig. 5 of the flexible parallel learning (FPL) paper, Malandrino and Chiasserini 2021.
+
+The figure shows the validation loss by epoch of each arm (compared method). The paper's text gives no numbers, so the
+verdicts check that JOINT_ARMS, the two variants of FPL, reach their lowest loss in fewer epochs than the others.
+"""
 
 from __future__ import annotations
 

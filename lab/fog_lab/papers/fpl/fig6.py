@@ -1,6 +1,12 @@
 """Reproduces Fig. 6 of the flexible parallel learning (FPL) paper: accuracy, parameters, training time and traffic.
 
-The paper's text gives no numbers, so the verdicts check the order of the methods (arms), which `learning.py` describes.
+In the paper (Malandrino and Chiasserini 2021), five sources see the same images, each through its own distortion (its
+view). Its text gives no numbers, so the verdicts check the order of the arms, the compared methods:
+
+- JOINT_ARMS are FPL, in which a junction layer J merges the sources' features before the layer F1 or F2.
+- SL is split learning.
+- AVERAGED_ARMS (gFL) give each source its own model, and average only some layers.
+- "transfer images" is centralised training.
 """
 
 from __future__ import annotations
@@ -36,7 +42,7 @@ from fog_lab.papers.fpl.runs import (
 )
 
 PUBLISHED_WIDTHS: Final = {"channels": (32, 64), "hidden": 2048}
-"""Widths of the LEAF model."""
+"""The widths of the paper's model, the CNN of the LEAF benchmark. The default setup is narrower."""
 ACCURACY_DEFINITIONS: Final[dict[str, Callable[[LearningCurve], float]]] = {
     "mean of the sources": lambda curve: curve.best.mean,
     "ensemble": lambda curve: curve.best.together,
@@ -49,6 +55,7 @@ NETWORK_NOTE: Final = (
     "sources of 4 GFLOP/s, the eNB's server 50 GFLOP/s. Places differ by seed. "
     "There, ops repeat their first results, because only sizes matter, and evaluations are left out."
 )
+"""The report's description of the simulated network. The eNB is the LTE base station."""
 
 
 def run(settings: ExperimentSettings, setup: FiveSourceSetup | None = None) -> ExperimentOutcome:
@@ -66,6 +73,11 @@ def run(settings: ExperimentSettings, setup: FiveSourceSetup | None = None) -> E
 
 
 def _report_accuracy(outcome: ExperimentOutcome, results: FiveSourceRuns) -> None:
+    """Add the accuracies, and the verdicts on their order.
+
+    A curve's `ratings` are its evaluations by epoch, and `best` is the one with the lowest loss. In each, `together` is
+    the accuracy of the joint or ensemble prediction, and `alone` that of each source.
+    """
     joint_accuracies = {
         arm: results.values_by_seed(arm, lambda curve: curve.best.together) for arm in (*JOINT_ARMS, "SL")
     }

@@ -1,11 +1,12 @@
-"""Trains the methods that the flexible parallel learning (FPL) paper compares, all on the same rows.
+"""Trains the methods that the flexible parallel learning (FPL) paper compares (Malandrino and Chiasserini 2021).
 
-Five sources see the same handwritten characters, each through its own distortion (its view). An arm is one of the
-compared methods. In FPL each source runs the first layers (its branch), and a junction layer J merges their features
-before layer F1 or F2. SL is split learning, gFL is federated averaging of the named layers only, and "transfer images"
-is centralised training.
+Five sources, each with its number (slot), see the same handwritten characters, each through its own distortion (its
+view). An arm is one of the compared methods. In FPL each source runs the first layers (its branch), and a junction
+layer J merges their features before layer F1 or F2. SL is split learning, gFL is federated averaging of the named
+layers only, and "transfer images" is centralised training.
 
-The jobs' real ops run one after another in one process, and no message is sent.
+No message is sent. The real ops of each job, the tensor computations that `backend.run` executes by name, run one after
+another in one process. Each returns its outputs and its metrics.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ VIEWS: Final = {
 }
 SOURCES: Final = range(len(VIEWS))
 PROX_MU: Final = 0.01
+"""The weight of FedProx's proximal term."""
 ARMS: Final[dict[str, dict[str, Any]]] = {
     "transfer images": {"name": "centralized"},
     "FPL J→F2": {"name": "fpl", "junction": {"before": "f2"}},
@@ -45,7 +47,7 @@ ARMS: Final[dict[str, dict[str, Any]]] = {
     "gFL F1/F2": {"name": "fedavg", "layers": ["f1", "f2"], "prox_mu": PROX_MU},
     "gFL C2/F1/F2": {"name": "fedavg", "layers": ["c2", "f1", "f2"], "prox_mu": PROX_MU},
 }
-"""Title -> the job's `method` section, without the steps of a round."""
+"""The job's `method` section for each arm, without the number of steps in a round."""
 
 
 class FiveSourceSetup(Struct, frozen=True, kw_only=True):
@@ -56,7 +58,7 @@ class FiveSourceSetup(Struct, frozen=True, kw_only=True):
     hidden: int = 128
     examples: int = 4000
     test_examples: int | None = field(default=None, name="tests")
-    """Test examples; None: all."""
+    """The number of test examples, or None for all."""
     batch: int = 32
     lr: float = 0.001
     epochs: int = 30
@@ -70,7 +72,7 @@ class FiveSourceSetup(Struct, frozen=True, kw_only=True):
         return self.examples // self.batch
 
     def spec(self, arm: str, seed: int, rounds: int = 1) -> dict[str, Any]:
-        """The job file. A round is an epoch."""
+        """Return the content of the job file. A round is an epoch."""
         method = ARMS[arm]
         steps = "local_steps" if method["name"] == "fedavg" else "round_steps"
         return {
@@ -123,6 +125,8 @@ class LearningCurve(Struct, frozen=True):
 
 
 class ArmModel(Protocol):
+    """The model of one arm, as the training loop uses it."""
+
     def train(self, steps: range) -> None:
         """Run these training steps, which are numbered from 0."""
         ...
@@ -131,11 +135,15 @@ class ArmModel(Protocol):
 
 
 class JointModel:
-    """A model with one branch per source and one shared segment after them. Each part has its own optimiser state."""
+    """A model with one branch per source, followed by a segment (a run of layers) that all share.
+
+    Each part has its own optimiser state. FPL and SL both have this form.
+    """
 
     def __init__(self, backend: TorchBackend) -> None:
         self._backend = backend
         initial_branches = [backend.run("branch_init", "", {}, {"slot": slot})[0] for slot in SOURCES]
+        # The rows (examples) that all sources have in common.
         self._rows = backend.run(
             "align", "", {f"rows{slot}": each["rows"] for slot, each in enumerate(initial_branches)}, {}
         )[0]["rows"]
@@ -169,9 +177,7 @@ class JointModel:
         return ViewEvaluation(metrics["loss"], metrics["accuracy"])
 
     def test_metrics(self, with_contributions: bool) -> Metrics:
-        """Evaluate on the test set, optionally with each source's contribution (see
-        fog_learning.core.source_contributions).
-        """
+        """Evaluate on the test set, optionally with metrics on how much each source contributes."""
         parts = {f"branch{slot}": branch["weights"] for slot, branch in enumerate(self._branches)}
         return self._backend.run(
             "joint_rate", "", {"segment0": self._segment["weights"], **parts}, {"worth": int(with_contributions)}
@@ -179,7 +185,10 @@ class JointModel:
 
 
 class SeparateModels:
-    """One model per source, of which some blocks are averaged after each epoch. The optimisers are reset every epoch."""
+    """One model per source, of which some layers are averaged after each epoch.
+
+    The ops call a source's other layers "own". The optimisers are reset every epoch.
+    """
 
     def __init__(self, backend: TorchBackend) -> None:
         self._backend, method = backend, backend.job.method
@@ -236,7 +245,10 @@ MODEL_CLASSES: Final[dict[str, Callable[[TorchBackend], ArmModel]]] = {
 
 
 def evaluate_per_source(backend: TorchBackend, models: Sequence[tuple[Any, ...]]) -> ViewEvaluation:
-    """Evaluate each source alone and all as an ensemble. `models` has each slot's weights, as `Models.load` takes them."""
+    """Evaluate each source alone and all as an ensemble.
+
+    `models` has a tuple for each source, whose sets of weights together make up its model.
+    """
     module, loss, source_accuracies = backend.models.module().eval(), 0.0, []
     probabilities: list[Tensor] = []
     for slot, weights in enumerate(models):

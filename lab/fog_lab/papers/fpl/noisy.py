@@ -1,7 +1,8 @@
-"""Checks a claim of the flexible parallel learning (FPL) paper, section II: a poor source gets a lower weight.
+"""Checks a claim of the flexible parallel learning (FPL) paper: a poor source gets a lower weight.
 
-The weight is that in the junction layer, which merges the sources' features. One source turns to noise halfway through
-training.
+In FPL (Malandrino and Chiasserini 2021, section II), several sources see the same examples, and a junction layer merges
+their features. The claim is about the weights of that layer. Here one source, identified by its number (slot), turns to
+noise halfway through training. Each arm in JOINT_ARMS is FPL with the junction at another depth.
 """
 
 from __future__ import annotations
@@ -97,6 +98,7 @@ def _report_comparison(
     noisy: list[list[SourceContribution]],
     clean: list[list[SourceContribution]],
 ) -> None:
+    """Add the results, verdicts and plot of one arm. `noisy` and `clean` are indexed by seed and then by epoch."""
     states = {
         BEFORE_NOISE: [run[phase_epochs - 1] for run in clean],
         WITH_NOISE: [run[-1] for run in noisy],

@@ -1,4 +1,8 @@
-"""The runs behind figures 5 and 6 and table I of the FPL paper. Experiments that are run together share them."""
+"""The runs behind Figs. 5 and 6 and Table I of the flexible parallel learning (FPL) paper.
+
+In the paper (Malandrino and Chiasserini 2021), five sources see the same images, each through its own distortion (its
+view), and several methods (arms) are compared. Experiments that are run together share these runs.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,9 @@ from fog_lab.papers.fpl.learning import ARMS, PROX_MU, FiveSourceSetup, Learning
 FULL_SETUP: Final = FiveSourceSetup()
 QUICK_SETUP: Final = FiveSourceSetup(examples=1280, test_examples=1200)
 JOINT_ARMS: Final = ("FPL J→F2", "FPL J→F1")
+"""The variants of FPL, in which a junction layer J merges the sources' features before the layer F2 or F1."""
 AVERAGED_ARMS: Final = tuple(arm for arm in ARMS if arm.startswith("gFL"))
+"""The variants of gFL, in which each source has its own model and only some layers are averaged."""
 
 
 class FiveSourceRuns(Struct, frozen=True):
@@ -84,7 +90,7 @@ def new_outcome(results: FiveSourceRuns) -> ExperimentOutcome:
 
 
 def loss_lines(results: FiveSourceRuns) -> list[PlotLine]:
-    """Return each method's mean validation loss, for the epochs that all seeds reached."""
+    """Return each method's mean validation loss (from a curve's `ratings`), for the epochs that all seeds reached."""
     lines = []
     for arm, curves in results.curves.items():
         losses = zip(*([evaluation.loss for evaluation in curve.ratings] for curve in curves), strict=False)

@@ -1,4 +1,9 @@
-"""FPL, Table I: energy of a training, and the carbon that follows from it."""
+"""Reproduces Table I of the flexible parallel learning (FPL) paper: the energy and carbon of a training.
+
+The paper (Malandrino and Chiasserini 2021) compares several methods (arms) on five data sources. In FPL a junction
+layer J merges the sources' features before the fully connected layer F1 or F2. SL is split learning, gFL is federated
+averaging of the named layers only (C2 is a convolution), and "transfer images" is centralised training.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +23,7 @@ PAPER: Final = {
     "FPL J→F1": (0.25, 84.98),
     "gFL C2/F1/F2": (0.33, 112.68),
 }
-"""Method -> (kWh, g of CO2), from the lowest up."""
+"""The paper's kWh and grams of CO2 for each method, from the lowest up."""
 JOULES_PER_KWH: Final = 3.6e6
 GRAMS_PER_KWH: Final = 243.0
 
