@@ -63,9 +63,9 @@ class LinkSchedule(Struct, frozen=True):
     def outages(self) -> Iterator[tuple[float, float]]:
         """Yield the start and the end of each outage, in seconds since the first cycle began."""
         end = 0.0
-        for each in cycle(self.cycles):
-            start = end + each.on_s
-            end = start + each.off_s
+        for on_off in cycle(self.cycles):
+            start = end + on_off.on_s
+            end = start + on_off.off_s
             yield start, end
 
 
@@ -81,7 +81,9 @@ class LinkDirection:
     def __init__(self, kernel: Kernel, bytes_per_s: float, latency_s: float) -> None:
         self.on_delivered: Callable[[Packet], None] = lambda packet: None
         """Called for each message that has crossed completely."""
-        self._kernel, self._bytes_per_s, self._latency_s = kernel, bytes_per_s, latency_s
+        self._kernel = kernel
+        self._bytes_per_s = bytes_per_s
+        self._latency_s = latency_s
         self._queues: dict[Connection, deque[_Message]] = {}
         """The non-empty queues, in the order in which they will be served."""
         self._rates: dict[Connection, RateEstimate] = {}
@@ -103,7 +105,8 @@ class LinkDirection:
         """Drop everything that is queued on a connection."""
         if connection is next(iter(self._queues), None):
             self._cancel_segment()
-        if self._queues.pop(connection, None) and connection in self._rates:
+        dropped_messages = self._queues.pop(connection, None)
+        if dropped_messages and connection in self._rates:
             self._rates[connection].reset_window()
         self._start_segment()
 
@@ -128,7 +131,8 @@ class LinkDirection:
 
     def _end_segment(self, connection: Connection, size: int) -> None:
         self._segment = None
-        queue, rate = self._queues.pop(connection), self._rates.setdefault(connection, RateEstimate())
+        queue = self._queues.pop(connection)
+        rate = self._rates.setdefault(connection, RateEstimate())
         rate.record_busy(size, size / self._bytes_per_s)
         message = queue[0]
         message.sent_bytes += size
@@ -158,11 +162,13 @@ class BadLink:
         """The (start, end) of each outage that has begun."""
         self.break_count = 0
         """Number of outages that have ended a connection."""
-        self._broker, self._kernel = broker, broker.kernel
+        self._broker = broker
+        self._kernel = broker.kernel
         self._rtt_s = 2 * link.latency_s
-        self._stuck_s = min(MAX_ACK_TIMEOUT_S, max(MIN_ACK_TIMEOUT_S, ACK_TIMEOUT_ROUND_TRIPS * self._rtt_s))
+        self._ack_timeout_s = min(MAX_ACK_TIMEOUT_S, max(MIN_ACK_TIMEOUT_S, ACK_TIMEOUT_ROUND_TRIPS * self._rtt_s))
         """How long a node waits for a TCP acknowledgement before it gives up a connection."""
-        self._off_until = self._last_break = 0.0
+        self._off_until = 0.0
+        self._last_counted_outage_end = 0.0
         self._sent_at: dict[Connection, float] = {}
         """The time at which each online connection last sent something."""
         self._pending_wills: dict[Connection, None] = {}
@@ -184,7 +190,8 @@ class BadLink:
 
     def opened(self, connection: Connection) -> None:
         self._publish_will(connection)
-        now = self._sent_at[connection] = self._kernel.now
+        now = self._kernel.now
+        self._sent_at[connection] = now
         self._outage_s[connection] = now - self._lost_at.pop(connection, now)
 
     def closed(self, connection: Connection) -> None:
@@ -195,7 +202,7 @@ class BadLink:
     def send(self, connection: Connection, packet: Packet, on_arrival: Action) -> None:
         self._sent_at[connection] = self._kernel.now
         self.up.put(connection, packet, on_arrival)
-        self._schedule_if_still_off(self._kernel.now + self._stuck_s, self._on_node_timeout, connection)
+        self._schedule_if_still_off(self._kernel.now + self._ack_timeout_s, self._on_node_timeout, connection)
 
     def receive(self, connection: Connection, packet: Packet, on_arrival: Action) -> None:
         self.down.put(connection, packet, on_arrival)
@@ -214,8 +221,9 @@ class BadLink:
 
     def _schedule_next_outage(self, outages: Iterator[tuple[float, float]]) -> None:
         if (outage := next(outages, None)) is not None:
-            self._kernel.at(outage[0], partial(self._begin_outage, outage[1]))
-            self._kernel.at(outage[1], partial(self._end_outage, outages))
+            start, end = outage
+            self._kernel.at(start, partial(self._begin_outage, end))
+            self._kernel.at(end, partial(self._end_outage, outages))
 
     def _begin_outage(self, until: float) -> None:
         """Pause both directions, and schedule the timeouts of both sides that fall within the outage.
@@ -223,7 +231,8 @@ class BadLink:
         A node times out some time after it first sends something that stays unanswered. That is pending data, its next
         regular ping, or the earlier ping with which it tests a download that has stalled.
         """
-        now, self._off_until = self._kernel.now, until
+        now = self._kernel.now
+        self._off_until = until
         self.outages.append((now, until))
         self.up.pause()
         self.down.pause()
@@ -232,12 +241,10 @@ class BadLink:
                 last_contact_at = unanswered_at = now
             else:
                 last_contact_at = now - (now - sent_at) % PING_S
-                unanswered_at = (
-                    min(last_contact_at + PING_S, now + STALLED_READ_S)
-                    if self.down.has_backlog(connection)
-                    else last_contact_at + PING_S
-                )
-            self._schedule_if_still_off(unanswered_at + self._stuck_s, self._on_node_timeout, connection)
+                unanswered_at = last_contact_at + PING_S
+                if self.down.has_backlog(connection):
+                    unanswered_at = min(unanswered_at, now + STALLED_READ_S)
+            self._schedule_if_still_off(unanswered_at + self._ack_timeout_s, self._on_node_timeout, connection)
             self._schedule_if_still_off(last_contact_at + KEEPALIVE_S, self._on_broker_timeout, connection)
 
     def _end_outage(self, outages: Iterator[tuple[float, float]]) -> None:
@@ -251,9 +258,11 @@ class BadLink:
 
     def _on_node_timeout(self, connection: Connection) -> None:
         if connection.online:
-            self.break_count += self._last_break != self._off_until
-            self._last_break = self._off_until
-            self._pending_wills[connection], self._lost_at[connection] = None, self.outages[-1][0]
+            if self._last_counted_outage_end != self._off_until:
+                self.break_count += 1
+            self._last_counted_outage_end = self._off_until
+            self._pending_wills[connection] = None
+            self._lost_at[connection] = self.outages[-1][0]
             self._broker.drop(connection, NO_ANSWER, with_will=False)
 
     def _on_broker_timeout(self, connection: Connection) -> None:

@@ -67,15 +67,15 @@ class SecureSum:
         bound = SecureAggregation().bound
         self.values: dict[Ref | None, Any] = {}
         """The tensors and other values, by the references under which the channels know them."""
-        self._template, self._ready = (
-            self.store(template),
-            {str(slot): (slot, examples) for slot, (_, examples) in enumerate(updates)},
-        )
+        self._template = self.store(template)
+        self._ready = {str(slot): (slot, examples) for slot, (_, examples) in enumerate(updates)}
         self.head = SecureServerChannel(bound, RoundClosingPolicy(Stragglers()))
         self.members = {task: SecureClientChannel(int(task), bound) for task in self._ready}
         for slot, (weights, examples) in enumerate(updates):
             self.members[str(slot)].hold(
-                LocalUpdate(1, "model", examples, (metrics or {}).get(slot, SummedMetrics())),
+                LocalUpdate(
+                    round=1, model="model", examples=examples, metrics=(metrics or {}).get(slot, SummedMetrics())
+                ),
                 self.store(weights),
                 self._template,
             )
@@ -92,7 +92,8 @@ class SecureSum:
         )
 
     def store(self, value: Any) -> Handle:
-        self.values[handle := Handle(str(len(self.values)))] = value
+        handle = Handle(str(len(self.values)))
+        self.values[handle] = value
         return handle
 
     def run(
@@ -102,32 +103,36 @@ class SecureSum:
 
         `intercept` sees each message and may replace it. If it returns None, the member counts as having left.
         """
-        queue = deque((HEAD, command) for command in self.head.begin_attempt(1, (1, 1), 0, self._ready, 0.0))
+        # `instance` tells restarts of a head apart, and `label` numbers its checkpoint. Neither matters here.
+        first_commands = self.head.begin_attempt(round_number=1, instance=(1, 1), label=0, ready=self._ready, now=0.0)
+        queue = deque((HEAD, command) for command in first_commands)
         while queue:
             sender, command = queue.popleft()
             if not isinstance(command, Send):
                 continue
             if (send := intercept(sender, command)) is None:
-                queue += [(HEAD, each) for each in self.head.on_left(command.to if sender == HEAD else sender, 0.0)]
+                member = command.to if sender == HEAD else sender
+                queue += [(HEAD, reaction) for reaction in self.head.on_left(member, 0.0)]
             else:
                 self.sent.append((sender, send))
                 started_at = time.process_time()
-                queue += [(send.to, each) for each in self.deliver(send.to, Delivered(sender, send.message))]
+                queue += [(send.to, reaction) for reaction in self.deliver(send.to, Delivered(sender, send.message))]
                 self.cpu_s[send.to] += time.process_time() - started_at
         return self.head.take_outcome()
 
     def deliver(self, task: str, event: Event) -> list[Command]:
         """Give a task an event, run its ops, and return its other commands."""
-        commands = (
-            self.head.handle(event, self._template, 0.0) if task == HEAD else self.members[task].handle(event) or []
-        )
-        return [
-            each
-            for command in commands
-            for each in (
-                self.deliver(task, self._compute(task, command)) if isinstance(command, RunOpOnMessage) else [command]
-            )
-        ]
+        if task == HEAD:
+            commands = self.head.handle(event, self._template, 0.0)
+        else:
+            commands = self.members[task].handle(event) or []
+        other_commands: list[Command] = []
+        for command in commands:
+            if isinstance(command, RunOpOnMessage):
+                other_commands += self.deliver(task, self._compute(task, command))
+            else:
+                other_commands.append(command)
+        return other_commands
 
     def _compute(self, task: str, run: RunOpOnMessage) -> OpCompleted | OpFailed:
         """Run the op that a command asks for, and return the event that reports its result.

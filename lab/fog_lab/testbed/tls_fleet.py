@@ -59,8 +59,9 @@ class TlsFleet(LocalFleet):
     def _start_broker(self, kind: str, port: int = 0) -> Broker:
         """Start Mosquitto. The first start, without a `port`, also picks the ports and generates the files."""
         if not port:
-            port, self.password_port = free_port(), free_port()
-            nodes = [Member(node, "node", *place) for node, place in self.tiers_and_sites().items()]
+            port = free_port()
+            self.password_port = free_port()
+            nodes = [Member(node, "node", tier, site) for node, (tier, site) in self.tiers_and_sites().items()]
             members = [Member(COORDINATOR, "coordinator"), Member("operator", "operator"), *nodes]
             broker_folder.write_fleet_folder(
                 self.broker_dir, f"{HOST}:{port}", self.fleet, members, password_port=self.password_port

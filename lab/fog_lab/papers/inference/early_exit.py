@@ -53,10 +53,11 @@ def run(settings: ExperimentSettings, setups: Sequence[ExitSetup] = ()) -> Exper
     setups = setups or [
         ExitSetup(data=data, rounds=2 if settings.quick else 15) for data in ("mnist", "emnist-byclass-subset")
     ]
-    seeds, first_setup = settings.seed_range(full=3, quick=1), setups[0]
-    runs = settings.run_per_seed({each.data: partial(each.run) for each in setups}, seeds, "with side heads")
+    seeds = settings.seed_range(full=3, quick=1)
+    first_setup = setups[0]
+    runs = settings.run_per_seed({setup.data: partial(setup.run) for setup in setups}, seeds, "with side heads")
     accuracy_without_heads = settings.run_per_seed(
-        {each.data: partial(each.accuracy_without_heads) for each in setups}, seeds, "without"
+        {setup.data: partial(setup.accuracy_without_heads) for setup in setups}, seeds, "without"
     )
     outcome = ExperimentOutcome(
         setting={name: getattr(first_setup, name) for name in first_setup.__struct_fields__}
@@ -91,13 +92,8 @@ def run(settings: ExperimentSettings, setups: Sequence[ExitSetup] = ()) -> Exper
             f"{data}: {seed_runs[0].test_rows} test rows, "
             f"thresholds from {seed_runs[0].held_out_rows} held-out training rows"
         )
-        outcome.tables.append(
-            ResultTable(
-                title,
-                COLUMNS,
-                [_cells(seed_runs, exit_option, payload) for exit_option in EXIT_OPTIONS for payload in PAYLOADS],
-            )
-        )
+        cells = [_cells(seed_runs, exit_option, payload) for exit_option in EXIT_OPTIONS for payload in PAYLOADS]
+        outcome.tables.append(ResultTable(title, COLUMNS, cells))
     outcome.findings = _verdicts(first_setup, runs[first_setup.data])
     return outcome
 
@@ -111,7 +107,8 @@ def _bytes_with_envelope(metrics: ExitMetrics) -> float:
 
     `metrics.sent_bytes` and `metrics.ended` (the fraction answered at a tier) are both pairs of (device, edge).
     """
-    return metrics.sent_bytes[0] + (1 - metrics.ended[0]) * ENVELOPE_BYTES
+    share_leaving_device = 1 - metrics.ended[0]
+    return metrics.sent_bytes[0] + share_leaving_device * ENVELOPE_BYTES
 
 
 def _rows(data: str, runs: Sequence[ExitRun], accuracy_without_heads: Sequence[float]) -> list[TableRow]:
@@ -124,34 +121,31 @@ def _rows(data: str, runs: Sequence[ExitRun], accuracy_without_heads: Sequence[f
         row("no side heads", "accuracy", accuracy_without_heads),
         row("main head", "accuracy", [*map(_full_model_accuracy, runs)]),
     ]
-    for exit_option in (exit_option for exit_option, tiers in EXIT_OPTIONS.items() if tiers):
-        name, metrics = f"exits: {exit_option}", [each.figures[exit_option][JUDGED_PAYLOAD] for each in runs]
+    for exit_option, tiers in EXIT_OPTIONS.items():
+        if not tiers:
+            continue
+        name = f"exits: {exit_option}"
+        metrics = [run.figures[exit_option][JUDGED_PAYLOAD] for run in runs]
+        held_out_percent = [100 * sum(early_exit.share for early_exit in run.exits[exit_option]) for run in runs]
+        points_lost = [
+            100 * (_full_model_accuracy(run) - each.accuracy) for run, each in zip(runs, metrics, strict=True)
+        ]
         rows += [
-            row(name, "threshold", [each.exits[exit_option][0].threshold for each in runs]),
-            row(
-                name,
-                "end early, held-out",
-                [100 * sum(early_exit.share for early_exit in each.exits[exit_option]) for each in runs],
-                "%",
-            ),
+            row(name, "threshold", [run.exits[exit_option][0].threshold for run in runs]),
+            row(name, "end early, held-out", held_out_percent, "%"),
             row(name, "end early, test", [100 * sum(each.ended) for each in metrics], "%"),
-            row(
-                name,
-                "lost, with int8",
-                [100 * (_full_model_accuracy(run) - each.accuracy) for run, each in zip(runs, metrics, strict=True)],
-                "points",
-            ),
+            row(name, "lost, with int8", points_lost, "points"),
         ]
     return rows
 
 
 def _cells(runs: Sequence[ExitRun], exit_option: str, payload: PayloadKind) -> list[str]:
     """Return the means over the seeds, in the order of COLUMNS."""
-    metrics = [each.figures[exit_option][payload] for each in runs]
+    metrics = [run.figures[exit_option][payload] for run in runs]
     accuracy = fmean(each.accuracy for each in metrics)
     shares = [f"{100 * fmean(each.ended[tier] for each in metrics):.1f}" for tier in (0, 1)]
-    device, edge = (fmean(each.sent_bytes[tier] for each in metrics) for tier in (0, 1))
-    sent = [f"{each:.0f}" for each in (device, fmean(map(_bytes_with_envelope, metrics)), edge)]
+    device_bytes, edge_bytes = (fmean(each.sent_bytes[tier] for each in metrics) for tier in (0, 1))
+    sent = [f"{each:.0f}" for each in (device_bytes, fmean(map(_bytes_with_envelope, metrics)), edge_bytes)]
     return [
         exit_option,
         payload,
@@ -164,24 +158,26 @@ def _cells(runs: Sequence[ExitRun], exit_option: str, payload: PayloadKind) -> l
 
 def _verdicts(setup: ExitSetup, runs: Sequence[ExitRun]) -> list[str]:
     """Judge the pass criteria by the worst seed, with an exit on the device only."""
-    metrics = [each.figures["device"][JUDGED_PAYLOAD] for each in runs]
-    share = min(each.ended[0] for each in metrics)
+    metrics = [run.figures["device"][JUDGED_PAYLOAD] for run in runs]
+    device_share = min(seed_metrics.ended[0] for seed_metrics in metrics)
     accuracy_lost = round(
-        max(_full_model_accuracy(run) - each.accuracy for run, each in zip(runs, metrics, strict=True)), 12
+        max(_full_model_accuracy(run) - seed_metrics.accuracy for run, seed_metrics in zip(runs, metrics, strict=True)),
+        12,
     )
     image_bytes = runs[0].figures["none"]["picture uint8"].sent_bytes[0]
-    payload, with_envelope_bytes = max(each.sent_bytes[0] for each in metrics), max(map(_bytes_with_envelope, metrics))
+    payload_bytes = max(seed_metrics.sent_bytes[0] for seed_metrics in metrics)
+    with_envelope_bytes = max(map(_bytes_with_envelope, metrics))
     return [
         format_verdict(
             f"{setup.data}: at least {100 * MIN_EARLY_SHARE:g} % of the test rows end on the device, "
             f"with at most {100 * setup.most_lost:g} points lost",
-            share >= MIN_EARLY_SHARE and accuracy_lost <= setup.most_lost,
-            f"worst of {len(runs)} seeds: {100 * share:.1f} %, {100 * accuracy_lost:.2f} points",
+            device_share >= MIN_EARLY_SHARE and accuracy_lost <= setup.most_lost,
+            f"worst of {len(runs)} seeds: {100 * device_share:.1f} %, {100 * accuracy_lost:.2f} points",
         ),
         format_verdict(
             f"{setup.data}: exit, then int8 activations, sends less than the image's {image_bytes:g} B, "
             "even with its envelopes",
             with_envelope_bytes < image_bytes,
-            f"worst of {len(runs)} seeds: {payload:.0f} B, with envelopes {with_envelope_bytes:.0f} B",
+            f"worst of {len(runs)} seeds: {payload_bytes:.0f} B, with envelopes {with_envelope_bytes:.0f} B",
         ),
     ]

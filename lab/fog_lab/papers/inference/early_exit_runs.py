@@ -106,9 +106,8 @@ class ExitSetup(Struct, frozen=True, kw_only=True):
 
     def accuracy_without_heads(self, seed: int) -> float:
         """Return the accuracy of the same job without side heads, which trains on all training rows."""
-        return float(
-            _run_to_end(self._new_simulation(seed), self.job(seed, with_side_heads=False))["metrics"]["accuracy"]
-        )
+        status = _run_to_end(self._new_simulation(seed), self.job(seed, with_side_heads=False))
+        return float(status["metrics"]["accuracy"])
 
     def train_and_export(self, seed: int) -> ExportFiles:
         """Train the model, and return its float32 ONNX files from the coordinator's model registry.
@@ -116,24 +115,25 @@ class ExitSetup(Struct, frozen=True, kw_only=True):
         A second job, with the method `export`, adds the exit table. It records how the side heads do on held-out
         training rows at each threshold.
         """
-        world, model = self._new_simulation(seed), {"registry": NAME, "precision": "float32"}
-        _run_to_end(world, self.job(seed))
-        _run_to_end(
-            world,
-            {
-                "name": "table",
-                "method": {"name": "export"},
-                "model": model,
-                "data": {"name": self.data},
-                "nodes": {"count": 1},
-            },
-        )
-        while (details := world.coordinator.ask(ReadModel(NAME))).pending:
-            world.kernel.run(world.kernel.now + 1.0)
+        simulation = self._new_simulation(seed)
+        model = {"registry": NAME, "precision": "float32"}
+        _run_to_end(simulation, self.job(seed))
+        export_job = {
+            "name": "table",
+            "method": {"name": "export"},
+            "model": model,
+            "data": {"name": self.data},
+            "nodes": {"count": 1},
+        }
+        _run_to_end(simulation, export_job)
+        while (details := simulation.coordinator.ask(ReadModel(NAME))).pending:
+            simulation.kernel.run(simulation.kernel.now + 1.0)
         if reason := details.version.failed.get("float32"):
             raise JobFailed(reason)
         export = details.version.exports["float32"]
-        return ExportFiles(export, {file.digest: load_file(world.coordinator.files, file) for file in files_of(export)})
+        return ExportFiles(
+            export, {file.digest: load_file(simulation.coordinator.files, file) for file in files_of(export)}
+        )
 
     def run(self, seed: int) -> ExitRun:
         """Train a model, choose its thresholds, and measure every exit option with every payload."""
@@ -152,9 +152,8 @@ class ExitSetup(Struct, frozen=True, kw_only=True):
             tensors = [files.export.signature.inputs[0]] * 2 if payload.startswith("picture") else cut_tensors
             for exit_option, tiers in EXIT_OPTIONS.items():
                 threshold = exits[exit_option][0].threshold if tiers else 1.0
-                metrics[exit_option][payload] = serving_metrics(
-                    scores, dataset.test_y, tiers, threshold, [row_bytes(each, coding) for each in tensors]
-                )
+                link_bytes = [row_bytes(tensor, coding) for tensor in tensors]
+                metrics[exit_option][payload] = serving_metrics(scores, dataset.test_y, tiers, threshold, link_bytes)
         return ExitRun(metrics, exits, files.export.exit_table.rows, len(dataset.test_y))
 
     def _new_simulation(self, seed: int) -> Simulation:
@@ -176,12 +175,12 @@ def serving_metrics(
     exit_tiers = exit_indices(
         [confidence(scores[tier]) if tier in tiers else np.zeros(len(labels)) for tier in (0, 1)], threshold
     )
-    predictions = np.choose(exit_tiers, [each.argmax(1) for each in scores])
-    device, edge = (float((exit_tiers == tier).mean()) for tier in (0, 1))
+    predictions = np.choose(exit_tiers, [head_scores.argmax(1) for head_scores in scores])
+    device_share, edge_share = (float((exit_tiers == tier).mean()) for tier in (0, 1))
     return ExitMetrics(
         float((predictions == labels).mean()),
-        (device, edge),
-        ((1 - device) * link_bytes[0], (1 - device - edge) * link_bytes[1]),
+        (device_share, edge_share),
+        ((1 - device_share) * link_bytes[0], (1 - device_share - edge_share) * link_bytes[1]),
     )
 
 
@@ -208,21 +207,18 @@ def _head_scores(files: ExportFiles, cuts: Sequence[str], rows: Array, payload: 
                 value = as_received(value, payload)
         return [*scores, value]
 
-    return [
-        np.concatenate(parts)
-        for parts in zip(
-            *(forward(rows[offset : offset + BATCH_ROWS]) for offset in range(0, len(rows), BATCH_ROWS)), strict=True
-        )
-    ]
+    scores_by_batch = (forward(rows[offset : offset + BATCH_ROWS]) for offset in range(0, len(rows), BATCH_ROWS))
+    return [np.concatenate(batches) for batches in zip(*scores_by_batch, strict=True)]
 
 
 def _run_to_end(world: Simulation, job: dict[str, Any]) -> dict[str, Any]:
     """Run a job and return its final status. Raise JobFailed if it does not finish."""
-    status = world.run(
-        world.submit(job),
-        LIMIT_S,
-        on_progress=lambda closed_rounds, rounds: report_progress(closed_rounds / rounds) if rounds else None,
-    )
+
+    def on_progress(closed_rounds: int, rounds: int) -> None:
+        if rounds:
+            report_progress(closed_rounds / rounds)
+
+    status = world.run(world.submit(job), LIMIT_S, on_progress=on_progress)
     if status["state"] != "finished":
         raise JobFailed(f"{job['name']}: {status['line']}")
     return status

@@ -63,7 +63,9 @@ class LiveTestbed:
 
     def __init__(self, client: Client, links: Sequence[ProxyLink], model: str) -> None:
         """`links` are the proxy links of the two devices."""
-        self._client, self._links, self._file = client, links, upload(client, untrained_model_bytes(model))
+        self._client = client
+        self._links = links
+        self._file = upload(client, untrained_model_bytes(model))
         self._models: dict[ServingOption, str] = {}
         self._jobs: dict[str, ServingOption] = {}
         self._connections: dict[str, HTTPConnection] = {}
@@ -75,17 +77,16 @@ class LiveTestbed:
         time.sleep(seconds)
 
     def set_link(self, link: str) -> None:
-        for each in self._links:
-            each.shape(LINKS[link].latency_s, LINKS[link].up_bytes_s)
+        for proxy_link in self._links:
+            proxy_link.shape(LINKS[link].latency_s, LINKS[link].up_bytes_s)
 
     def submit(self, option: ServingOption) -> str:
         """Register the model under a new name unless this option already has one, and submit a job that serves it."""
         name = f"way-{len(self._jobs) + 1}"
         if option not in self._models:
             self._client.ask(PushModel(name, self._file))
-            self._models[option] = poll(
-                self._client, ReadPush(name, self._file), lambda pushed: bool(pushed.model)
-            ).model
+            push = poll(self._client, ReadPush(name, self._file), lambda pushed: bool(pushed.model))
+            self._models[option] = push.model
         job = self._client.ask(SubmitJob(option.job(name) | {"model": {"registry": self._models[option]}})).job
         self._jobs[job] = option
         return job
@@ -97,9 +98,9 @@ class LiveTestbed:
         """Return how the job splits its model, or None while it does not answer. Connect to it on first use."""
         serving = brief_status(self._client, job).serving
         if job not in self._connections:
-            if not (
-                url := next((server.url for server in (serving.nodes if serving is not None else ()) if server.url), "")
-            ):
+            servers = serving.nodes if serving is not None else ()
+            url = next((server.url for server in servers if server.url), "")
+            if not url:
                 return None
             self._connections[job] = HTTPConnection(urlsplit(url).netloc, timeout=TIMEOUT_S)
         return entry_cut(serving)
@@ -114,7 +115,8 @@ class LiveTestbed:
         header = json.dumps(
             {"inputs": [tensor], "outputs": [{"name": "output", "parameters": {"binary_data": True}}]}
         ).encode()
-        connection, model = self._connections[job], self._models[self._jobs[job]].partition(":")[0]
+        connection = self._connections[job]
+        model, _, _version = self._models[self._jobs[job]].partition(":")
         try:
             connection.request(
                 "POST", f"/v2/models/{model}/infer", header + image.tobytes(), {HEADER_LENGTH_FIELD: str(len(header))}
@@ -124,14 +126,13 @@ class LiveTestbed:
         except (OSError, HTTPException):
             connection.close()
             return None
-        return (
-            np.frombuffer(body[int(response.headers[HEADER_LENGTH_FIELD]) :], np.float32)
-            if response.status == 200
-            else None
-        )
+        if response.status != 200:
+            return None
+        header_length = int(response.headers[HEADER_LENGTH_FIELD])
+        return np.frombuffer(body[header_length:], np.float32)
 
     def link_bytes(self) -> int:
-        return sum(each.up.bytes + each.down.bytes for each in self._links)
+        return sum(link.up.bytes + link.down.bytes for link in self._links)
 
     def close(self) -> None:
         for connection in self._connections.values():
@@ -140,13 +141,15 @@ class LiveTestbed:
 
 def measure_machine_flops() -> float:
     """Return the FLOP/s of one core, from the fastest of 30 inferences."""
-    files, seconds = export_of(BENCHMARK_MODEL), math.inf
-    session, feed = ProbeSession(files.full_model_bytes), {"input": synthetic_image(BENCHMARK_MODEL, 0)}
+    files = export_of(BENCHMARK_MODEL)
+    fastest_s = math.inf
+    session = ProbeSession(files.full_model_bytes)
+    feed = {"input": synthetic_image(BENCHMARK_MODEL, 0)}
     for _ in range(30):
         started_at = time.thread_time()
         session.run(feed)
-        seconds = min(seconds, time.thread_time() - started_at)
-    return sum(block_flops(files.export)) / seconds
+        fastest_s = min(fastest_s, time.thread_time() - started_at)
+    return sum(block_flops(files.export)) / fastest_s
 
 
 @contextmanager
@@ -170,16 +173,11 @@ def open_live_testbed(model: str) -> Iterator[Testbed]:
         links[CLOUD].shape(WAN.latency_s, WAN.up_bytes_s)
         for node, tier in TIER_OF.items():
             options: dict[str, Any] = {"broker": {"host": HOST, "port": links[node].port}} if node in links else {}
-            options |= (
-                {
-                    "policy": {
-                        key: msgspec.to_builtins(getattr(PRIVATE_DEVICE_POLICY, key))
-                        for key in ("rows_to", "activations_to")
-                    }
+            if node == PRIVATE_DEVICE:
+                options["policy"] = {
+                    key: msgspec.to_builtins(getattr(PRIVATE_DEVICE_POLICY, key))
+                    for key in ("rows_to", "activations_to")
                 }
-                if node == PRIVATE_DEVICE
-                else {}
-            )
             # The agents need torch. The fleet's own backend is "standin" only so that it starts no process that
             # imports torch in advance.
             fleet.start_agent(

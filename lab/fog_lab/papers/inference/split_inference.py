@@ -87,15 +87,14 @@ class AutoComparison(Struct, frozen=True):
         return f"{self.model}, {self.auto.link}, {self.auto.way.title}"
 
     def objective_value(self, metrics: OptionMetrics) -> float:
-        return OBJECTIVE_METRICS[self.auto.way.objective][1](metrics)
+        _unit, metric_of = OBJECTIVE_METRICS[self.auto.way.objective]
+        return metric_of(metrics)
 
     def excess(self, metrics: OptionMetrics | None) -> float:
         """Return the fraction by which `metrics` is worse than the best fixed option. It is infinite for None."""
-        return (
-            float("inf")
-            if metrics is None
-            else self.objective_value(metrics) / self.objective_value(self.best_fixed_cut) - 1
-        )
+        if metrics is None:
+            return float("inf")
+        return self.objective_value(metrics) / self.objective_value(self.best_fixed_cut) - 1
 
 
 def run(settings: ExperimentSettings, grid: SplitGrid | None = None) -> ExperimentOutcome:
@@ -123,13 +122,11 @@ def run(settings: ExperimentSettings, grid: SplitGrid | None = None) -> Experime
         },
         "simulated",
     )
-    groups = {model: [metrics for case, metrics in runs.items() if case[0] == model] for model in grid.models}
-    _report(
-        outcome,
-        "simulated",
-        [(model, model, metrics) for model, metrics in groups.items()],
-        _run_link_changes(settings, grid, open_simulated_testbed),
-    )
+    metrics_by_model = {
+        model: [metrics for (run_model, _, _), metrics in runs.items() if run_model == model] for model in grid.models
+    }
+    groups = [(model, model, metrics) for model, metrics in metrics_by_model.items()]
+    _report(outcome, "simulated", groups, _run_link_changes(settings, grid, open_simulated_testbed))
     if settings.run_live is not None:
         _report_live(outcome, settings, grid)
     return outcome
@@ -170,19 +167,12 @@ def _simulated_options(model: str, grid: SplitGrid) -> list[ServingOption]:
 def _report_live(outcome: ExperimentOutcome, settings: ExperimentSettings, grid: SplitGrid) -> None:
     """Measure and report the runs on real processes, one at a time so that they do not compete for the CPU."""
     groups = []
-    for model, activations in ((model, activations) for model in grid.models for activations in grid.activations):
-        title, call = (
-            f"{model}, {activations}",
-            partial(
-                measure_interleaved,
-                open_live_testbed,
-                model,
-                grid.links,
-                serving_options(model, activations, (EDGE,)),
-                grid.turns,
-            ),
-        )
-        groups.append((title, model, settings.run_all({title: call}, "live")[title]))
+    for model in grid.models:
+        for activations in grid.activations:
+            title = f"{model}, {activations}"
+            options = serving_options(model, activations, (EDGE,))
+            measure = partial(measure_interleaved, open_live_testbed, model, grid.links, options, grid.turns)
+            groups.append((title, model, settings.run_all({title: measure}, "live")[title]))
     _report(outcome, "live", groups, _run_link_changes(settings, grid, open_live_testbed))
     outcome.simulated.append(
         "Live: agents, workers, coordinator and broker of this machine, asked over HTTP in turns. "
@@ -194,31 +184,31 @@ def _report_live(outcome: ExperimentOutcome, settings: ExperimentSettings, grid:
 def _run_link_changes(settings: ExperimentSettings, grid: SplitGrid, testbed: OpenTestbed) -> AdaptationMetrics | None:
     if DEEP_MODEL not in grid.models or not set(LINK_SEQUENCE).issubset(grid.links):
         return None
-    return settings.run_all(
-        {DEEP_MODEL: partial(measure_adaptation, testbed, DEEP_MODEL, LINK_SEQUENCE)}, "the link changes"
-    )[DEEP_MODEL]
+    measure = partial(measure_adaptation, testbed, DEEP_MODEL, LINK_SEQUENCE)
+    return settings.run_all({DEEP_MODEL: measure}, "the link changes")[DEEP_MODEL]
 
 
 def compare_auto_runs(model: str, metrics: Sequence[OptionMetrics]) -> list[AutoComparison]:
     """Return one comparison for each run of `auto`."""
     comparisons = []
     for auto in (each for each in metrics if each.way.cut == AUTO):
-        fixed = [
+        fixed_runs = [
             each
             for each in metrics
             if each.link == auto.link and each.way.cut != AUTO and _could_auto_choose(auto.way, each.way)
         ]
-        same = next((each for each in fixed if _normalise_route(each.taken) == _normalise_route(auto.taken)), None)
-        comparisons.append(AutoComparison(model, auto, min(fixed, key=OBJECTIVE_METRICS[auto.way.objective][1]), same))
+        same_route = next(
+            (each for each in fixed_runs if _normalise_route(each.taken) == _normalise_route(auto.taken)), None
+        )
+        _unit, metric_of = OBJECTIVE_METRICS[auto.way.objective]
+        comparisons.append(AutoComparison(model, auto, min(fixed_runs, key=metric_of), same_route))
     return comparisons
 
 
 def _could_auto_choose(auto: ServingOption, fixed: ServingOption) -> bool:
-    return (
-        fixed.activations == auto.activations
-        if fixed.sends_activations
-        else fixed.cut == NONE or auto.entry != PRIVATE_DEVICE
-    )
+    if fixed.sends_activations:
+        return fixed.activations == auto.activations
+    return fixed.cut == NONE or auto.entry != PRIVATE_DEVICE
 
 
 def _normalise_route(route: str) -> str:
@@ -238,10 +228,12 @@ def _report(
     """
     comparisons = [comparison for _, model, metrics in groups for comparison in compare_auto_runs(model, metrics)]
     for title, _, metrics in groups:
-        columns = (*COLUMNS, *(SIMULATED_COLUMNS if metrics[0].all_j is not None else ()))
+        is_simulated = metrics[0].all_j is not None
+        columns = (*COLUMNS, *SIMULATED_COLUMNS) if is_simulated else COLUMNS
         outcome.tables.append(ResultTable(f"{environment}: {title}", columns, [_cells(each) for each in metrics]))
     for comparison in comparisons:
-        auto, unit = comparison.auto, OBJECTIVE_METRICS[comparison.auto.way.objective][0]
+        auto = comparison.auto
+        unit, _ = OBJECTIVE_METRICS[auto.way.objective]
         for column, row_metrics, note in (
             ("auto", auto, _normalise_route(auto.taken)),
             ("best fixed", comparison.best_fixed_cut, comparison.best_fixed_cut.way.title),
@@ -259,7 +251,8 @@ def _report(
         comparison
         for comparison in comparisons
         if comparison.model == DEEP_MODEL
-        and (comparison.auto.way.objective, comparison.auto.way.entry) == ("latency", DEVICE)
+        and comparison.auto.way.objective == "latency"
+        and comparison.auto.way.entry == DEVICE
     ]
     if len({comparison.auto.link for comparison in latency_comparisons}) > 1:
         outcome.findings.append(_verdict_best_cut_changes(environment, latency_comparisons))
@@ -284,7 +277,8 @@ def _report(
             )
         )
     all_metrics = [each for _, _, metrics in groups for each in metrics]
-    wrong, requests = sum(each.wrong for each in all_metrics), sum(each.requests for each in all_metrics)
+    wrong = sum(each.wrong for each in all_metrics)
+    requests = sum(each.requests for each in all_metrics)
     outcome.findings.append(
         format_verdict(
             f"{environment}: each request has the whole model's answer", not wrong, f"{wrong} of {requests} do not"
@@ -293,24 +287,20 @@ def _report(
     if adaptation is not None:
         outcome.rows += [
             TableRow(
-                row=f"{environment}: the link becomes {move.link}",
+                row=f"{environment}: the link becomes {change.link}",
                 column="followed after",
-                ours=move.after_s,
+                ours=change.after_s,
                 unit="s",
-                note=move.taken,
+                note=change.taken,
             )
-            for move in adaptation.moves
+            for change in adaptation.moves
         ]
-        outcome.findings.append(
-            verdict_adapts_in_time(
-                environment,
-                adaptation,
-                {
-                    comparison.auto.link: _normalise_route(comparison.best_fixed_cut.taken)
-                    for comparison in reversed(latency_comparisons)
-                },
-            )
-        )
+        # Reversed, so that the first comparison of each link wins.
+        best_routes = {
+            comparison.auto.link: _normalise_route(comparison.best_fixed_cut.taken)
+            for comparison in reversed(latency_comparisons)
+        }
+        outcome.findings.append(verdict_adapts_in_time(environment, adaptation, best_routes))
 
 
 def _cells(metrics: OptionMetrics) -> list[str]:
@@ -336,10 +326,8 @@ def _verdict_best_cut_changes(environment: str, latency_comparisons: Sequence[Au
 
 def verdict_near_best(subject: str, excesses: Sequence[tuple[AutoComparison, float]]) -> str:
     """Return a verdict on whether even the worst setting is within MAX_EXCESS of the best fixed cut."""
-    (worst, max_excess), missed = (
-        max(excesses, key=lambda pair: pair[1]),
-        sum(excess > MAX_EXCESS for _, excess in excesses),
-    )
+    worst, max_excess = max(excesses, key=lambda pair: pair[1])
+    missed = sum(excess > MAX_EXCESS for _, excess in excesses)
     evidence = (
         f"in {len(excesses) - missed} of {len(excesses)} settings; at worst {100 * max_excess:+z.1f} %: "
         f"{worst.auto.link}, {worst.auto.way.title}"
@@ -353,15 +341,15 @@ def verdict_adapts_in_time(environment: str, adaptation: AdaptationMetrics, best
     `best` maps a link to its best fixed route.
     """
     in_time = all(
-        move.after_s is not None and move.after_s <= MAX_ADAPTATION_S and move.taken == best[move.link]
-        for move in adaptation.moves
+        change.after_s is not None and change.after_s <= MAX_ADAPTATION_S and change.taken == best[change.link]
+        for change in adaptation.moves
     )
-    moves = [
-        f"{move.link}: {move.taken} {'still' if move.after_s is None else f'after {move.after_s:.1f} s'}"
-        for move in adaptation.moves
+    changes = [
+        f"{change.link}: {change.taken} {'still' if change.after_s is None else f'after {change.after_s:.1f} s'}"
+        for change in adaptation.moves
     ]
     evidence = (
-        f"{LINK_SEQUENCE[0]}: {adaptation.first}; {'; '.join(moves)}; "
+        f"{LINK_SEQUENCE[0]}: {adaptation.first}; {'; '.join(changes)}; "
         f"{adaptation.wrong} of {adaptation.requests} requests lost or wrong"
     )
     return format_verdict(

@@ -85,24 +85,27 @@ class _RequestSender:
     """Sends requests to one job, each with a different image, and records the answers, latencies and bytes."""
 
     def __init__(self, testbed: Testbed, model: str, option: ServingOption, job: str) -> None:
-        self._testbed, self._model, self._option, self.job = testbed, model, option, job
+        self._testbed = testbed
+        self._model = model
+        self._option = option
+        self.job = job
         self._latencies_s: list[float] = []
         self._bytes: list[int] = []
         self.answers: list[Array | None] = []
 
     def send_request(self, timed: bool = True) -> None:
-        testbed, row = self._testbed, synthetic_image(self._model, len(self.answers))
-        bytes_before, started_at = testbed.link_bytes(), testbed.now()
-        self.answers.append(testbed.infer(self.job, row))
+        testbed = self._testbed
+        image = synthetic_image(self._model, len(self.answers))
+        bytes_before = testbed.link_bytes()
+        started_at = testbed.now()
+        self.answers.append(testbed.infer(self.job, image))
         if timed:
             self._latencies_s.append(testbed.now() - started_at)
             self._bytes.append(testbed.link_bytes() - bytes_before)
 
     def count_wrong_answers(self) -> int:
-        full_model, tolerance = (
-            ProbeSession(export_of(self._model).full_model_bytes),
-            TOLERANCE[self._option.activations],
-        )
+        full_model = ProbeSession(export_of(self._model).full_model_bytes)
+        tolerance = TOLERANCE[self._option.activations]
         expected = (
             full_model.run({"input": synthetic_image(self._model, index)})[0] for index in range(len(self.answers))
         )
@@ -145,10 +148,10 @@ def simulate_option(model: str, link: str, option: ServingOption, requests: int)
             testbed.wait(due - testbed.now())
 
     send_requests(WARM_UP_REQUESTS, timed=False)
-    before = testbed.totals()
+    totals_before = testbed.totals()
     send_requests(requests, timed=True)
     all_bytes, device_j, all_j, tail_j = (
-        (after - first) / requests for first, after in zip(before, testbed.totals(), strict=True)
+        (after - before) / requests for before, after in zip(totals_before, testbed.totals(), strict=True)
     )
     return replace(sender.metrics(link), all_bytes=all_bytes, device_j=device_j, all_j=all_j, tail_j=tail_j)
 
@@ -161,10 +164,8 @@ def measure_interleaved(
     The `auto` jobs are submitted again for each link.
     """
     metrics: list[OptionMetrics] = []
-    fixed_options, auto_options = (
-        [option for option in options if option.cut != AUTO],
-        [option for option in options if option.cut == AUTO],
-    )
+    fixed_options = [option for option in options if option.cut != AUTO]
+    auto_options = [option for option in options if option.cut == AUTO]
     with open_testbed(model) as testbed:
         jobs = dict(zip(fixed_options, _submit_and_settle(testbed, fixed_options), strict=True))
         for link in links:
@@ -174,7 +175,7 @@ def measure_interleaved(
             for iteration in range(WARM_UP_REQUESTS + iterations):
                 for index in np.random.default_rng(iteration).permutation(len(senders)):
                     senders[index].send_request(timed=iteration >= WARM_UP_REQUESTS)
-            metrics += [each.metrics(link) for each in senders]
+            metrics += [sender.metrics(link) for sender in senders]
             for option in auto_options:
                 testbed.cancel(jobs[option])
     return metrics
@@ -182,7 +183,8 @@ def measure_interleaved(
 
 def measure_adaptation(open_testbed: OpenTestbed, model: str, links: Sequence[str]) -> AdaptationMetrics:
     """Send continuous requests to a default job with `cut: auto` while its link changes through `links`."""
-    option, moves = ServingOption(AUTO), []
+    option = ServingOption(AUTO)
+    changes = []
     with open_testbed(model) as testbed:
         testbed.set_link(links[0])
         sender = _RequestSender(testbed, model, option, *_submit_and_settle(testbed, [option]))
@@ -191,17 +193,20 @@ def measure_adaptation(open_testbed: OpenTestbed, model: str, links: Sequence[st
             deadline = testbed.now() + seconds
             while testbed.now() < deadline:
                 sender.send_request()
-            return cut.taken if (cut := testbed.current_cut(sender.job)) is not None else ""
+            cut = testbed.current_cut(sender.job)
+            return cut.taken if cut is not None else ""
 
         first_route = route = send_requests_for(SECONDS_PER_LINK)
         for link in links[1:]:
             testbed.set_link(link)
-            previous_route, started_at = route, testbed.now()
+            previous_route = route
+            started_at = testbed.now()
             while route in (previous_route, "") and testbed.now() < started_at + ADAPTATION_TIMEOUT_S:
                 route = send_requests_for(POLL_INTERVAL_S)
             after_s = None if route in (previous_route, "") else testbed.now() - started_at
-            moves.append(CutChange(link, after_s, route := send_requests_for(SECONDS_PER_LINK)))
-    return AdaptationMetrics(first_route, moves, len(sender.answers), sender.count_wrong_answers())
+            route = send_requests_for(SECONDS_PER_LINK)
+            changes.append(CutChange(link, after_s, route))
+    return AdaptationMetrics(first_route, changes, len(sender.answers), sender.count_wrong_answers())
 
 
 @contextmanager
@@ -215,7 +220,8 @@ def _submit_and_settle(testbed: Testbed, options: Sequence[ServingOption]) -> li
 
     Raise TimedOut after SETTLE_TIMEOUT_S.
     """
-    jobs, deadline = [testbed.submit(option) for option in options], testbed.now() + SETTLE_TIMEOUT_S
+    jobs = [testbed.submit(option) for option in options]
+    deadline = testbed.now() + SETTLE_TIMEOUT_S
     for option, job in zip(options, jobs, strict=True):
         while (cut := testbed.current_cut(job)) is None or not cut.settled:
             if testbed.now() >= deadline:

@@ -28,7 +28,10 @@ from fog_learning.serving.export.source import export_source
 from fog_learning.serving.inference.split_settings import AUTO, INPUT, NONE
 from fog_sim.links import PRESETS, LinkModel, NodeModel
 
-DEVICE, PRIVATE_DEVICE, EDGE, CLOUD = "device", "private-device", "edge-1", "cloud-1"
+DEVICE = "device"
+PRIVATE_DEVICE = "private-device"
+EDGE = "edge-1"
+CLOUD = "cloud-1"
 TIER_OF: Final = {DEVICE: "thing", PRIVATE_DEVICE: "thing", EDGE: "edge", CLOUD: "cloud"}
 """Each node's class of hardware. A "thing" is a small IoT device."""
 NODE_MODELS: Final = {
@@ -69,7 +72,10 @@ class ServingOption(Struct, frozen=True):
     @property
     def title(self) -> str:
         if self.cut == AUTO:
-            return ", ".join([AUTO, self.activations, self.objective, *["private"] * (self.entry == PRIVATE_DEVICE)])
+            words = [AUTO, self.activations, self.objective]
+            if self.entry == PRIVATE_DEVICE:
+                words.append("private")
+            return ", ".join(words)
         if self.sends_activations:
             return f"{self.cut}, {self.activations}, to {TIER_OF[self.helper]}"
         return f"{TIER_OF.get(self.helper, 'device')} only"
@@ -88,9 +94,9 @@ class ServingOption(Struct, frozen=True):
         }
         if self.cut == AUTO:
             return job | {"placement": {"objective": self.objective}}
-        return job | (
-            {"method": method | {"fallback": False}, "placement": {"names": [self.helper]}} if self.helper else {}
-        )
+        if self.helper:
+            return job | {"method": method | {"fallback": False}, "placement": {"names": [self.helper]}}
+        return job
 
 
 class Testbed(Protocol):

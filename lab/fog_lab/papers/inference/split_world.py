@@ -51,7 +51,9 @@ class SimTestbed:
         self._world = Simulation(
             [NodeSpec(node, TIER_OF[node], "home") for node in (entry, EDGE)], fleet, torch_backend
         )
-        self._files, self._device, self._job_count = export_of(model), self._world.nodes[entry], 0
+        self._files = export_of(model)
+        self._device = self._world.nodes[entry]
+        self._job_count = 0
         if entry == PRIVATE_DEVICE:
             self._device.profile = replace(self._device.profile, rows=PRIVATE_DEVICE_POLICY)
 
@@ -82,11 +84,9 @@ class SimTestbed:
             job, InferRequest((InferTensor("input", "FP32", image.shape, image.tobytes()),)), replies.append
         )
         self._world.kernel.run(self.now() + 100.0, lambda: bool(replies))
-        return (
-            np.frombuffer(replies[0].outputs[0].data, np.float32)
-            if replies and isinstance(replies[0], InferAnswer)
-            else None
-        )
+        if replies and isinstance(replies[0], InferAnswer):
+            return np.frombuffer(replies[0].outputs[0].data, np.float32)
+        return None
 
     def link_bytes(self) -> int:
         return self._device.port.sent_bytes + self._device.port.received_bytes
@@ -106,5 +106,8 @@ def entry_cut(serving: ServingInfo | None) -> ModelSplitInfo | None:
 
     A job that does not split its model counts as having settled on its cut point.
     """
-    entries = [server for server in (serving.nodes if serving is not None else ()) if server.state == "answering"]
-    return (entries[0].cut or ModelSplitInfo(settled=True)) if entries else None
+    servers = serving.nodes if serving is not None else ()
+    answering = [server for server in servers if server.state == "answering"]
+    if not answering:
+        return None
+    return answering[0].cut or ModelSplitInfo(settled=True)

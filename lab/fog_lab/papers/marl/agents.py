@@ -35,43 +35,42 @@ RANDOM_FLIGHT = "random flight"
 
 def run(settings: ExperimentSettings, team: UavTeam | None = None) -> ExperimentOutcome:
     """Run the experiment. Tests override `team`, whose `agents` is the largest team size."""
-    team, seeds = (
-        team or (UavTeam(agents=4, rounds=20) if settings.quick else UavTeam(agents=6)),
-        settings.seed_range(full=5),
-    )
-    teams, names = {count: replace(team, agents=count) for count in range(2, team.agents + 1)}, (SINGLE_AGENT, "vdn")
+    team = team or (UavTeam(agents=4, rounds=20) if settings.quick else UavTeam(agents=6))
+    seeds = settings.seed_range(full=5)
+    teams = {count: replace(team, agents=count) for count in range(2, team.agents + 1)}
+    learners = (SINGLE_AGENT, "vdn")
     runs = settings.run_per_seed(
         {
-            (f"{count} UAVs", name): partial(each.train_and_evaluate, name)
-            for count, each in teams.items()
-            for name in names
+            (f"{count} UAVs", name): partial(sized_team.train_and_evaluate, name)
+            for count, sized_team in teams.items()
+            for name in learners
         },
         seeds,
     )
     served = {
-        count: {RANDOM_FLIGHT: list(map(each.random_served_fraction, seeds))}
-        | {name: [run.served for run in runs[f"{count} UAVs", name]] for name in names}
-        for count, each in teams.items()
+        count: {RANDOM_FLIGHT: list(map(sized_team.random_served_fraction, seeds))}
+        | {name: [run.served for run in runs[f"{count} UAVs", name]] for name in learners}
+        for count, sized_team in teams.items()
     }
     cells = [
         [
             str(count),
             str(UAV_SETTINGS.spaces(count).actions ** count),
             *map(format_with_interval, values.values()),
-            *(f"{fmean(run.cpu_s for run in runs[f'{count} UAVs', name]):.0f}" for name in names),
+            *(f"{fmean(run.cpu_s for run in runs[f'{count} UAVs', name]):.0f}" for name in learners),
         ]
         for count, values in served.items()
     ]
-    columns = ("UAVs", "joint actions", RANDOM_FLIGHT, *names, *(f"CPU s, {name}" for name in names))
+    columns = ("UAVs", "joint actions", RANDOM_FLIGHT, *learners, *(f"CPU s, {name}" for name in learners))
     lines = [
         PlotLine(name, [(count, fmean(values[name])) for count, values in served.items()])
-        for name in (RANDOM_FLIGHT, *names)
+        for name in (RANDOM_FLIGHT, *learners)
     ]
     return ExperimentOutcome(
         rows=[
             mean_row(f"{count} UAVs", name, values, "served fraction")
-            for count, each in served.items()
-            for name, values in each.items()
+            for count, by_learner in served.items()
+            for name, values in by_learner.items()
         ],
         tables=[ResultTable("Served fraction, with 95 % intervals", columns, cells)],
         plots=[

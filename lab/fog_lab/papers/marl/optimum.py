@@ -26,23 +26,28 @@ def optimal_served_fraction(settings: UavSettings, agents: int) -> float | None:
     after each move, so no observation could improve on it. Return None if the environment is not the plain grid, or if
     the UAVs have more than MAX_JOINT_POSITIONS joint positions.
     """
-    side, is_plain = (
-        settings.side,
-        (settings.space, settings.coverage, settings.base, settings.battery) == ("grid", "distance", None, None),
+    side = settings.side
+    is_plain = (
+        settings.space == "grid"
+        and settings.coverage == "distance"
+        and settings.base is None
+        and settings.battery is None
     )
     if side ** (2 * agents) > MAX_JOINT_POSITIONS or not is_plain:
         return None
-    field, cells = UavField(settings, agents), np.array(list(product(range(side), repeat=2)))
+    field = UavField(settings, agents)
+    cells = np.array(list(product(range(side), repeat=2)))
     # The index of the cell that each of the grid's five moves leads to, with shape [move, cell].
     next_cells = np.clip(cells + MOVES[:5, None], 0, side - 1).astype(int) @ (side, 1)
     # The number of covered users, indexed by [cluster, cell of the first UAV, cell of the second, ...].
     served = np.zeros((len(settings.clusters), *[len(cells)] * agents), np.uint8)
-    for cluster, cover in zip(field.cluster_of, field.covered_users(cells[None])[0].T, strict=True):
-        served[cluster] += reduce(np.logical_or.outer, [cover] * agents)
-    value = np.zeros(served.shape[1:], np.float32)
+    for cluster, cells_covering_user in zip(field.cluster_of, field.covered_users(cells[None])[0].T, strict=True):
+        served[cluster] += reduce(np.logical_or.outer, [cells_covering_user] * agents)
+    best_future_served = np.zeros(served.shape[1:], np.float32)
     for busy_clusters in field.busy[::-1]:
-        value += served[busy_clusters].sum(0)
+        best_future_served += served[busy_clusters].sum(0)
         # The maximum over joint moves can be taken one UAV (one axis) at a time.
         for agent in range(agents):
-            value = reduce(np.maximum, (value.take(targets, agent) for targets in next_cells))
-    return float(value.mean(dtype=np.float64) / field.busy[:, field.cluster_of].sum())
+            best_future_served = reduce(np.maximum, (best_future_served.take(targets, agent) for targets in next_cells))
+    busy_user_steps = field.busy[:, field.cluster_of].sum()
+    return float(best_future_served.mean(dtype=np.float64) / busy_user_steps)

@@ -32,12 +32,10 @@ from fog_sim.local import run_local
 from fog_sim.runs.progress import report_progress
 
 UAV_SETTINGS: Final = UavSettings()
-INDIVIDUAL_REWARD, SPLIT_REWARD, TEAM_REWARD, SINGLE_AGENT = (
-    "independent, own requests",
-    "independent, split credit",
-    "team",
-    "single",
-)
+INDIVIDUAL_REWARD = "independent, own requests"
+SPLIT_REWARD = "independent, split credit"
+TEAM_REWARD = "team"
+SINGLE_AGENT = "single"
 LEARNERS: Final = {
     SINGLE_AGENT: {"mix": "single"},
     INDIVIDUAL_REWARD: {"mix": "independent", "reward": "own"},
@@ -138,7 +136,9 @@ class UavTeam(Struct, frozen=True, kw_only=True):
 
     def train_and_evaluate(self, learners: str, seed: int) -> TeamResult:
         """Train the team and evaluate it on unseen episodes, which are the same for all learners of a seed."""
-        job, joint, started_at = job_from(self.spec(learners, seed)), learners == SINGLE_AGENT, time.process_time()
+        job = job_from(self.spec(learners, seed))
+        has_joint_actions = learners == SINGLE_AGENT
+        started_at = time.process_time()
         run = run_local(job, on_round=lambda closed_rounds, rounds: report_progress(closed_rounds / rounds))
         cpu_s = time.process_time() - started_at
         assert isinstance(run.backend, TorchBackend)
@@ -146,31 +146,33 @@ class UavTeam(Struct, frozen=True, kw_only=True):
         networks = [run.backend.models.build_module() for _ in run.own]
         for slot, network in enumerate(networks):
             network.load_state_dict(run.own[slot])
-        policy, seeds = greedy_policy(networks), self._unseen_episode_seeds(seed)
-        sums = play_episodes(open_environment(UAV_SETTINGS, self.agents, joint), policy, seeds)
+        policy = greedy_policy(networks)
+        seeds = self._unseen_episode_seeds(seed)
+        totals = play_episodes(open_environment(UAV_SETTINGS, self.agents, has_joint_actions), policy, seeds)
         curve = [(int(record.numbers["updates_so_far"]), record.numbers["served"]) for record in run.history]
         return TeamResult(
-            sums.served_ratio or 0.0,
-            float(sums.returns.mean()),
+            totals.served_ratio or 0.0,
+            float(totals.returns.mean()),
             curve,
             cpu_s,
-            record_flight(UAV_SETTINGS, self.agents, policy, seeds[0], joint),
+            record_flight(UAV_SETTINGS, self.agents, policy, seeds[0], has_joint_actions),
         )
 
     def random_served_fraction(self, seed: int) -> float:
         """The served fraction of UAVs that take random actions in the unseen episodes."""
-        field, rng = open_environment(UAV_SETTINGS, self.agents), stream("random flight", seed)
-        sums = play_episodes(
-            field,
-            lambda observations: rng.randint(field.spaces.actions, size=observations.shape[:2]),
+        environment = open_environment(UAV_SETTINGS, self.agents)
+        rng = stream("random flight", seed)
+        totals = play_episodes(
+            environment,
+            lambda observations: rng.randint(environment.spaces.actions, size=observations.shape[:2]),
             self._unseen_episode_seeds(seed),
         )
-        return sums.served_ratio or 0.0
+        return totals.served_ratio or 0.0
 
     def measure_update_bytes(self, learners: str) -> UpdateBytes:
         """Measure the bytes of round 2, the first with updates, on a simulated fleet.
 
-        The agents, their server and the "world", which runs the environment, each have a node.
+        Each agent has a node. So do the server that combines their Q-values, and the "world" that runs the environment.
         """
         spec = replace(self, rounds=1).spec(learners, 0)
         fixed_fleet = FixedFleet(
@@ -179,7 +181,8 @@ class UavTeam(Struct, frozen=True, kw_only=True):
         # For each round, the bytes sent up to its end, by purpose (payload, headers and so on).
         sent: dict[int, dict[ByteUse, int]] = {}
         fixed_fleet.on_round = lambda round_number: sent.update({round_number: fixed_fleet.results_so_far().parts})
-        history, (method, plan) = fixed_fleet.run().history, resolve_method(fixed_fleet.job)
+        history = fixed_fleet.run().history
+        method, plan = resolve_method(fixed_fleet.job)
         assert method.traffic is not None
         traffic = method.traffic(
             fixed_fleet.job, plan, resolve_model(fixed_fleet.job.model, None, None, None), history[1:], None
@@ -206,4 +209,6 @@ class UavTeam(Struct, frozen=True, kw_only=True):
 def format_with_interval(values: Sequence[float], format_spec: str = ".3f") -> str:
     """The mean, and its 95 % interval if there are several values."""
     mean, low, high = paired_difference(values, [0.0] * len(values))
-    return f"{mean:{format_spec}}" + (f" ({low:{format_spec}} to {high:{format_spec}})" if len(values) > 1 else "")
+    if len(values) > 1:
+        return f"{mean:{format_spec}} ({low:{format_spec}} to {high:{format_spec}})"
+    return f"{mean:{format_spec}}"

@@ -32,7 +32,9 @@ from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
 from fog_sim.local import run_local
 
-META_LEARNED, JOINTLY_TRAINED, RANDOM_INIT = "meta-learned", "simply trained", "random"
+META_LEARNED = "meta-learned"
+JOINTLY_TRAINED = "simply trained"
+RANDOM_INIT = "random"
 LAYOUTS_PER_SEED: Final = 1000
 """The number of layouts reserved for each seed. The first half is for training, and the second half stays unseen."""
 LEARNING_RATES: Final = {META_LEARNED: 0.01, JOINTLY_TRAINED: 0.003, RANDOM_INIT: 0.01}
@@ -104,7 +106,8 @@ class InitialisationStudy(Struct, frozen=True, kw_only=True):
                 trained = run_local(self.job(initialisation, seed, 0, layouts=self.layouts, **training[initialisation]))
                 # `own` holds each agent's final weights by its number.
                 for slot, weights in sorted(trained.own.items()):
-                    files[f"start-{slot}"] = file = f"{folder}/{slot}.safetensors"
+                    file = f"{folder}/{slot}.safetensors"
+                    files[f"start-{slot}"] = file
                     Path(file).write_bytes(trained.backend.encode(weights))
             job = partial(
                 self.job, initialisation, seed, rounds=self.rounds, rated_episodes=self.episodes, starts=list(files)
@@ -119,7 +122,8 @@ class InitialisationStudy(Struct, frozen=True, kw_only=True):
 def run(settings: ExperimentSettings, study: InitialisationStudy | None = None) -> ExperimentOutcome:
     """Run the experiment. Tests override `study`."""
     study = study or (InitialisationStudy(layouts=6, unseen=2, step=0.3) if settings.quick else InitialisationStudy())
-    seeds, updates = settings.seed_range(full=6, quick=1), [index * study.updates for index in range(study.rounds)]
+    seeds = settings.seed_range(full=6, quick=1)
+    updates = [index * study.updates for index in range(study.rounds)]
     curves = settings.run_per_seed(
         {
             initialisation: partial(study.served_fraction_curve, initialisation)
@@ -127,11 +131,12 @@ def run(settings: ExperimentSettings, study: InitialisationStudy | None = None) 
         },
         seeds,
     )
-    means = {initialisation: [fmean(curve[1:]) for curve in each] for initialisation, each in curves.items()}
-    mean_column = f"mean after {updates[1]} to {updates[-1]} updates"
-    columns = {f"after {count} updates": _values_after_round(curves, index) for index, count in enumerate(updates)} | {
-        mean_column: means
+    means = {
+        initialisation: [fmean(curve[1:]) for curve in seed_curves] for initialisation, seed_curves in curves.items()
     }
+    mean_column = f"mean after {updates[1]} to {updates[-1]} updates"
+    columns = {f"after {count} updates": _values_after_round(curves, index) for index, count in enumerate(updates)}
+    columns[mean_column] = means
     lines = [
         PlotLine(
             initialisation,
@@ -179,7 +184,7 @@ def run(settings: ExperimentSettings, study: InitialisationStudy | None = None) 
 
 
 def _values_after_round(curves: Curves, index: int) -> dict[str, list[float]]:
-    return {initialisation: [curve[index] for curve in each] for initialisation, each in curves.items()}
+    return {initialisation: [curve[index] for curve in seed_curves] for initialisation, seed_curves in curves.items()}
 
 
 def _gains_table(columns: Mapping[str, Mapping[str, Sequence[float]]]) -> ResultTable:

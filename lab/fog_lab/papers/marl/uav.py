@@ -55,10 +55,11 @@ _Runs = Mapping[str, Sequence[TeamResult]]
 
 def run(settings: ExperimentSettings, team: UavTeam | None = None) -> ExperimentOutcome:
     """Run the experiment. Tests override `team`."""
-    team, seeds = team or UavTeam(rounds=20 if settings.quick else 100), settings.seed_range(full=10)
+    team = team or UavTeam(rounds=20 if settings.quick else 100)
+    seeds = settings.seed_range(full=10)
     runs = settings.run_per_seed({name: partial(team.train_and_evaluate, name) for name in LEARNERS}, seeds)
     sizes = settings.run_all({name: partial(team.measure_update_bytes, name) for name in LEARNERS}, "bytes")
-    served = {name: [run.served for run in each] for name, each in runs.items()}
+    served = {name: [run.served for run in seed_runs] for name, seed_runs in runs.items()}
     baseline_rows = [
         TableRow(row="served fraction", column="random flight", ours=fmean(map(team.random_served_fraction, seeds))),
         TableRow(
@@ -126,12 +127,9 @@ def _rows(runs: _Runs, served: Mapping[str, list[float]]) -> Iterator[TableRow]:
             unit="%",
             note=note,
         )
-    yield TableRow(
-        row="qmix needs more than vdn",
-        column="CPU",
-        ours=percent_above(*([run.cpu_s for run in runs[name]] for name in ("qmix", "vdn"))),
-        unit="%",
-    )
+    qmix_cpu_s = [run.cpu_s for run in runs["qmix"]]
+    vdn_cpu_s = [run.cpu_s for run in runs["vdn"]]
+    yield TableRow(row="qmix needs more than vdn", column="CPU", ours=percent_above(qmix_cpu_s, vdn_cpu_s), unit="%")
     for name, values in served.items():
         yield mean_row("served fraction", name, values)
 
@@ -140,15 +138,15 @@ def _means_table(runs: _Runs) -> ResultTable:
     rows = [
         [
             name,
-            format_with_interval([run.served for run in each]),
-            format_with_interval([run.returned for run in each], ".1f"),
+            format_with_interval([run.served for run in seed_runs]),
+            format_with_interval([run.returned for run in seed_runs], ".1f"),
             *(
-                format_with_interval([run.updates_to_reach(share) for run in each], ".0f")
+                format_with_interval([run.updates_to_reach(share) for run in seed_runs], ".0f")
                 for share in CONVERGENCE_SHARES
             ),
-            f"{fmean(1000 * run.cpu_s / run.curve[-1][0] for run in each):.1f}",
+            f"{fmean(1000 * run.cpu_s / run.curve[-1][0] for run in seed_runs):.1f}",
         ]
-        for name, each in runs.items()
+        for name, seed_runs in runs.items()
     ]
     columns = (
         "mix",
@@ -167,8 +165,8 @@ def _gains_table(served: Mapping[str, list[float]]) -> ResultTable:
         if name != "vdn"
     }
     rows = [
-        [name, format_with_interval(each, "+.3f"), f"{sum(gain > 0 for gain in each)} of {len(each)}"]
-        for name, each in gains.items()
+        [name, format_with_interval(seed_gains, "+.3f"), f"{sum(gain > 0 for gain in seed_gains)} of {len(seed_gains)}"]
+        for name, seed_gains in gains.items()
     ]
     return ResultTable(
         "Served fraction of vdn above the others, with paired 95 % intervals",
@@ -179,24 +177,27 @@ def _gains_table(served: Mapping[str, list[float]]) -> ResultTable:
 
 def _bytes_table(sizes: Mapping[str, UpdateBytes]) -> ResultTable:
     rows = [
-        [name, *(f"{size:,.0f}" for size in (each.measured, each.payload, *each.formulas.values()))]
-        for name, each in sizes.items()
+        [
+            name,
+            *(
+                f"{size:,.0f}"
+                for size in (update_bytes.measured, update_bytes.payload, *update_bytes.formulas.values())
+            ),
+        ]
+        for name, update_bytes in sizes.items()
     ]
     columns = ("mix", "measured", "measured payload", *(f"formula: {title}" for title in sizes["vdn"].formulas))
     return ResultTable("Bytes per update, of all nodes", columns, rows)
 
 
 def _plot(runs: _Runs) -> Plot:
-    lines = [
-        PlotLine(
-            name,
-            [
-                (points[0][0], fmean(served for _, served in points))
-                for points in zip(*(run.curve for run in each), strict=True)
-            ],
-        )
-        for name, each in runs.items()
-    ]
+    lines = []
+    for name, seed_runs in runs.items():
+        mean_curve = []
+        for seed_points in zip(*(run.curve for run in seed_runs), strict=True):
+            updates, _ = seed_points[0]
+            mean_curve.append((updates, fmean(served for _, served in seed_points)))
+        lines.append(PlotLine(name, mean_curve))
     return Plot(
         name="served", title="Evaluation episodes, mean over the seeds", x="updates", y="served fraction", lines=lines
     )

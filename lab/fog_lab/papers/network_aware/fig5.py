@@ -28,7 +28,8 @@ def run(
     settings: ExperimentSettings, fleet: OffloadingFleet | None = None, sizes: Sequence[int] = (10, 20, 30, 40, 50)
 ) -> ExperimentOutcome:
     """Run the experiment. Tests override `fleet` and `sizes`."""
-    fleet, seeds = fleet or OffloadingFleet(), settings.seed_range(full=5, quick=1)
+    fleet = fleet or OffloadingFleet()
+    seeds = settings.seed_range(full=5, quick=1)
     outcome = new_outcome(fleet, settings, seeds)
     outcome.setting |= {"nodes": list(sizes), "c_ij(t)": f"U(0, {fleet.link_cost:g}) and U(0, 1/n)"}
     outcome.assumptions.append(
@@ -37,13 +38,16 @@ def run(
     fleets = {str(size): replace(fleet, nodes=size) for size in sizes}
     for title, sized_fleets in (
         (f"c_ij up to {fleet.link_cost:g}", fleets),
-        ("c_ij up to 1/n", {size: replace(each, link_cost=1 / each.nodes) for size, each in fleets.items()}),
+        (
+            "c_ij up to 1/n",
+            {size: replace(sized_fleet, link_cost=1 / sized_fleet.nodes) for size, sized_fleet in fleets.items()},
+        ),
     ):
         costs = sweep_costs(
             outcome,
             settings,
             "nodes",
-            {size: partial(each.make_plan, "B") for size, each in sized_fleets.items()},
+            {size: partial(sized_fleet.make_plan, "B") for size, sized_fleet in sized_fleets.items()},
             title,
         )
         offloaded_share = mean_component(costs[str(sizes[-1])], "offloaded")
@@ -58,7 +62,8 @@ def run(
                 f"{offloaded_share:.0%}",
             ),
         ]
-    smallest, largest = str(sizes[0]), str(sizes[-1])
+    smallest = str(sizes[0])
+    largest = str(sizes[-1])
     training_cases = {size: (fleets[size], partial(fleets[size].make_plan, "B")) for size in (smallest, largest)}
     accuracies = sweep_accuracy(outcome, settings, "nodes", training_cases, seeds, "MLP" if settings.quick else "CNN")
     outcome.findings.append(

@@ -32,7 +32,8 @@ def run(
     periods: Sequence[int] = (2, 5, 10, PAPER_BEST_PERIOD, 50),
 ) -> ExperimentOutcome:
     """Run the experiment. Tests override `fleet` and `periods`."""
-    fleet, seeds = replace(fleet or OffloadingFleet(), process_within_period=True), settings.seed_range(full=5, quick=1)
+    fleet = replace(fleet or OffloadingFleet(), process_within_period=True)
+    seeds = settings.seed_range(full=5, quick=1)
     outcome = new_outcome(fleet, settings, seeds)
     outcome.setting["aggregation every"] = list(periods)
     outcome.assumptions.append(
@@ -42,14 +43,17 @@ def run(
     )
     fleets = {str(period): replace(fleet, period=period) for period in periods}
     costs = sweep_costs(
-        outcome, settings, "period", {period: partial(each.make_plan, "B") for period, each in fleets.items()}
+        outcome,
+        settings,
+        "period",
+        {period: partial(period_fleet.make_plan, "B") for period, period_fleet in fleets.items()},
     )
     outcome.findings += [
         verdict_falls_steadily("the unit cost", costs, "unit"),
         verdict_trend("the processing cost", costs, "process"),
         verdict_trend("the discard cost", costs, "discard"),
     ]
-    cases = {period: (each, partial(each.make_plan, "B")) for period, each in fleets.items()}
+    cases = {period: (period_fleet, partial(period_fleet.make_plan, "B")) for period, period_fleet in fleets.items()}
     if settings.quick:
         cases = {period: cases[period] for period in (str(periods[0]), str(PAPER_BEST_PERIOD), str(periods[-1]))}
     accuracies = sweep_accuracy(outcome, settings, "period", cases, seeds, "MLP" if settings.quick else "CNN")

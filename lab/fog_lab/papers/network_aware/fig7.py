@@ -23,7 +23,8 @@ def run(
     densities: Sequence[float] = (0, 0.1, 0.2, 0.3, 0.5, 0.7, 1),
 ) -> ExperimentOutcome:
     """Run the experiment. Tests override `fleet` and `densities`, which must include 0, 0.2, 0.5 and 1."""
-    fleet, seeds = fleet or OffloadingFleet(), settings.seed_range(full=5, quick=1)
+    fleet = fleet or OffloadingFleet()
+    seeds = settings.seed_range(full=5, quick=1)
     outcome = new_outcome(fleet, settings, seeds)
     outcome.assumptions.append(
         "Links are drawn once for a run. Robust above 0.1: at 0.2 at least half of what a full mesh saves is saved."
@@ -47,7 +48,7 @@ def run(
         outcome,
         settings,
         "connectivity",
-        {each: (fleet, cases[each]) for each in ("0.5", "1")},
+        {density: (fleet, cases[density]) for density in ("0.5", "1")},
         seeds,
         "MLP" if settings.quick else "CNN",
     )

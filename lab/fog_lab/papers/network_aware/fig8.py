@@ -44,10 +44,8 @@ def run(settings: ExperimentSettings, fleet: OffloadingFleet | None = None) -> E
     """Run the experiment. Tests override `fleet`."""
     fleet = fleet or OffloadingFleet(nodes=30)
     outcome = ExperimentOutcome(simulated=[SYNTHETIC_COSTS_NOTE])
-    processing_ms, transfer_ms = (
-        _processing_ms(fleet.data),
-        {medium: _transfer_ms(PRESETS[preset], fleet.data) for medium, preset in MEDIA.items()},
-    )
+    processing_ms = _processing_ms(fleet.data)
+    transfer_ms = {medium: _transfer_ms(PRESETS[preset], fleet.data) for medium, preset in MEDIA.items()}
     outcome.setting = {
         "nodes": fleet.nodes,
         "intervals": fleet.intervals,
@@ -84,15 +82,18 @@ def _processing_ms(data: str) -> float:
     """Milliseconds to train on one example: a forward pass, and a backward one that takes twice as long."""
     shape = known_shape(data)
     assert shape is not None
-    return 3000 * float(resolve_model(MODELS["CNN"], *shape).flops) / Fleet(link=PRESETS["lan"].link).node.flops
+    forward_flops = float(resolve_model(MODELS["CNN"], *shape).flops)
+    default_node = Fleet(link=PRESETS["lan"].link).node
+    return 3 * 1000 * forward_flops / default_node.flops
 
 
 def _transfer_ms(preset: Fleet, data: str) -> tuple[float, float]:
     """Return the milliseconds to upload and to download an example with its label, at one byte per value."""
     shape = known_shape(data)
     assert shape is not None and preset.link is not None
-    size = 1000 * (1 + float(np.prod(shape[0])))
-    return size / preset.link.up_bytes_s, size / preset.link.down_bytes_s
+    input_shape = shape[0]
+    example_bytes = 1 + float(np.prod(input_shape))
+    return 1000 * example_bytes / preset.link.up_bytes_s, 1000 * example_bytes / preset.link.down_bytes_s
 
 
 def _plan_on_topology(
@@ -100,17 +101,22 @@ def _plan_on_topology(
 ) -> tuple[MovementProblem, MovementPlan]:
     """Draw a problem whose costs are the times on this medium and topology, and return it with its cheapest plan."""
     preset = PRESETS[MEDIA[medium]]
-    up, down = _transfer_ms(preset, fleet.data)
+    up_ms, down_ms = _transfer_ms(preset, fleet.data)
     rng = np.random.default_rng((seed, fleet.nodes, 8))
     mean_compute_ms = rng.uniform(0, 2 * _processing_ms(fleet.data), fleet.nodes)
-    speeds = rng.uniform(1 - preset.spread, 1 + preset.spread, (2, fleet.nodes))
-    compute = mean_compute_ms * rng.uniform(0.5, 1.5, (fleet.intervals + 1, fleet.nodes))
+    up_speeds, down_speeds = rng.uniform(1 - preset.spread, 1 + preset.spread, (2, fleet.nodes))
+    compute_ms = mean_compute_ms * rng.uniform(0.5, 1.5, (fleet.intervals + 1, fleet.nodes))
     links = _topology_links(topology, mean_compute_ms, seed)
     problem = fleet.draw_problem(seed, links)
-    transfer = up / speeds[0][links[:, 0]] + down / speeds[1][links[:, 1]]
-    error = np.full_like(compute, DISCARD_COST_FACTOR * _processing_ms(fleet.data))
+    senders = links[:, 0]
+    receivers = links[:, 1]
+    transfer_ms = up_ms / up_speeds[senders] + down_ms / down_speeds[receivers]
+    discard_ms = np.full_like(compute_ms, DISCARD_COST_FACTOR * _processing_ms(fleet.data))
     problem = replace(
-        problem, compute_cost=compute, transfer_cost=np.tile(transfer, (fleet.intervals, 1)), error_cost=error
+        problem,
+        compute_cost=compute_ms,
+        transfer_cost=np.tile(transfer_ms, (fleet.intervals, 1)),
+        error_cost=discard_ms,
     )
     return problem, cheapest_plan(problem)
 
@@ -126,12 +132,12 @@ def _verdicts(costs: Mapping[str, Mapping[str, list[PointCosts]]]) -> list[str]:
     lines = []
     for medium, component in (("LTE", "process"), ("WiFi", "transfer")):
         for topology, seed_costs in costs[medium].items():
-            shares = {name: mean_component(seed_costs, name) for name in ("process", "transfer", "discard")}
-            evidence = ", ".join(f"{name} {value:.2f} ms" for name, value in shares.items())
+            mean_ms = {name: mean_component(seed_costs, name) for name in ("process", "transfer", "discard")}
+            evidence = ", ".join(f"{name} {value:.2f} ms" for name, value in mean_ms.items())
             lines.append(
                 format_verdict(
                     f"{medium}, {topology}: the {component} cost is the largest",
-                    shares[component] == max(shares.values()),
+                    mean_ms[component] == max(mean_ms.values()),
                     evidence,
                 )
             )
@@ -140,12 +146,12 @@ def _verdicts(costs: Mapping[str, Mapping[str, list[PointCosts]]]) -> list[str]:
         lines.append(
             verdict_above(f"{topology}: WiFi costs more than LTE", unit_costs["WiFi"], unit_costs["LTE"], " ms")
         )
-    social, tree = (mean_component(costs["LTE"][topology], "unit") for topology in ("social", "hierarchical"))
+    social, hierarchical = (mean_component(costs["LTE"][topology], "unit") for topology in ("social", "hierarchical"))
     lines.append(
         format_verdict(
             "LTE: social and hierarchical cost the same, within 5 %",
-            abs(tree / social - 1) <= 0.05,
-            f"{tree / social - 1:+.0%}",
+            abs(hierarchical / social - 1) <= 0.05,
+            f"{hierarchical / social - 1:+.0%}",
         )
     )
     for component, costlier, cheaper in (("transfer", "hierarchical", "social"), ("discard", "social", "hierarchical")):

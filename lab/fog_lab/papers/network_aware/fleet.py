@@ -80,7 +80,8 @@ class OffloadingFleet(Struct, frozen=True, kw_only=True):
         nothing else.
         """
         ends = np.array(full_mesh(self.nodes)) if links is None else links
-        rng, counts = np.random.default_rng((seed, self.nodes)), self.arrivals(seed)
+        rng = np.random.default_rng((seed, self.nodes))
+        counts = self.arrivals(seed)
         cost_draws = 1 if self.static_costs else self.intervals
         compute = rng.uniform(0, 1, (cost_draws, self.nodes))
         transfer = np.broadcast_to(
@@ -89,16 +90,19 @@ class OffloadingFleet(Struct, frozen=True, kw_only=True):
         if self.process_within_period:
             transfer[self.period - 1 :: self.period] = np.inf
         max_capacity = 4.0 * counts.max()
+        compute_capacity: NDArray[np.float64] | float = np.inf
+        transfer_capacity: NDArray[np.float64] | float = np.inf
+        if with_capacities:
+            compute_capacity = rng.uniform(0, max_capacity, (self.intervals, self.nodes))
+            transfer_capacity = rng.uniform(0, max_capacity / self.nodes, (self.intervals, len(ends)))
         return movement_problem(
             counts,
             ends,
             compute_cost=np.broadcast_to(compute, (self.intervals, self.nodes)),
             transfer_cost=transfer,
             error_cost=self.error_cost,
-            compute_capacity=rng.uniform(0, max_capacity, (self.intervals, self.nodes)) if with_capacities else np.inf,
-            transfer_capacity=rng.uniform(0, max_capacity / self.nodes, (self.intervals, len(ends)))
-            if with_capacities
-            else np.inf,
+            compute_capacity=compute_capacity,
+            transfer_capacity=transfer_capacity,
         )
 
     def make_plan(self, setting: Setting, seed: int) -> tuple[MovementProblem, MovementPlan]:
@@ -106,7 +110,9 @@ class OffloadingFleet(Struct, frozen=True, kw_only=True):
         problem = self.draw_problem(seed, with_capacities=setting == "D")
         if setting == "A":
             return problem, plan_without_offloading(problem)
-        return problem, cheapest_plan(problem) if setting == "B" else plan_from_estimates(problem, self.period)
+        if setting == "B":
+            return problem, cheapest_plan(problem)
+        return problem, plan_from_estimates(problem, self.period)
 
 
 class PointCosts(Struct, frozen=True, kw_only=True):
@@ -145,16 +151,19 @@ def plan_from_estimates(problem: MovementProblem, window: int) -> MovementPlan:
 
     Nodes send and discard the planned fractions of what actually arrives, as far as capacities allow.
     """
-    offloaded, discarded = np.zeros_like(problem.transfer_capacity), np.zeros_like(problem.arrivals)
+    offloaded = np.zeros_like(problem.transfer_capacity)
+    discarded = np.zeros_like(problem.arrivals)
     for window_start in range(window, problem.intervals, window):
         plan = cheapest_plan(_averaged_problem(problem, slice(window_start - window, window_start)))
         for t in range(window_start, min(window_start + window, problem.intervals)):
             for node in range(problem.nodes):
-                outgoing_links, offset = np.flatnonzero(problem.senders == node), t - window_start
+                outgoing_links = np.flatnonzero(problem.senders == node)
+                offset = t - window_start
                 proportions = np.array(
                     [*plan.moved[offset, outgoing_links], plan.discarded[offset, node], plan.kept[offset, node]]
                 )
-                *sent, discarded[t, node], _ = _apportion(proportions, problem.arrivals[t, node])
+                *sent, discarded_count, _kept = _apportion(proportions, problem.arrivals[t, node])
+                discarded[t, node] = discarded_count
                 offloaded[t, outgoing_links] = sent
     return _clip_to_capacity(problem, offloaded, discarded)
 
@@ -180,9 +189,8 @@ def _apportion(proportions: Integers, total: int) -> Integers:
     """Split `total` into integers in the ratio of `proportions`. If these are all zero, the last gets everything."""
     if not proportions.any():
         proportions = np.eye(1, len(proportions), len(proportions) - 1, dtype=np.int64)[0]
-    counts: Integers = np.diff(np.rint(np.cumsum(proportions) * (total / proportions.sum())), prepend=0).astype(
-        np.int64
-    )
+    running_totals = np.rint(np.cumsum(proportions) * (total / proportions.sum()))
+    counts: Integers = np.diff(running_totals, prepend=0).astype(np.int64)
     return counts
 
 
@@ -197,13 +205,11 @@ def _clip_to_capacity(problem: MovementProblem, offloaded: Integers, discarded: 
         np.minimum(sent, problem.transfer_capacity[t], out=sent)
         for node in np.unique(problem.receivers[sent > 0]):
             incoming_links = problem.receivers == node
-            sent[incoming_links] = np.diff(
-                np.minimum(np.cumsum(sent[incoming_links]), free_capacity[t + 1, node]), prepend=0
-            )
+            accepted_so_far = np.minimum(np.cumsum(sent[incoming_links]), free_capacity[t + 1, node])
+            sent[incoming_links] = np.diff(accepted_so_far, prepend=0)
             free_capacity[t + 1, node] -= sent[incoming_links].sum()
-        remaining = (
-            problem.arrivals[t] - discarded[t] - np.bincount(problem.senders, sent, problem.nodes).astype(np.int64)
-        )
+        sent_by_node = np.bincount(problem.senders, sent, problem.nodes).astype(np.int64)
+        remaining = problem.arrivals[t] - discarded[t] - sent_by_node
         discarded[t] += np.maximum(0, remaining - free_capacity[t])
     return build_plan(problem, offloaded, discarded)
 
@@ -222,7 +228,8 @@ def small_world(nodes: int, neighbours: int, rewire_probability: float, seed: in
 
     It starts as a ring with `neighbours` neighbours per node, and each link is rewired with `rewire_probability`.
     """
-    rng, linked = np.random.default_rng((seed, nodes)), np.zeros((nodes, nodes), bool)
+    rng = np.random.default_rng((seed, nodes))
+    linked = np.zeros((nodes, nodes), bool)
     ring = [(node, (node + step) % nodes) for step in range(1, neighbours // 2 + 1) for node in range(nodes)]
     for one, other in ring:
         linked[one, other] = linked[other, one] = True
@@ -230,14 +237,15 @@ def small_world(nodes: int, neighbours: int, rewire_probability: float, seed: in
         candidates = np.flatnonzero(~linked[one] & (np.arange(nodes) != one))
         if len(candidates) and rng.random() < rewire_probability:
             linked[one, other] = linked[other, one] = False
-            end = rng.choice(candidates)
-            linked[one, end] = linked[end, one] = True
+            new_neighbour = rng.choice(candidates)
+            linked[one, new_neighbour] = linked[new_neighbour, one] = True
     return np.argwhere(linked)
 
 
 def hierarchy(costs: NDArray[np.float64], seed: int) -> LinkEnds:
     """Return a graph in which the cheapest third of the nodes each have two children. `costs` is by node."""
-    order, parents = np.argsort(costs), len(costs) // 3
-    leaves = np.random.default_rng((seed, len(costs))).permutation(order[parents:])[: 2 * parents]
-    parent_to_leaf = np.stack([np.repeat(order[:parents], 2), leaves], axis=1)
+    cheapest_first = np.argsort(costs)
+    parent_count = len(costs) // 3
+    leaves = np.random.default_rng((seed, len(costs))).permutation(cheapest_first[parent_count:])[: 2 * parent_count]
+    parent_to_leaf = np.stack([np.repeat(cheapest_first[:parent_count], 2), leaves], axis=1)
     return np.concatenate([parent_to_leaf, parent_to_leaf[:, ::-1]])

@@ -23,16 +23,20 @@ from fog_learning.training.backends.row_sources import to_wire_targets
 from fog_learning.validation.job_reader import job_from
 
 MODELS: Final[dict[str, dict[str, Any]]] = {"MLP": {"name": "mlp", "hidden": [64]}, "CNN": {"name": "cnn"}}
+_KEPT: Final = -1
+_DISCARDED: Final = -2
+"""A row's destination is the slot that receives it, or one of these two values."""
 
 
 def build_job(fleet: OffloadingFleet, model: str, seed: int) -> JobFile:
     arrive = {"intervals": fleet.intervals, "rate": fleet.arrival_settings.rate, "part": fleet.arrival_settings.part}
+    rounds = -(-fleet.intervals // fleet.period)  # rounded up
     spec = {
         "name": "moving",
         "method": {"name": "network_aware", "local_steps": fleet.period},
         "model": MODELS[model],
         "data": {"name": fleet.data, "train_limit": fleet.rows, "arrive": arrive},
-        "train": {"rounds": -(-fleet.intervals // fleet.period), "batch_size": fleet.batch, "lr": fleet.lr},
+        "train": {"rounds": rounds, "batch_size": fleet.batch, "lr": fleet.lr},
         "stragglers": {"late": "drop"},
         "privacy": {"share_samples": True},
         "seed": seed,
@@ -47,7 +51,8 @@ class PlannedTraining:
         self, fleet: OffloadingFleet, model: str, seed: int, problem: MovementProblem, plan: MovementPlan
     ) -> None:
         """`problem` must have been drawn from the same fleet and seed."""
-        self._fleet, self._plan = fleet, plan
+        self._fleet = fleet
+        self._plan = plan
         self._backend = open_torch_backend(build_job(fleet, model, seed), fleet.nodes)
         self._weights = self._backend.run("init", "", {}, {})[0]["weights"]
         self._local_rows, self._received_rows = self._distribute_rows(problem, seed)
@@ -58,40 +63,51 @@ class PlannedTraining:
         Kept rows are indices into the slot's data. Received rows are unscaled values, with the `shift` and `divide`
         that normalise them. `Weights` serves here as a plain dict of tensors.
         """
-        local_rows, slot_rows = [], []
+        local_rows = []
+        slot_rows = []
         for slot in range(problem.nodes):
-            rows, links = self._backend.rows.train(slot), np.flatnonzero(problem.senders == slot)
-            row, interval = arriving_rows(len(rows), self._fleet.arrival_settings, seed, slot, 1, problem.intervals)
+            slot_data = self._backend.rows.train(slot)
+            links = np.flatnonzero(problem.senders == slot)
+            arriving, arrival_interval = arriving_rows(
+                len(slot_data), self._fleet.arrival_settings, seed, slot, 1, problem.intervals
+            )
             counts = np.column_stack(
                 [self._plan.moved[:, links], self._plan.discarded[:, slot], self._plan.kept[:, slot]]
             )
-            if len(row) != counts.sum():
-                raise ValueError(f"slot {slot}: the plan has {counts.sum()} points, {len(row)} arrive")
-            destinations = np.repeat(np.tile([*problem.receivers[links], -2, -1], problem.intervals), counts.ravel())
-            is_local = destinations == -1
-            local_rows.append(
-                Weights({"row": torch.from_numpy(row[is_local]), "interval": torch.from_numpy(interval[is_local])})
+            if len(arriving) != counts.sum():
+                raise ValueError(f"slot {slot}: the plan has {counts.sum()} points, {len(arriving)} arrive")
+            destinations = np.repeat(
+                np.tile([*problem.receivers[links], _DISCARDED, _KEPT], problem.intervals), counts.ravel()
             )
-            row_indices = torch.from_numpy(row)
+            is_local = destinations == _KEPT
+            local_rows.append(
+                Weights(
+                    {
+                        "row": torch.from_numpy(arriving[is_local]),
+                        "interval": torch.from_numpy(arrival_interval[is_local]),
+                    }
+                )
+            )
+            row_indices = torch.from_numpy(arriving)
             slot_rows.append(
                 (
-                    rows.unscaled_inputs(row_indices),
-                    to_wire_targets(rows.y[row_indices], self._backend.models.spec.classes),
-                    torch.from_numpy(interval),
+                    slot_data.unscaled_inputs(row_indices),
+                    to_wire_targets(slot_data.y[row_indices], self._backend.models.spec.classes),
+                    torch.from_numpy(arrival_interval),
                     torch.from_numpy(destinations),
                 )
             )
-        x, y, row_intervals, receiver = (torch.cat(each) for each in zip(*slot_rows, strict=True))
+        x, y, row_intervals, receiver = (torch.cat(column) for column in zip(*slot_rows, strict=True))
         scale = self._backend.rows.train(0)
         received_rows = []
         for slot in range(problem.nodes):
-            sent = receiver == slot
+            is_received = receiver == slot
             received_rows.append(
                 Weights(
                     {
-                        "x": x[sent],
-                        "y": y[sent],
-                        "interval": row_intervals[sent],
+                        "x": x[is_received],
+                        "y": y[is_received],
+                        "interval": row_intervals[is_received],
                         "shift": scale.shift,
                         "divide": scale.divide,
                     }
@@ -104,12 +120,14 @@ class PlannedTraining:
 
         Rows that are sent in the last interval are processed before the final aggregation.
         """
-        run, slots, last_interval = self._backend.run, range(self._fleet.nodes), self._fleet.intervals + 1
+        run = self._backend.run
+        slots = range(self._fleet.nodes)
+        last_interval = self._fleet.intervals + 1
         trained: list[dict[str, Any]] = [{} for _ in slots]
         metrics: list[dict[str, float]] = [{} for _ in slots]
         for t in range(1, last_interval + 1):
             for slot in np.flatnonzero(self._plan.processed[t - 1]).tolist():
-                refs = {
+                inputs = {
                     "weights": self._weights,
                     **trained[slot],
                     "kept": self._local_rows[slot],
@@ -125,24 +143,23 @@ class PlannedTraining:
                     "last": last_interval,
                     **metrics[slot],
                 }
-                trained[slot], metrics[slot] = run("train_interval", "", refs, params)
-            if t == last_interval or (t % self._fleet.period == 0 and t < last_interval - 1):
+                trained[slot], metrics[slot] = run("train_interval", "", inputs, params)
+            ends_period = t % self._fleet.period == 0 and t < last_interval - 1
+            if t == last_interval or ends_period:
                 total = None
                 for slot in slots:
                     if metrics[slot]:
-                        total = run(
-                            "accumulate",
-                            "",
-                            {"sum": total, "add": trained[slot]["weights"]},
-                            {"n": metrics[slot]["examples"]},
-                        )[0]["sum"]
-                    trained[slot], metrics[slot] = {}, {}
+                        params = {"n": metrics[slot]["examples"]}
+                        total = run("accumulate", "", {"sum": total, "add": trained[slot]["weights"]}, params)[0]["sum"]
+                    trained[slot] = {}
+                    metrics[slot] = {}
                 if total is not None:
                     self._weights = run("mean", "", {"sum": total}, {})[0]["weights"]
 
     def accuracy(self) -> float:
         """Return the accuracy on the test set."""
-        return self._backend.run("evaluate", "", {"weights": self._weights}, {})[1]["accuracy"]
+        _, metrics = self._backend.run("evaluate", "", {"weights": self._weights}, {})
+        return metrics["accuracy"]
 
 
 def train_and_evaluate(

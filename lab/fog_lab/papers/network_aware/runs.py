@@ -79,7 +79,8 @@ def new_outcome(fleet: OffloadingFleet, settings: ExperimentSettings, seeds: Seq
 
 
 def planned_costs(make_plan: PlanFactory, seed: int) -> PointCosts:
-    return PointCosts.from_plan(make_plan(seed)[1])
+    _problem, plan = make_plan(seed)
+    return PointCosts.from_plan(plan)
 
 
 def planned_accuracy(fleet: OffloadingFleet, model: str, make_plan: PlanFactory, seed: int) -> float:
@@ -104,9 +105,9 @@ def sweep_costs(
         f"costs{title_suffix}",
     )
     costs = dict(zip(cases, runs.values(), strict=True))
-    for case, each in costs.items():
-        ours, std = mean_std([cost.unit for cost in each])
-        extra_json = {component: mean_component(each, component) for component in COST_COMPONENTS}
+    for case, seed_costs in costs.items():
+        ours, std = mean_std([cost.unit for cost in seed_costs])
+        extra_json = {component: mean_component(seed_costs, component) for component in COST_COMPONENTS}
         outcome.rows.append(
             TableRow(
                 row=f"{axis_name} {case}{title_suffix}",
@@ -118,15 +119,18 @@ def sweep_costs(
             )
         )
     cells = [
-        [case, *(f"{mean_component(each, component):.3f}" for component in COST_COMPONENTS)]
-        for case, each in costs.items()
+        [case, *(f"{mean_component(seed_costs, component):.3f}" for component in COST_COMPONENTS)]
+        for case, seed_costs in costs.items()
     ]
     outcome.tables.append(
         ResultTable(f"Costs per point, and fractions of the points{title_suffix}", (axis_name, *COST_COMPONENTS), cells)
     )
-    if all(case.replace(".", "", 1).isdigit() for case in costs):
+    cases_are_numbers = all(case.replace(".", "", 1).isdigit() for case in costs)
+    if cases_are_numbers:
         lines = [
-            PlotLine(component, [(float(case), mean_component(each, component)) for case, each in costs.items()])
+            PlotLine(
+                component, [(float(case), mean_component(seed_costs, component)) for case, seed_costs in costs.items()]
+            )
             for component in COST_COMPONENTS
         ]
         outcome.plots.append(

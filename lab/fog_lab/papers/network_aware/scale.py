@@ -55,27 +55,27 @@ def run(
         ],
     )
     axes = {
-        "nodes": [(each, max(intervals)) for each in nodes],
-        "intervals": [(max(nodes) // 2, each) for each in intervals],
+        "nodes": [(count, max(intervals)) for count in nodes],
+        "intervals": [(max(nodes) // 2, count) for count in intervals],
     }
     series = settings.run_all(
-        {(title, x): partial(_measure_series, title, sizes, limit_s) for x, sizes in axes.items() for title in SOLVERS}
+        {
+            (title, axis): partial(_measure_series, title, sizes, limit_s)
+            for axis, sizes in axes.items()
+            for title in SOLVERS
+        }
     )
-    for x, values in (("nodes", nodes), ("intervals", intervals)):
+    for axis, values in (("nodes", nodes), ("intervals", intervals)):
         lines = []
         for title in SOLVERS:
-            outcome.rows += series[title, x]
-            lines.append(
-                PlotLine(
-                    title,
-                    [
-                        (float(value), row.ours)
-                        for value, row in zip(values, series[title, x], strict=False)
-                        if row.ours is not None
-                    ],
-                )
-            )
-        outcome.plots.append(Plot(name=x, title="CPU seconds for a plan", x=x, y="s", lines=lines, log_x=True))
+            outcome.rows += series[title, axis]
+            points = [
+                (float(value), row.ours)
+                for value, row in zip(values, series[title, axis], strict=False)
+                if row.ours is not None
+            ]
+            lines.append(PlotLine(title, points))
+        outcome.plots.append(Plot(name=axis, title="CPU seconds for a plan", x=axis, y="s", lines=lines, log_x=True))
     return outcome
 
 

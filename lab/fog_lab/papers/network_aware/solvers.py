@@ -45,7 +45,8 @@ def random_problem(error: ErrorCost, nodes: int, intervals: int = INTERVALS, see
     are U(0, 4 max D), and link capacities U(0, 4 max D / n).
     """
     rng = np.random.default_rng(seed)
-    max_arrivals, links = 2 * MEAN_ARRIVALS, full_mesh(nodes)
+    max_arrivals = 2 * MEAN_ARRIVALS
+    links = full_mesh(nodes)
     return movement_problem(
         rng.integers(0, max_arrivals + 1, (intervals, nodes)),
         links,
@@ -141,9 +142,13 @@ def _solve_with_highs(problem: MovementProblem) -> float:
     from scipy.optimize import linprog
     from scipy.sparse import block_array, csr_array, eye_array
 
-    arrivals, transfer_cost, nodes = problem.arrivals, problem.transfer_cost, problem.nodes
+    arrivals = problem.arrivals
+    transfer_cost = problem.transfer_cost
+    nodes = problem.nodes
     interval, link = np.indices(transfer_cost.shape).reshape(2, -1)
-    ones, node_intervals, links = np.ones(transfer_cost.size), arrivals.size, np.arange(transfer_cost.size)
+    ones = np.ones(transfer_cost.size)
+    node_intervals = arrivals.size
+    links = np.arange(transfer_cost.size)
     outflow = csr_array(
         (ones, (interval * nodes + problem.senders[link], links)), shape=(node_intervals, transfer_cost.size)
     )
@@ -151,14 +156,13 @@ def _solve_with_highs(problem: MovementProblem) -> float:
         (ones, ((interval + 1) * nodes + problem.receivers[link], links)),
         shape=(node_intervals + nodes, transfer_cost.size),
     )
-    identity, zeros = eye_array(node_intervals, format="csr"), csr_array((node_intervals + nodes, node_intervals))
+    identity = eye_array(node_intervals, format="csr")
+    zeros = csr_array((node_intervals + nodes, node_intervals))
+    keep_costs = problem.compute_cost[:-1].ravel()
+    discard_costs = problem.error_cost[:-1].ravel()
     solution = linprog(
         np.concatenate(
-            [
-                problem.compute_cost[:-1].ravel(),
-                (transfer_cost + problem.compute_cost[1:, problem.receivers]).ravel(),
-                problem.error_cost[:-1].ravel(),
-            ]
+            [keep_costs, (transfer_cost + problem.compute_cost[1:, problem.receivers]).ravel(), discard_costs]
         ),
         A_eq=block_array([[identity, outflow, identity]]),
         b_eq=arrivals.ravel(),
@@ -199,36 +203,49 @@ def _solve_with_clarabel(problem: MovementProblem) -> float:
 
     max_processed = max_processable(problem)
     network = build_network(problem, np.stack([np.zeros_like(max_processed), max_processed], axis=-1))
-    arcs, loads = len(network.tails), len(network.segment_starts)
+    arc_count = len(network.tails)
+    load_count = len(network.segment_starts)
     processors = network.tails[network.first_process_arc :] - problem.arrivals.size
-    errors, compute = problem.error_cost.ravel(), problem.compute_cost.ravel()[processors]
-    costs = np.concatenate([network.costs[: network.first_process_arc], compute, errors[processors], np.zeros(loads)])
-    g, e, u, row = (first + np.arange(loads) for first in (network.first_process_arc, arcs, arcs + loads, 0))
+    error_factors = problem.error_cost.ravel()
+    compute = problem.compute_cost.ravel()[processors]
+    costs = np.concatenate(
+        [network.costs[: network.first_process_arc], compute, error_factors[processors], np.zeros(load_count)]
+    )
+    # The columns of the variables G, e and u of each load, which is one node in one interval.
+    load_index = np.arange(load_count)
+    g = network.first_process_arc + load_index
+    e = arc_count + load_index
+    u = arc_count + load_count + load_index
+    # Each load has six rows, three for each cone. An entry is (row among the six, columns, coefficient). The signs are
+    # reversed, because Clarabel requires `limits - matrix @ variables` to lie in the cones.
     entries = ((0, e, -1), (0, u, -1), (2, e, -1), (2, u, 1), (3, g, -1), (4, u, -2), (5, g, -1))
     coordinates = (
-        np.concatenate([6 * row + offset for offset, _, _ in entries]),
+        np.concatenate([6 * load_index + offset for offset, _, _ in entries]),
         np.concatenate([columns for _, columns, _ in entries]),
     )
     cones = csc_array(
-        (np.repeat([float(factor) for _, _, factor in entries], loads), coordinates), shape=(6 * loads, len(costs))
+        (np.repeat([float(factor) for _, _, factor in entries], load_count), coordinates),
+        shape=(6 * load_count, len(costs)),
     )
-    flows = hstack([eye_array(arcs), csc_array((arcs, 2 * loads))])
-    balance = hstack([_incidence_matrix(network), csc_array((len(network.supplies) - 1, 2 * loads))])
+    flows = hstack([eye_array(arc_count), csc_array((arc_count, 2 * load_count))])
+    balance = hstack([_incidence_matrix(network), csc_array((len(network.supplies) - 1, 2 * load_count))])
     limits = np.concatenate(
-        [network.supplies[:-1], network.capacities, np.zeros(arcs), np.tile([0.0, 2, 0, 2, 0, 0], loads)]
+        [network.supplies[:-1], network.capacities, np.zeros(arc_count), np.tile([0.0, 2, 0, 2, 0, 0], load_count)]
     )
     cone_types = [
         clarabel.ZeroConeT(len(network.supplies) - 1),
-        clarabel.NonnegativeConeT(2 * arcs),
-        *[clarabel.SecondOrderConeT(3)] * (2 * loads),
+        clarabel.NonnegativeConeT(2 * arc_count),
+        *[clarabel.SecondOrderConeT(3)] * (2 * load_count),
     ]
     settings = clarabel.DefaultSettings()
     settings.verbose = False
-    quadratic_term, matrix = csc_matrix((len(costs), len(costs))), csc_matrix(vstack([balance, flows, -flows, cones]))
+    quadratic_term = csc_matrix((len(costs), len(costs)))
+    matrix = csc_matrix(vstack([balance, flows, -flows, cones]))
     solution = clarabel.DefaultSolver(quadratic_term, costs, matrix, limits, cone_types, settings).solve()
     if str(solution.status) != "Solved":
         raise RuntimeError(str(solution.status))
-    return float(solution.obj_val + np.delete(errors, processors).sum())
+    # A node without a process arc has G = 0, and so pays the whole factor f.
+    return float(solution.obj_val + np.delete(error_factors, processors).sum())
 
 
 CASES: Final[dict[str, Callable[..., dict[str, float]]]] = {

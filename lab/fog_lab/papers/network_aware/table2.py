@@ -26,14 +26,16 @@ PAPER: Final = {
     "CNN": {"centralised": 0.9839, "federated": 0.9681, "network-aware": 0.9649},
 }
 """The paper's accuracy for each model and arm."""
-PASSES, QUICK_PASSES = 5, 2
+PASSES = 5
+QUICK_PASSES = 2
 
 
 def run(
     settings: ExperimentSettings, fleet: OffloadingFleet | None = None, models: Sequence[str] = (), passes: int = 0
 ) -> ExperimentOutcome:
     """Run the experiment. Tests override `fleet`, `models` and `passes`."""
-    fleet, seeds = fleet or OffloadingFleet(), settings.seed_range(full=5, quick=1)
+    fleet = fleet or OffloadingFleet()
+    seeds = settings.seed_range(full=5, quick=1)
     passes = passes or (QUICK_PASSES if settings.quick else PASSES)
     models = models or (("MLP",) if settings.quick else tuple(PAPER))
     outcome = new_outcome(fleet, settings, seeds)

@@ -59,7 +59,8 @@ def run(
     settings: ExperimentSettings, fleet: OffloadingFleet | None = None, models: Sequence[str] = ()
 ) -> ExperimentOutcome:
     """Run the experiment. Tests override `fleet` and `models`."""
-    fleet, seeds = fleet or OffloadingFleet(), settings.seed_range(full=5, quick=1)
+    fleet = fleet or OffloadingFleet()
+    seeds = settings.seed_range(full=5, quick=1)
     models = models or (("MLP",) if settings.quick else ("MLP", "CNN"))
     outcome = new_outcome(fleet, settings, seeds)
     outcome.assumptions += [
@@ -87,17 +88,20 @@ def _report_costs(
         for error_cost in ERROR_COSTS
     }
     runs = settings.run_per_seed(
-        {case: partial(planned_costs, each) for case, each in plans.items()}, cost_seeds(settings), interpretation
+        {case: partial(planned_costs, make_plan) for case, make_plan in plans.items()},
+        cost_seeds(settings),
+        interpretation,
     )
     costs = {setting: runs[setting] for setting in SETTINGS}
     unit_costs = {setting: [each.unit for each in seed_costs] for setting, seed_costs in costs.items()}
     for setting, values in unit_costs.items():
         ours, std = mean_std(values)
+        _, paper_cost = PAPER[setting]
         outcome.rows.append(
             TableRow(
                 row=f"{setting}, {interpretation}",
                 column="unit cost",
-                paper=PAPER[setting][1],
+                paper=paper_cost,
                 ours=ours,
                 std=std,
                 unit="per point",
@@ -113,10 +117,14 @@ def _report_costs(
         )
     )
     outcome.findings += [
-        verdict_above(f"{interpretation}: {a} costs less than {b}", unit_costs[b], unit_costs[a])
-        for a, b in pairwise(PAPER_ORDER_BY_COST)
+        verdict_above(
+            f"{interpretation}: {cheaper} costs less than {costlier}", unit_costs[costlier], unit_costs[cheaper]
+        )
+        for cheaper, costlier in pairwise(PAPER_ORDER_BY_COST)
     ]
-    paper_saving = 1 - PAPER["B"][1] / PAPER["A"][1]
+    _, paper_cost_with_offloading = PAPER["B"]
+    _, paper_cost_without_offloading = PAPER["A"]
+    paper_saving = 1 - paper_cost_with_offloading / paper_cost_without_offloading
     for error_cost in ERROR_COSTS:
         savings = [
             1 - offloaded.unit / baseline_cost
@@ -153,7 +161,8 @@ def _report_accuracies(
     for interpretation in INTERPRETATIONS:
         accuracies = {setting: runs[setting, interpretation] for setting in SETTINGS}
         for setting in SETTINGS:
-            paper = PAPER[setting][0] if model == "CNN" else None
+            paper_accuracy, _ = PAPER[setting]
+            paper = paper_accuracy if model == "CNN" else None
             outcome.rows.append(
                 mean_row(f"{setting}, {interpretation}", f"accuracy, {model}", accuracies[setting], "accuracy", paper)
             )
@@ -166,8 +175,10 @@ def _report_accuracies(
             ),
             *(
                 verdict_accuracy_above(
-                    f"{model}, {interpretation}: {a} is more accurate than {b}", accuracies[a], accuracies[b]
+                    f"{model}, {interpretation}: {better} is more accurate than {worse}",
+                    accuracies[better],
+                    accuracies[worse],
                 )
-                for a, b in pairwise(PAPER_ORDER_BY_ACCURACY)
+                for better, worse in pairwise(PAPER_ORDER_BY_ACCURACY)
             ),
         ]

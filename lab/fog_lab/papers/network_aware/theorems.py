@@ -65,7 +65,8 @@ def simulate_saving(
     The nodes' processing costs are uniform from 0 to `largest_cost`.
     """
     costs = np.random.default_rng(seed).uniform(0, largest_cost, (draws, nodes))
-    return mean_and_standard_error(costs.mean(axis=1) - cheapest_loads(links, costs)[1])
+    _, cost_with_offloading = cheapest_loads(links, costs)
+    return mean_and_standard_error(costs.mean(axis=1) - cost_with_offloading)
 
 
 def simulate_overloads(
@@ -92,7 +93,8 @@ def random_links(nodes: int, density: float, seed: int) -> NDArray[Any]:
 
 
 def run(settings: ExperimentSettings) -> ExperimentOutcome:
-    seed, outcome = 1, ExperimentOutcome(simulated=["Formulas and simulations; nothing is trained."])
+    seed = 1
+    outcome = ExperimentOutcome(simulated=["Formulas and simulations; nothing is trained."])
 
     def report_comparison(
         claim: str, formula: float, simulated: tuple[float, float], unit: str, exact: bool = True
@@ -103,11 +105,10 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
             TableRow(row=claim, column="formula, simulation", paper=formula, ours=simulated_mean, unit=unit, note=note)
         )
         evidence = f"{formula:.4f} by formula, {simulated_mean:.4f} ± {standard_error:.4f} simulated"
-        outcome.findings.append(
-            format_verdict(claim, abs(simulated_mean - formula) < 4 * standard_error, evidence)
-            if exact
-            else f"{claim}, an approximation: {evidence}."
-        )
+        if exact:
+            outcome.findings.append(format_verdict(claim, abs(simulated_mean - formula) < 4 * standard_error, evidence))
+        else:
+            outcome.findings.append(f"{claim}, an approximation: {evidence}.")
 
     for rate, wait in ((10.0, 1.0), (40.0, 0.1)):
         capacity = float(capacity_for_wait(rate, wait))
@@ -124,10 +125,10 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
         report_comparison(
             f"Theorem 5: saving per point, {graph}",
             offloading_value(degrees, 1),
-            simulate_saving(links, nodes, 1, 3),
+            simulate_saving(links, nodes, largest_cost=1, seed=3),
             "cost",
         )
-        overloaded = simulate_overloads(links, nodes, 10, capacities, 4)
+        overloaded = simulate_overloads(links, nodes, arrivals=10, capacities=capacities, seed=4)
         report_comparison(
             f"Theorem 6: overloaded nodes, {graph}",
             expected_overloads(nodes, links, 10, capacities),
@@ -160,18 +161,24 @@ def _verdict_theorem_4() -> str:
     The devices share one server. A device or server that processes G points adds a cost for lost accuracy, which is
     proportional to 1 / sqrt(G).
     """
-    devices, arrivals, device, server, transfer, error = 5, 60.0, 0.8, 0.2, 0.1, 300.0
+    devices = 5
+    arrivals = 60.0
+    device_cost = 0.8
+    server_cost = 0.2
+    transfer_cost = 0.1
+    error_cost = 300.0
 
     def cost(sent: NDArray[Any], discarded: NDArray[Any]) -> NDArray[Any]:
         kept = 1 - sent - discarded
-        local = devices * (kept * arrivals * device + error / np.sqrt(kept * arrivals))
+        cost_on_devices = devices * (kept * arrivals * device_cost + error_cost / np.sqrt(kept * arrivals))
         return np.asarray(
-            local + devices * sent * arrivals * (server + transfer) + error / np.sqrt(sent * devices * arrivals)
+            cost_on_devices
+            + devices * sent * arrivals * (server_cost + transfer_cost)
+            + error_cost / np.sqrt(sent * devices * arrivals)
         )
 
-    formula_cost = cost(
-        *(np.array(share) for share in fractions_with_server(devices, arrivals, device, server, transfer, error))
-    )
+    fractions = fractions_with_server(devices, arrivals, device_cost, server_cost, transfer_cost, error_cost)
+    formula_cost = cost(*(np.array(fraction) for fraction in fractions))
     sent, discarded = np.meshgrid(np.linspace(0.001, 0.999, 999), np.linspace(0, 0.998, 999))
     feasible = sent + discarded < 0.9995
     grid_minimum = cost(sent[feasible], discarded[feasible]).min()

@@ -33,12 +33,16 @@ from fog_lab.papers.personalised.adaptation_runs import (
     NonIidFleet,
 )
 
-DIRICHLET, TWO_SHARDS = "Dirichlet 0.3", "2 shards"
+DIRICHLET = "Dirichlet 0.3"
+TWO_SHARDS = "2 shards"
 PARTITIONS: Final[dict[str, dict[str, Any]]] = {
     DIRICHLET: {"kind": "dirichlet", "alpha": 0.3},
     TWO_SHARDS: {"kind": "shards"},
 }
-LOCAL, FEDAVG, FIRST_ORDER, HESSIAN_FREE = "local", "fedavg", "per_fedavg, first order", "per_fedavg, Hessian-free"
+LOCAL = "local"
+FEDAVG = "fedavg"
+FIRST_ORDER = "per_fedavg, first order"
+HESSIAN_FREE = "per_fedavg, Hessian-free"
 NODE_GROUPS: Final = {False: "trained", True: "held-out"}
 """The label of the nodes for each value of `held_out`."""
 PARITY_MARGIN_POINTS: Final = 1.0
@@ -60,12 +64,12 @@ def method_configs(local_steps: int) -> dict[tuple[str, str], MethodConfig]:
     Each method has its `method` section, and a learning rate for each partition on which it runs. Ditto's `pull` is the
     weight that draws a personalised model towards the shared one, and `own_steps` counts that model's steps.
     """
-    meta = {"name": "per_fedavg", "adapt_lr": FIXED_STEP_SIZE}
+    per_fedavg = {"name": "per_fedavg", "adapt_lr": FIXED_STEP_SIZE}
     methods: dict[str, tuple[dict[str, Any], dict[str, float]]] = {
         LOCAL: ({"name": "ditto", "pull": 0.0, "local_steps": 1, "own_steps": local_steps}, {DIRICHLET: 0.1}),
         FEDAVG: ({"name": "fedavg"}, {DIRICHLET: 0.2, TWO_SHARDS: 0.1}),
-        FIRST_ORDER: (meta, {DIRICHLET: 0.2, TWO_SHARDS: 0.2}),
-        HESSIAN_FREE: ({**meta, "form": "hessian_free"}, {DIRICHLET: 0.3, TWO_SHARDS: 0.2}),
+        FIRST_ORDER: (per_fedavg, {DIRICHLET: 0.2, TWO_SHARDS: 0.2}),
+        HESSIAN_FREE: ({**per_fedavg, "form": "hessian_free"}, {DIRICHLET: 0.3, TWO_SHARDS: 0.2}),
         "ditto": ({"name": "ditto", "pull": 0.1}, {DIRICHLET: 0.2}),
         "fedper": ({"name": "fedper"}, {DIRICHLET: 0.1}),
     }
@@ -79,7 +83,8 @@ def method_configs(local_steps: int) -> dict[tuple[str, str], MethodConfig]:
 
 def run(settings: ExperimentSettings, fleet: NonIidFleet | None = None) -> ExperimentOutcome:
     """Run the experiment. Tests override `fleet`."""
-    fleet, seeds = fleet or NonIidFleet(rounds=10 if settings.quick else 40), settings.seed_range(full=10)
+    fleet = fleet or NonIidFleet(rounds=10 if settings.quick else 40)
+    seeds = settings.seed_range(full=10)
     cases = method_configs(fleet.local_steps)
     runs = settings.run_per_seed(
         {case: partial(fleet.measure_accuracies, config) for case, config in cases.items()}, seeds
@@ -125,25 +130,27 @@ def run(settings: ExperimentSettings, fleet: NonIidFleet | None = None) -> Exper
 
 def fixed(runs: Sequence[Accuracies], held_out: bool, steps: int) -> list[float]:
     """Return each seed's accuracy with FIXED_STEP_SIZE."""
-    return [each.mean(held_out, steps, FIXED_STEP_SIZE) for each in runs]
+    return [run.mean(held_out, steps, FIXED_STEP_SIZE) for run in runs]
 
 
 def tuned(runs: Sequence[Accuracies], held_out: bool, steps: int) -> list[float]:
     """Return each seed's accuracy with the step size that is best on the other seeds."""
 
     def best_step_size(others: Sequence[Accuracies]) -> float:
-        return max(STEP_SIZES, key=lambda step_size: fmean(each.mean(held_out, steps, step_size) for each in others))
+        return max(STEP_SIZES, key=lambda step_size: fmean(run.mean(held_out, steps, step_size) for run in others))
 
-    return [
-        each.mean(held_out, steps, best_step_size([*runs[:seed_index], *runs[seed_index + 1 :]] or runs))
-        for seed_index, each in enumerate(runs)
-    ]
+    accuracies = []
+    for seed_index, run in enumerate(runs):
+        other_runs = [*runs[:seed_index], *runs[seed_index + 1 :]]
+        accuracies.append(run.mean(held_out, steps, best_step_size(other_runs or runs)))
+    return accuracies
 
 
 def _rows(runs: MethodRuns) -> Iterator[TableRow]:
-    for (partition, name), each in runs.items():
+    for (partition, name), seed_runs in runs.items():
         if name != LOCAL:
-            values = (tuned if name == FEDAVG else fixed)(each, True, ADAPTATION_STEPS[-1])
+            step_size_rule = tuned if name == FEDAVG else fixed
+            values = step_size_rule(seed_runs, held_out=True, steps=ADAPTATION_STEPS[-1])
             column = f"{name}, tuned" if name == FEDAVG else name
             yield mean_row(
                 f"{partition}, held-out nodes, {ADAPTATION_STEPS[-1]} steps",
@@ -165,10 +172,10 @@ def _means_table(runs: MethodRuns) -> ResultTable:
             node_group,
             name,
             step_size_rule.__name__,
-            *(cell(step_size_rule(each, held_out, steps)) for steps in ADAPTATION_STEPS),
+            *(cell(step_size_rule(seed_runs, held_out, steps)) for steps in ADAPTATION_STEPS),
         ]
         for held_out, node_group in NODE_GROUPS.items()
-        for (partition, name), each in runs.items()
+        for (partition, name), seed_runs in runs.items()
         for step_size_rule in ((fixed, tuned) if name in PROTOTYPE_NOTES else (fixed,))
         if not (held_out and name == LOCAL)
     ]
@@ -190,12 +197,12 @@ def _differences_table(runs: MethodRuns) -> ResultTable:
             name,
             step_size_rule.__name__,
             *(
-                cell(fixed(each, held_out, steps), step_size_rule(runs[partition, FEDAVG], held_out, steps))
+                cell(fixed(seed_runs, held_out, steps), step_size_rule(runs[partition, FEDAVG], held_out, steps))
                 for steps in ADAPTATION_STEPS[1:]
             ),
         ]
         for held_out, node_group in NODE_GROUPS.items()
-        for (partition, name), each in runs.items()
+        for (partition, name), seed_runs in runs.items()
         for step_size_rule in ((fixed, tuned) if name in PROTOTYPE_NOTES else (tuned,))
         if name != FEDAVG and not (held_out and name == LOCAL)
     ]
@@ -210,14 +217,14 @@ def _differences_table(runs: MethodRuns) -> ResultTable:
 def _per_node_table(runs: MethodRuns) -> ResultTable:
     """Return the accuracies of each held-out node, which is identified by its number ("slot")."""
     first_seed_runs = {
-        name: each[0] for (partition, name), each in runs.items() if partition == DIRICHLET and name != LOCAL
+        name: seed_runs[0] for (partition, name), seed_runs in runs.items() if partition == DIRICHLET and name != LOCAL
     }
     rows = [
         [
             str(slot),
             *(
-                " ".join(f"{nodes[slot]:.2f}" for nodes in each.values[STEP_SIZES.index(FIXED_STEP_SIZE)])
-                for each in first_seed_runs.values()
+                " ".join(f"{by_node[slot]:.2f}" for by_node in run.values[STEP_SIZES.index(FIXED_STEP_SIZE)])
+                for run in first_seed_runs.values()
             ),
         ]
         for slot in range(first_seed_runs[FEDAVG].held_out)
@@ -230,12 +237,14 @@ def _per_node_table(runs: MethodRuns) -> ResultTable:
 
 
 def _plot(runs: MethodRuns, partition: str) -> Plot:
-    def line(label: str, step_size_rule: Any, each: Sequence[Accuracies]) -> PlotLine:
-        return PlotLine(label, [(steps, fmean(step_size_rule(each, True, steps))) for steps in ADAPTATION_STEPS])
+    def line(label: str, step_size_rule: Any, seed_runs: Sequence[Accuracies]) -> PlotLine:
+        return PlotLine(
+            label, [(steps, fmean(step_size_rule(seed_runs, held_out=True, steps=steps))) for steps in ADAPTATION_STEPS]
+        )
 
     lines = [
-        line(name, fixed, each)
-        for (run_partition, name), each in runs.items()
+        line(name, fixed, seed_runs)
+        for (run_partition, name), seed_runs in runs.items()
         if run_partition == partition and name != LOCAL
     ]
     lines.append(line(f"{FEDAVG}, tuned", tuned, runs[partition, FEDAVG]))
@@ -252,23 +261,26 @@ def _findings(runs: MethodRuns) -> Iterator[str]:
     for partition in PARTITIONS:
         fedavg_runs = runs[partition, FEDAVG]
         for name in (FIRST_ORDER, HESSIAN_FREE):
-            each, max_steps = runs[partition, name], ADAPTATION_STEPS[-1]
+            seed_runs = runs[partition, name]
+            max_steps = ADAPTATION_STEPS[-1]
             claim = f"{partition}: {name} is at parity with tuned fine-tuning on held-out nodes after {max_steps} steps"
             yield verdict_accuracy_above(
                 claim,
-                fixed(each, True, max_steps),
-                tuned(fedavg_runs, True, max_steps),
+                fixed(seed_runs, held_out=True, steps=max_steps),
+                tuned(fedavg_runs, held_out=True, steps=max_steps),
                 margin_points=-PARITY_MARGIN_POINTS,
             )
             for held_out, node_group in NODE_GROUPS.items():
                 yield verdict_accuracy_above(
                     f"{partition}: {name} is above fedavg on {node_group} nodes after one step of {FIXED_STEP_SIZE}",
-                    fixed(each, held_out, 1),
+                    fixed(seed_runs, held_out, 1),
                     fixed(fedavg_runs, held_out, 1),
                 )
     for name in ("ditto", "fedper"):
         for other in (LOCAL, FEDAVG):
             claim = f"{DIRICHLET}: on nodes that have trained, {name} is above {other} without adaptation"
             yield verdict_accuracy_above(
-                claim, fixed(runs[DIRICHLET, name], False, 0), fixed(runs[DIRICHLET, other], False, 0)
+                claim,
+                fixed(runs[DIRICHLET, name], held_out=False, steps=0),
+                fixed(runs[DIRICHLET, other], held_out=False, steps=0),
             )

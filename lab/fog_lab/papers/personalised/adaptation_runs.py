@@ -62,9 +62,10 @@ class StepSizeSweepBackend(TorchBackend):
         """The accuracy for each (step size, steps, slot)."""
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
-        for step_size in STEP_SIZES if op == "evaluate_adapted" else ():
-            evaluation = super().run(op, task, inputs, {**params, "adapt_lr": step_size})[1]
-            self.sweep_accuracies[step_size, params["adapt_steps"], params["slot"]] = evaluation["accuracy"]
+        if op == "evaluate_adapted":
+            for step_size in STEP_SIZES:
+                metrics = super().run(op, task, inputs, {**params, "adapt_lr": step_size})[1]
+                self.sweep_accuracies[step_size, params["adapt_steps"], params["slot"]] = metrics["accuracy"]
         return super().run(op, task, inputs, params)
 
 
@@ -100,7 +101,8 @@ class NonIidFleet(Struct, frozen=True, kw_only=True):
 
     def measure_accuracies(self, config: MethodConfig, seed: int) -> Accuracies:
         """Run the job and return all accuracies. Those for FIXED_STEP_SIZE are the metrics of the job's last round."""
-        spec, slots = self.spec(config, seed), range(self.nodes)
+        spec = self.spec(config, seed)
+        slots = range(self.nodes)
         fixed_fleet = FixedFleet(
             spec, star_tasks(spec, self.nodes), backend=partial(open_backend, kind=StepSizeSweepBackend), seed=seed
         )

@@ -50,16 +50,22 @@ PROTOTYPE_ERRORS: Final = {GLOBAL: 3.1, LOCAL: 1.7, MEAN_REGULARISED: 2.0, MOCHA
 
 
 def run(settings: ExperimentSettings) -> ExperimentOutcome:
-    seeds, rounds, file = settings.seed_range(full=2, quick=1), 20 if settings.quick else 100, har_file(settings.env)
-    runs = {name: HarRun(file, SPLITS[name], rounds) for name in (JUDGED_SPLITS[:1] if settings.quick else SPLITS)}
-    weights = (
-        {(name, model): PENALTY_WEIGHTS[model][1] for name in runs for model in PENALTY_WEIGHTS}
-        if settings.quick
-        else _tune_penalty_weights(settings, runs)
-    )
+    seeds = settings.seed_range(full=2, quick=1)
+    rounds = 20 if settings.quick else 100
+    file = har_file(settings.env)
+    runs = {
+        split_name: HarRun(file, SPLITS[split_name], rounds)
+        for split_name in (JUDGED_SPLITS[:1] if settings.quick else SPLITS)
+    }
+    if settings.quick:
+        penalty_weights = {
+            (split_name, model): PENALTY_WEIGHTS[model][1] for split_name in runs for model in PENALTY_WEIGHTS
+        }
+    else:
+        penalty_weights = _tune_penalty_weights(settings, runs)
     cases = {
-        (name, model, seed): partial(runs[name].fit_and_evaluate, model, weight, False, seed)
-        for (name, model), weight in weights.items()
+        (split_name, model, seed): partial(runs[split_name].fit_and_evaluate, model, weight, False, seed)
+        for (split_name, model), weight in penalty_weights.items()
         for seed in (seeds if model == MOCHA else seeds[:1])
     }
     results = settings.run_all(cases, "test")
@@ -91,30 +97,37 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
             )
         ],
     )
-    errors: dict[str, dict[str, Array]] = {name: {} for name in runs}
+    errors: dict[str, dict[str, Array]] = {split_name: {} for split_name in runs}
     """For each split and model, the error percentages with shape (seeds, persons)."""
-    for name, model in weights:
-        errors[name][model] = np.array([each.errors for case, each in results.items() if case[:2] == (name, model)])
+    for split_name, model in penalty_weights:
+        errors[split_name][model] = np.array(
+            [each.errors for case, each in results.items() if case[:2] == (split_name, model)]
+        )
     if not settings.quick:
         errors = {
             CROSS_VALIDATED: {
-                model: np.mean([errors[name][model] for name in QUARTERS], axis=0) for model in PENALTY_WEIGHTS
+                model: np.mean([errors[split_name][model] for split_name in QUARTERS], axis=0)
+                for model in PENALTY_WEIGHTS
             },
             **errors,
         }
     gains = []
-    for name, split_errors in errors.items():
+    for split_name, split_errors in errors.items():
         outcome.rows += [
-            _row(name, model, weights.get((name, model)), split_errors[model]) for model in PENALTY_WEIGHTS
+            _row(split_name, model, penalty_weights.get((split_name, model)), split_errors[model])
+            for model in PENALTY_WEIGHTS
         ]
         error_reduction = {
             model: split_errors[model].mean(0) - split_errors[MOCHA].mean(0)
             for model in (GLOBAL, LOCAL, MEAN_REGULARISED)
         }
         gains.append(
-            [name, *("{:+.2f} ± {:.2f}".format(*_mean_and_standard_error(each)) for each in error_reduction.values())]
+            [
+                split_name,
+                *("{:+.2f} ± {:.2f}".format(*_mean_and_standard_error(each)) for each in error_reduction.values()),
+            ]
         )
-        outcome.findings.append(_verdict(name, error_reduction[GLOBAL]))
+        outcome.findings.append(_verdict(split_name, error_reduction[GLOBAL]))
     outcome.tables.append(
         ResultTable(
             "Points of error that MOCHA saves, ± paired standard error",
@@ -123,10 +136,10 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
         )
     )
     # A result's `pairs` is Ω, with one value for each pair of persons.
-    values = unpack_pair_matrix(results[JUDGED_SPLITS[0], MOCHA, seeds[0]].pairs)
-    persons = tuple(f"person {slot + 1}" for slot in range(len(values)))
+    omega = unpack_pair_matrix(results[JUDGED_SPLITS[0], MOCHA, seeds[0]].pairs)
+    persons = tuple(f"person {slot + 1}" for slot in range(len(omega)))
     outcome.plots.append(
-        HeatMap("omega", PairMatrixInfo(title=METHODS["fmtl"].pairs, round=rounds, nodes=persons, values=values))
+        HeatMap("omega", PairMatrixInfo(title=METHODS["fmtl"].pairs, round=rounds, nodes=persons, values=omega))
     )
     return outcome
 
@@ -140,24 +153,25 @@ def _tune_penalty_weights(settings: ExperimentSettings, runs: dict[str, HarRun])
         for weight in PENALTY_WEIGHTS[model]
     }
     validation_results = settings.run_all(cases, "validation")
-    return {
-        (name, model): min(
-            (fmean(validation_results[name, model, each].errors), each) for each in PENALTY_WEIGHTS[model]
-        )[1]
-        for name in runs
-        for model in PENALTY_WEIGHTS
-    }
+
+    def best_weight(name: str, model: str) -> float:
+        _, weight = min(
+            (fmean(validation_results[name, model, candidate].errors), candidate)
+            for candidate in PENALTY_WEIGHTS[model]
+        )
+        return weight
+
+    return {(name, model): best_weight(name, model) for name in runs for model in PENALTY_WEIGHTS}
 
 
 def _row(name: str, model: str, weight: float | None, errors: Array) -> TableRow:
     """Return the row of one split and model. `errors` has shape (seeds, persons)."""
-    (mean, standard_error), means, is_cross_validated = (
-        _mean_and_standard_error(errors.mean(0)),
-        errors.mean(1),
-        name == CROSS_VALIDATED,
-    )
+    mean, standard_error = _mean_and_standard_error(errors.mean(0))
+    seed_means = errors.mean(1)
+    is_cross_validated = name == CROSS_VALIDATED
     notes = [f"prototype {PROTOTYPE_ERRORS[model]}" if is_cross_validated else f"weight {weight:g}"]
-    notes += [f"seeds {means.min():.2f} to {means.max():.2f}"] if len(means) > 1 else []
+    if len(seed_means) > 1:
+        notes.append(f"seeds {seed_means.min():.2f} to {seed_means.max():.2f}")
     return TableRow(
         row=name, column=model, paper=None, ours=mean, std=standard_error, unit="% error", note=", ".join(notes)
     )

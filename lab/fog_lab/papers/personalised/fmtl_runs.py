@@ -25,7 +25,10 @@ from fog_learning.research.fmtl.ops.relations import SMOOTHING
 from fog_learning.training.backends.torch import TorchBackend
 from fog_sim.costs import OpCosts, model_costs
 
-GLOBAL, LOCAL, MEAN_REGULARISED, MOCHA = "global", "local", "pull to the mean", "MOCHA"
+GLOBAL = "global"
+LOCAL = "local"
+MEAN_REGULARISED = "pull to the mean"
+MOCHA = "MOCHA"
 MEAN_REGULARISED_RIDGE: Final = 0.01
 """The weight of an additional |w|² in the penalty of the mean-regularised models."""
 LBFGS_ITERATIONS: Final = 300
@@ -53,7 +56,8 @@ class HarRun(Struct, frozen=True):
         """
         windows = read_windows(self.file)
         rows = self.split.split_rows(windows, validating)
-        x, y = standardise_features(windows, rows), windows.activity
+        x = standardise_features(windows, rows)
+        y = windows.activity
         if model == MOCHA and not validating:
             return self._run_mocha(x, y, rows, weight, seed)
         x = np.column_stack([x, np.ones(len(x), x.dtype)])
@@ -100,14 +104,16 @@ def fit_with_lbfgs(x: Array, y: Array, rows: list[Array], model: str, weight: fl
     """Fit softmax regression with the model's penalty, and return weights of shape (persons, features, classes)."""
     from scipy.optimize import minimize
 
-    inputs, classes = np.zeros((len(rows), max(map(len, rows)), x.shape[1]), x.dtype), int(y.max()) + 1
+    inputs = np.zeros((len(rows), max(map(len, rows)), x.shape[1]), x.dtype)
+    classes = int(y.max()) + 1
     targets = np.zeros((*inputs.shape[:2], classes), x.dtype)
     for person, person_rows in enumerate(rows):
-        inputs[person, : len(person_rows)], targets[person, : len(person_rows)] = (
-            x[person_rows],
-            np.eye(classes)[y[person_rows]],
-        )
-    shape, row_mask = (1 if model == GLOBAL else len(rows), x.shape[1], classes), targets.sum(2, keepdims=True)
+        inputs[person, : len(person_rows)] = x[person_rows]
+        targets[person, : len(person_rows)] = np.eye(classes)[y[person_rows]]
+    model_count = 1 if model == GLOBAL else len(rows)
+    shape = (model_count, x.shape[1], classes)
+    # Persons with fewer rows are padded with zeros, for which the mask is 0.
+    row_mask = targets.sum(2, keepdims=True)
 
     def objective(flat: Array) -> tuple[float, Array]:
         models = flat.reshape(shape)
@@ -116,9 +122,10 @@ def fit_with_lbfgs(x: Array, y: Array, rows: list[Array], model: str, weight: fl
         log_probabilities -= np.log(np.exp(log_probabilities).sum(2, keepdims=True))
         gradient = inputs.transpose(0, 2, 1) @ (row_mask * np.exp(log_probabilities) - targets)
         penalty, half_penalty_gradient = _penalty(models.reshape(len(models), -1), model, weight)
-        return penalty - (targets * log_probabilities).sum(dtype=np.float64), (
-            gradient.sum(0) if model == GLOBAL else gradient
-        ).ravel() + 2 * half_penalty_gradient.ravel()
+        loss = penalty - (targets * log_probabilities).sum(dtype=np.float64)
+        if model == GLOBAL:
+            gradient = gradient.sum(0)
+        return loss, gradient.ravel() + 2 * half_penalty_gradient.ravel()
 
     solution = minimize(
         objective,
@@ -136,12 +143,12 @@ def _penalty(models: Array, model: str, weight: float) -> tuple[float, Array]:
     At the optimal task covariance Ω, MOCHA's penalty is the square of the sum of the models' singular values.
     """
     if model == MOCHA:
-        values, vectors = np.linalg.eigh(models @ models.T)
-        roots = np.sqrt(np.maximum(values, 0.0) + SMOOTHING)
-        return weight * roots.sum() ** 2, weight * roots.sum() * (vectors / roots) @ vectors.T @ models
-    half_penalty_gradient = (
-        weight * (models - models.mean(0)) + MEAN_REGULARISED_RIDGE * models
-        if model == MEAN_REGULARISED
-        else weight * models
-    )
+        eigenvalues, vectors = np.linalg.eigh(models @ models.T)
+        singular_values = np.sqrt(np.maximum(eigenvalues, 0.0) + SMOOTHING)
+        nuclear_norm = singular_values.sum()
+        return weight * nuclear_norm**2, weight * nuclear_norm * (vectors / singular_values) @ vectors.T @ models
+    if model == MEAN_REGULARISED:
+        half_penalty_gradient = weight * (models - models.mean(0)) + MEAN_REGULARISED_RIDGE * models
+    else:
+        half_penalty_gradient = weight * models
     return float(np.vdot(models, half_penalty_gradient)), half_penalty_gradient

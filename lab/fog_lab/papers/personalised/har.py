@@ -43,12 +43,13 @@ class Windows(NamedTuple):
 def extract_features(signals: Array) -> Array:
     """Turn signals of shape (windows, 9, 128) into the 129 features per window that FEATURES_NOTE describes."""
     channels = np.concatenate([signals, np.linalg.norm(signals.reshape(len(signals), 3, 3, -1), axis=2)], axis=1)
-    mean, deviation = channels.mean(2), channels.std(2)
+    mean = channels.mean(2)
+    deviation = channels.std(2)
     standardised = (channels - mean[..., None]) / (deviation[..., None] + 1e-9)
     power = np.add.reduceat(np.abs(np.fft.rfft(channels)) ** 2, BANDS, axis=2).reshape(len(signals), -1)
     correlations = [
-        (standardised[:, first + a] * standardised[:, first + b]).mean(1)
-        for first in (0, 3, 6)
+        (standardised[:, first_axis + a] * standardised[:, first_axis + b]).mean(1)
+        for first_axis in (0, 3, 6)
         for a, b in ((0, 1), (0, 2), (1, 2))
     ]
     skewness = (standardised * standardised * standardised).mean(2)
@@ -94,23 +95,21 @@ class TimeSplit(Struct, frozen=True):
         """
         rows_by_person = []
         for person in np.unique(windows.person):
-            train_rows, test_rows = [], []
+            train_rows = []
+            test_rows = []
             for activity in range(ACTIVITIES):
-                before_test = np.flatnonzero((windows.person == person) & (windows.activity == activity))[
-                    :: -1 if self.from_start else 1
-                ]
-                end, test_count = (
-                    len(before_test) - int(self.offset_share * len(before_test)),
-                    int(self.test_share * len(before_test)),
-                )
-                before_test, held_out, after_test = (
-                    before_test[: end - test_count - GAP_WINDOWS],
-                    before_test[end - test_count : end],
-                    before_test[end + GAP_WINDOWS :],
-                )
+                rows = np.flatnonzero((windows.person == person) & (windows.activity == activity))
+                if self.from_start:
+                    rows = rows[::-1]
+                test_end = len(rows) - int(self.offset_share * len(rows))
+                test_start = test_end - int(self.test_share * len(rows))
+                before_test = rows[: test_start - GAP_WINDOWS]
+                held_out = rows[test_start:test_end]
+                after_test = rows[test_end + GAP_WINDOWS :]
                 if validating:
-                    cut = len(before_test) - len(before_test) // 6
-                    before_test, held_out = before_test[: cut - GAP_WINDOWS], before_test[cut:]
+                    validation_start = len(before_test) - len(before_test) // 6
+                    held_out = before_test[validation_start:]
+                    before_test = before_test[: validation_start - GAP_WINDOWS]
                 train_rows.append(np.concatenate([before_test, after_test])[: self.max_train_windows])
                 test_rows.append(held_out)
             rows_by_person.append((np.concatenate(train_rows), np.concatenate(test_rows)))

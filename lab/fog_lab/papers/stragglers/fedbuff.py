@@ -34,12 +34,10 @@ MAX_EVALUATIONS: Final = 80
 """The number of evaluations after which a run ends even if it has not reached its target."""
 UNTARGETED_EVALUATIONS: Final = 40
 """The number of evaluations in a run without a target."""
-SYNC, SYNC_DOUBLE_SERVER_LR, BUFFERED, BUFFER_OF_ONE = (
-    "synchronous",
-    "synchronous, server step 2",
-    "buffer 4",
-    "buffer 1, server step 0.99",
-)
+SYNC = "synchronous"
+SYNC_DOUBLE_SERVER_LR = "synchronous, server step 2"
+BUFFERED = "buffer 4"
+BUFFER_OF_ONE = "buffer 1, server step 0.99"
 JOBS: Final[dict[str, dict[str, Any]]] = {
     SYNC: DROP_STRAGGLERS_JOB,
     SYNC_DOUBLE_SERVER_LR: {
@@ -60,7 +58,8 @@ def run(
     untargeted_evaluations: int = UNTARGETED_EVALUATIONS,
 ) -> ExperimentOutcome:
     """Run the experiment. Tests override `fleet`, `targets` and `untargeted_evaluations`."""
-    fleet, seeds = fleet or StragglerFleet(), settings.seed_range(full=5, quick=1)
+    fleet = fleet or StragglerFleet()
+    seeds = settings.seed_range(full=5, quick=1)
     cases = {
         (partition, name): partial(fleet.run_to_target, job_sections, partition, targets[partition], MAX_EVALUATIONS)
         for partition in targets
@@ -74,15 +73,19 @@ def run(
     untargeted_results = settings.run_per_seed(untargeted_cases, seeds, "without a target")
     return ExperimentOutcome(
         rows=[
-            time_row(f"{partition} to {targets[partition]:g}", name, each)
-            for (partition, name), each in results.items()
+            time_row(f"{partition} to {targets[partition]:g}", name, seed_results)
+            for (partition, name), seed_results in results.items()
         ]
-        + [_worst_accuracy_row(*each) for each in untargeted_results.items()],
+        + [_worst_accuracy_row(name, seed_results) for name, seed_results in untargeted_results.items()],
         tables=[_table(results, seeds)],
         plots=[
             _plot(
                 partition,
-                {name: each[0] for (run_partition, name), each in results.items() if run_partition == partition},
+                {
+                    name: seed_results[0]
+                    for (run_partition, name), seed_results in results.items()
+                    if run_partition == partition
+                },
             )
             for partition in targets
         ],
@@ -137,8 +140,8 @@ def _worst_accuracy_row(name: str, results: Sequence[TimeToAccuracy]) -> TableRo
 
 def _table(results: Mapping[tuple[str, str], Sequence[TimeToAccuracy]], seeds: Sequence[int]) -> ResultTable:
     rows = [
-        [*case, *("-" if run_result.seconds is None else f"{run_result.seconds:.1f}" for run_result in each)]
-        for case, each in results.items()
+        [*case, *("-" if run_result.seconds is None else f"{run_result.seconds:.1f}" for run_result in seed_results)]
+        for case, seed_results in results.items()
     ]
     return ResultTable(
         "Simulated seconds to the target", ("partition", "rounds", *(f"seed {seed}" for seed in seeds)), rows

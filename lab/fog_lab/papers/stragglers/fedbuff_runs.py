@@ -90,9 +90,10 @@ class StragglerFleet(Struct, frozen=True, kw_only=True):
         All jobs are evaluated after about the same number of updates, so that none has more chances to reach the
         target.
         """
-        evaluate_every = (
-            max(1, round(QUORUM * self.nodes / job_sections["rounds"]["buffer"])) if "rounds" in job_sections else 1
-        )
+        evaluate_every = 1
+        is_asynchronous = "rounds" in job_sections
+        if is_asynchronous:
+            evaluate_every = max(1, round(QUORUM * self.nodes / job_sections["rounds"]["buffer"]))
         return {
             **job_sections,
             "name": "fedbuff",
@@ -108,7 +109,8 @@ class StragglerFleet(Struct, frozen=True, kw_only=True):
         self, job_sections: dict[str, Any], partition: str, target: float, max_evaluations: int, seed: int
     ) -> TimeToAccuracy:
         """Run a job, extended by `job_sections`, until it reaches the target or has had `max_evaluations`."""
-        spec, slowness = self.spec(job_sections, partition, max_evaluations, seed), self.slowdown_factors(seed)
+        spec = self.spec(job_sections, partition, max_evaluations, seed)
+        slowness = self.slowdown_factors(seed)
         # Each task (the server or a trainer) has its own node. The server holds no data, so its slot is -1.
         fixed_fleet = FixedFleet(
             spec,

@@ -21,7 +21,9 @@ from fog_sim.links import LAN, NodeModel
 
 TARGETS: Final = {"iid": 0.93, "shards": 0.85}
 """The target accuracy for each partition of the data. With "shards", a node has only a few of the classes."""
-SYNC_WAIT_FOR_ALL, SYNC_WITH_QUORUM, BUFFERED = "synchronous", "synchronous, quorum 0.8", "buffer 2"
+SYNC_WAIT_FOR_ALL = "synchronous"
+SYNC_WITH_QUORUM = "synchronous, quorum 0.8"
+BUFFERED = "buffer 2"
 DROP_STRAGGLERS_JOB: Final = {"stragglers": {"quorum": 0.8, "mad_factor": 0.0, "grace_s": 0.05}}
 """A round closes with 80 % of the sites, once `grace_s` has passed since the median arrival.
 
@@ -66,17 +68,18 @@ class SiteFleet(Struct, frozen=True, kw_only=True):
         return [FixedTask("server", "server", tier="cloud", site="cloud"), *heads, *trainers]
 
     def node_model(self, task: FixedTask) -> NodeModel:
-        slow = task.slot >= (self.sites - 1) * self.per_site
-        return (
-            CLOUD_NODE if task.tier == "cloud" else NodeModel(flops=self.flops / self.slowness if slow else self.flops)
-        )
+        if task.tier == "cloud":
+            return CLOUD_NODE
+        is_in_last_site = task.slot >= (self.sites - 1) * self.per_site
+        return NodeModel(flops=self.flops / self.slowness if is_in_last_site else self.flops)
 
     def run_to_target(self, job_sections: dict[str, Any], partition: str, target: float, seed: int) -> TimeToAccuracy:
         """Run one job until it reaches the target.
 
         All jobs are evaluated after about the same number of updates, so that none has more chances to reach it.
         """
-        evaluate_every = max(1, self.sites // job_sections["rounds"]["buffer"]) if "rounds" in job_sections else 1
+        is_asynchronous = "rounds" in job_sections
+        evaluate_every = max(1, self.sites // job_sections["rounds"]["buffer"]) if is_asynchronous else 1
         # In the mode "vertical", trainers send to their head instead of averaging among themselves.
         spec = {
             **job_sections,
@@ -98,7 +101,8 @@ def run(
     settings: ExperimentSettings, fleet: SiteFleet | None = None, targets: Mapping[str, float] = TARGETS
 ) -> ExperimentOutcome:
     """Run the experiment. Tests override `fleet` and `targets`."""
-    fleet, seeds = fleet or SiteFleet(), settings.seed_range(full=3, quick=1)
+    fleet = fleet or SiteFleet()
+    seeds = settings.seed_range(full=3, quick=1)
     cases = {
         (partition, name): partial(fleet.run_to_target, job_sections, partition, targets[partition])
         for partition in targets
@@ -108,8 +112,8 @@ def run(
     lines = {partition: [PlotLine(name, results[partition, name][0].curve) for name in JOBS] for partition in targets}
     return ExperimentOutcome(
         rows=[
-            time_row(f"{partition} to {targets[partition]:g}", name, each)
-            for (partition, name), each in results.items()
+            time_row(f"{partition} to {targets[partition]:g}", name, seed_results)
+            for (partition, name), seed_results in results.items()
         ],
         plots=[
             Plot(

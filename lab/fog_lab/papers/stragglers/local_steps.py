@@ -55,34 +55,34 @@ class LocalStepsFleet(Struct, frozen=True, kw_only=True):
         fixed_fleet = FixedFleet(
             spec, star_tasks(spec, self.nodes), links=lambda task: (link if task.slot >= 0 else WIRED, None), seed=seed
         )
-        return TimeToAccuracy.measure(target, fixed_fleet).curve[-1][0]
+        seconds, _accuracy = TimeToAccuracy.measure(target, fixed_fleet).curve[-1]
+        return seconds
 
 
 def run(
     settings: ExperimentSettings, fleet: LocalStepsFleet | None = None, targets: Mapping[str, float] = TARGETS
 ) -> ExperimentOutcome:
     """Run the experiment. Tests override `fleet` and `targets`."""
-    fleet, seeds, grid = (
-        fleet or LocalStepsFleet(),
-        settings.seed_range(full=5, quick=1),
-        FIXED_STEPS[2::2] if settings.quick else FIXED_STEPS,
-    )
+    fleet = fleet or LocalStepsFleet()
+    seeds = settings.seed_range(full=5, quick=1)
+    grid = FIXED_STEPS[2::2] if settings.quick else FIXED_STEPS
     cases: list[tuple[int | str, str, str]] = [
         (steps, links, partition) for partition in targets for links in LINKS for steps in (*grid, "auto")
     ]
     times = settings.run_per_seed(
-        {case: partial(fleet.seconds_to_target, *case, targets[case[2]]) for case in cases}, seeds
+        {
+            (steps, links, partition): partial(fleet.seconds_to_target, steps, links, partition, targets[partition])
+            for steps, links, partition in cases
+        },
+        seeds,
     )
     findings = []
     for partition in targets:
         for links in LINKS:
             _, best_steps = min((fmean(times[steps, links, partition]), steps) for steps in grid)
-            ratios = [
-                ours / other
-                for ours, other in zip(
-                    times["auto", links, partition], times[best_steps, links, partition], strict=True
-                )
-            ]
+            auto_times = times["auto", links, partition]
+            best_times = times[best_steps, links, partition]
+            ratios = [auto_s / best_s for auto_s, best_s in zip(auto_times, best_times, strict=True)]
             findings.append(
                 format_verdict(
                     f"{partition}, {links}: auto is within 15 % of the best",

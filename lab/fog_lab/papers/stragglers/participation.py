@@ -108,6 +108,6 @@ def run(settings: ExperimentSettings, fleet: SampledFleet | None = None) -> Expe
     }
     for (partition, rule), runs in settings.run_per_seed(cases, seeds).items():
         for column in runs[0]:
-            mean, std = mean_std([each[column] for each in runs])
+            mean, std = mean_std([metrics[column] for metrics in runs])
             outcome.rows.append(TableRow(row=f"{partition}, {rule}", column=column, ours=mean, std=std))
     return outcome

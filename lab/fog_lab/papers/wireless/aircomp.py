@@ -12,7 +12,7 @@ import math
 from collections.abc import Mapping, Sequence
 from functools import partial
 from statistics import fmean
-from typing import Final
+from typing import Any, Final
 
 from msgspec import Struct
 from msgspec.structs import asdict, replace
@@ -55,10 +55,8 @@ class AirCase(Struct, frozen=True):
 
     def __str__(self) -> str:
         digital = f"digital, ternary {COMPRESSED_FRACTION:g}" if self.compressed else "digital"
-        return (
-            f"{self.nodes} nodes, {self.snr_db:g} dB, "
-            f"{digital if self.cutoff is None else f'air, cutoff {self.cutoff:g}'}"
-        )
+        transmission = digital if self.cutoff is None else f"air, cutoff {self.cutoff:g}"
+        return f"{self.nodes} nodes, {self.snr_db:g} dB, {transmission}"
 
     def cell(self) -> CellModel:
         """Return a cell whose uplink transmit power (`up_dbm`) gives the SNR `snr_db` at its edge."""
@@ -92,14 +90,15 @@ class AirStudy(Struct, frozen=True, kw_only=True):
 
     def simulate(self, case: AirCase, seed: int) -> dict[str, float]:
         """Return the metrics of one run by name. Costs are per round, and summed over all nodes."""
-        job = {
+        job: dict[str, Any] = {
             "method": {"name": "fedavg", "local_steps": 5},
             "model": {"name": "mlp", "hidden": [self.hidden]},
             "data": {"name": self.data, "partition": {"kind": "dirichlet", "alpha": 0.5}},
             "train": {"rounds": self.rounds, "batch_size": 32, "lr": self.lr},
             "evaluation": {"every": self.rounds},
-            **({"compression": {"up": {"ternary": COMPRESSED_FRACTION}, "down": "none"}} if case.compressed else {}),
         }
+        if case.compressed:
+            job["compression"] = {"up": {"ternary": COMPRESSED_FRACTION}, "down": "none"}
         cell_model = case.cell()
         fixed_fleet = CellRun(job=job, nodes=case.nodes, cell=cell_model).build_fleet(seed)
         run = fixed_fleet.run()
@@ -107,15 +106,15 @@ class AirStudy(Struct, frozen=True, kw_only=True):
         terminals = {
             name: node.port.terminal for name, node in fixed_fleet.nodes.items() if node.port.terminal is not None
         }
-        frames_s = sum(
+        digital_s = sum(
             run.far[name].sent / terminal.uncontended_link(0.0).up_bytes_s for name, terminal in terminals.items()
         )
         air = fixed_fleet.station and fixed_fleet.station.air
         transmissions = air.log if air else []
-        uplink_s = frames_s + sum(each.seconds for each in transmissions)
-        radiated_j = frames_s * dbm_to_watts(cell_model.up_dbm) * cell_model.blocks + sum(
-            sum(each.radiated_j.values()) for each in transmissions
-        )
+        uplink_s = digital_s + sum(each.seconds for each in transmissions)
+        digital_j = digital_s * dbm_to_watts(cell_model.up_dbm) * cell_model.blocks
+        analogue_j = sum(sum(each.radiated_j.values()) for each in transmissions)
+        radiated_j = digital_j + analogue_j
         metrics = {
             "accuracy": run.accuracy(),
             "bytes up": sum(run.far[name].sent for name in terminals) / self.rounds,
@@ -128,8 +127,10 @@ class AirStudy(Struct, frozen=True, kw_only=True):
             return metrics
         # With Rayleigh fading the gain is exponentially distributed, around a mean that falls with distance.
         silence_probabilities = [
-            -math.expm1(-(case.cutoff or 0.0) * (abs(each.position(0.0)) / cell_model.radius_m) ** cell_model.path_loss)
-            for each in terminals.values()
+            -math.expm1(
+                -(case.cutoff or 0.0) * (abs(terminal.position(0.0)) / cell_model.radius_m) ** cell_model.path_loss
+            )
+            for terminal in terminals.values()
         ]
         return metrics | {
             "analog uses": sum(each.symbols for each in transmissions) / self.rounds,
@@ -148,7 +149,12 @@ def _metric_by_seed(runs: Runs, case: AirCase, name: str) -> list[float]:
 def _format_interval(values: Sequence[float]) -> str:
     """Mean ± half of its 95 % interval."""
     mean, low, _ = paired_difference(values, [0.0] * len(values))
-    digits = 0 if abs(mean) >= 100 else 1 if abs(mean) >= 1 else 3
+    if abs(mean) >= 100:
+        digits = 0
+    elif abs(mean) >= 1:
+        digits = 1
+    else:
+        digits = 3
     return f"{mean:,.{digits}f}" + (f" ± {mean - low:,.{digits}f}" if math.isfinite(low) else "")
 
 
@@ -164,14 +170,15 @@ def _table(title: str, runs: Runs, cases: Sequence[AirCase], names: Sequence[str
 
 
 def _findings(study: AirStudy, runs: Runs, by_snr: Sequence[AirCase]) -> list[str]:
-    digital = _metric_by_seed(runs, AirCase(study.nodes, 0.0, None), "accuracy")
+    digital_accuracies = _metric_by_seed(runs, AirCase(study.nodes, 0.0, None), "accuracy")
     max_deviation_db = max(
-        abs(each["error dB"] - each["formula dB"])
+        abs(metrics["error dB"] - metrics["formula dB"])
         for seed_runs in runs.values()
-        for each in seed_runs
-        if "error dB" in each
+        for metrics in seed_runs
+        if "error dB" in metrics
     )
-    weakest, strongest = by_snr[0], by_snr[-1]
+    weakest = by_snr[0]
+    strongest = by_snr[-1]
     error_drop_db = paired_difference(
         _metric_by_seed(runs, weakest, "first error dB"), _metric_by_seed(runs, strongest, "first error dB")
     )[0]
@@ -192,40 +199,36 @@ def _findings(study: AirStudy, runs: Runs, by_snr: Sequence[AirCase]) -> list[st
         claim = f"at {case.snr_db:g} dB the air loses less than {100 * ACCURACY_TOLERANCE:g} point of accuracy"
         findings.append(
             verdict_above(
-                claim, _metric_by_seed(runs, case, "accuracy"), digital, " points", 100.0, -100 * ACCURACY_TOLERANCE
+                claim,
+                _metric_by_seed(runs, case, "accuracy"),
+                digital_accuracies,
+                " points",
+                100.0,
+                -100 * ACCURACY_TOLERANCE,
             )
         )
     for nodes in study.sizes:
-        ours, others = (
-            _metric_by_seed(runs, AirCase(nodes, 0.0, cutoff), "channel uses") for cutoff in (DEFAULT_CUTOFF, None)
-        )
+        air_uses = _metric_by_seed(runs, AirCase(nodes, 0.0, DEFAULT_CUTOFF), "channel uses")
+        digital_uses = _metric_by_seed(runs, AirCase(nodes, 0.0, None), "channel uses")
+        ratios = [digital_count / air_count for digital_count, air_count in zip(digital_uses, air_uses, strict=True)]
         claim = f"with {nodes} nodes float32 takes more channel uses than the air with its reports"
-        findings.append(
-            verdict_above(
-                claim,
-                [other / seed_runs for other, seed_runs in zip(others, ours, strict=True)],
-                [0.0] * len(ours),
-                " times",
-                margin=1.0,
-            )
-        )
+        findings.append(verdict_above(claim, ratios, [0.0] * len(ratios), " times", margin=1.0))
     return findings
 
 
 def run(settings: ExperimentSettings, study: AirStudy | None = None) -> ExperimentOutcome:
     """Run the experiment. Tests override `study`."""
-    study = study or (
-        AirStudy(snrs_db=(-20.0, 0.0, 20.0), sizes=(5, 20), cutoffs=(0.0, DEFAULT_CUTOFF))
-        if settings.quick
-        else AirStudy()
-    )
-    seeds, digital = settings.seed_range(full=5), AirCase(study.nodes, 0.0, None)
+    if study is None:
+        quick_study = AirStudy(snrs_db=(-20.0, 0.0, 20.0), sizes=(5, 20), cutoffs=(0.0, DEFAULT_CUTOFF))
+        study = quick_study if settings.quick else AirStudy()
+    seeds = settings.seed_range(full=5)
+    digital = AirCase(study.nodes, 0.0, None)
     by_snr = [AirCase(study.nodes, snr_db, DEFAULT_CUTOFF) for snr_db in study.snrs_db]
     by_cutoff = [AirCase(study.nodes, study.cutoffs_db, cutoff) for cutoff in study.cutoffs]
     by_size = [
-        AirCase(nodes, 0.0, *transmission_mode)
+        AirCase(nodes, 0.0, cutoff, compressed)
         for nodes in study.sizes
-        for transmission_mode in ((None, False), (None, True), (DEFAULT_CUTOFF, False))
+        for cutoff, compressed in ((None, False), (None, True), (DEFAULT_CUTOFF, False))
     ]
     cases = dict.fromkeys([digital, *by_snr, *by_cutoff, *by_size])
     runs = settings.run_per_seed({case: partial(study.simulate, case) for case in cases}, seeds)

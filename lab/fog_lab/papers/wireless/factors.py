@@ -92,7 +92,8 @@ class FactorStudy(Struct, frozen=True, kw_only=True):
     def with_factor_reduced(self, factor: str) -> CellRun:
         """Return the base run with one factor of EXPECTED_EFFECTS reduced."""
         divisors = dict.fromkeys(EXPECTED_EFFECTS, 1) | {factor: self.by}
-        default_cell, nodes = CellModel(), self.nodes // divisors["devices"]
+        default_cell = CellModel()
+        nodes = self.nodes // divisors["devices"]
         job: dict[str, Any] = {
             "method": {"name": "fedavg", "local_steps": 5},
             "model": {"name": "mlp", "hidden": [self.hidden // divisors["parameters trained"]]},
@@ -123,10 +124,8 @@ class FactorStudy(Struct, frozen=True, kw_only=True):
         its last round.
         """
         report = self.with_factor_reduced(factor).simulate(seed)
-        until_target, granted_rounds = (
-            report.until(self.target),
-            [each for each in report.rounds if each.granted] or report.rounds,
-        )
+        until_target = report.until(self.target)
+        granted_rounds = [each for each in report.rounds if each.granted] or report.rounds
         return {
             "loss": fmean(each.loss for each in report.rounds[-FINAL_ROUNDS:] if each.loss is not None),
             "T_T": fmean(each.send_s for each in granted_rounds),
@@ -146,10 +145,11 @@ def relative_change(name: str, varied: Sequence[RunMetrics], base: Sequence[RunM
 
     Differences in reliability stay absolute.
     """
-    ours, others = [each[name] for each in varied], [each[name] for each in base]
-    unit = 1.0 if name == "reliability" else fmean(others)
-    mean, low, high = paired_difference(ours, others)
-    return mean / unit, low / unit, high / unit
+    varied_values = [each[name] for each in varied]
+    base_values = [each[name] for each in base]
+    scale = 1.0 if name == "reliability" else fmean(base_values)
+    mean, low, high = paired_difference(varied_values, base_values)
+    return mean / scale, low / scale, high / scale
 
 
 def classify_effect(column: str, varied: Sequence[RunMetrics], base: Sequence[RunMetrics]) -> ObservedEffect:
@@ -178,9 +178,9 @@ VERDICT_LABELS: Final[dict[tuple[bool, ObservedEffect], str]] = {
 
 def _format_change(name: str, varied: Sequence[RunMetrics], base: Sequence[RunMetrics]) -> str:
     mean, low, high = (100 * each for each in relative_change(name, varied, base))
-    return f"{round(mean):+d}" + (
-        f" ({round(low):+d} to {round(high):+d})" if math.isfinite(low) and high - low >= 0.5 else ""
-    )
+    if math.isfinite(low) and high - low >= 0.5:
+        return f"{round(mean):+d} ({round(low):+d} to {round(high):+d})"
+    return f"{round(mean):+d}"
 
 
 def _report_study(outcome: ExperimentOutcome, title: str, runs: Mapping[str, Sequence[RunMetrics]]) -> None:
@@ -202,30 +202,22 @@ def _report_study(outcome: ExperimentOutcome, title: str, runs: Mapping[str, Seq
         [factor, *(VERDICT_LABELS[column in expected_to_move, effects[factor, column]] for column in COLUMNS)]
         for factor, expected_to_move in EXPECTED_EFFECTS.items()
     ]
+    base_cells = [
+        f"{format_number(fmean(each[name] for each in base))} {UNITS.get(name, '')}".strip() for name in names
+    ]
     outcome.tables += [
         ResultTable(
             f"{title}: change in % of the base (reliability: in points), with 95 % interval",
             ("factor", *names),
-            [
-                [
-                    BASE,
-                    *(
-                        f"{format_number(fmean(each[name] for each in base))} {UNITS.get(name, '')}".strip()
-                        for name in names
-                    ),
-                ],
-                *changes,
-            ],
+            [[BASE, *base_cells], *changes],
         ),
         ResultTable(f"{title}: the slide's ticks, whose columns are reconstructed", ("factor", *COLUMNS), verdict_rows),
     ]
-    expected_to_move = [
-        observed for (factor, column), observed in effects.items() if column in EXPECTED_EFFECTS[factor]
-    ]
-    others = [observed for (factor, column), observed in effects.items() if column not in EXPECTED_EFFECTS[factor]]
+    ticked = [observed for (factor, column), observed in effects.items() if column in EXPECTED_EFFECTS[factor]]
+    unticked = [observed for (factor, column), observed in effects.items() if column not in EXPECTED_EFFECTS[factor]]
     for claim, cells, expected in (
-        ("each ticked figure moves", expected_to_move, "moves"),
-        ("no other figure moves", others, "flat"),
+        ("each ticked figure moves", ticked, "moves"),
+        ("no other figure moves", unticked, "flat"),
     ):
         evidence = (
             f"of {len(cells)}: {cells.count('moves')} move, {cells.count('flat')} are flat, "

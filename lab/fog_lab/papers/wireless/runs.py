@@ -11,6 +11,7 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
+from fog_common.runtime.machine import RoundRecord
 from fog_lab.papers.backend import load_dataset_cached
 from fog_lab.papers.fixed_fleet import CLOUD_NODE, FixedFleet, star_tasks
 from fog_learning.training.backends.torch import TorchBackend
@@ -56,11 +57,11 @@ class CellRun(Struct, frozen=True, kw_only=True):
         """
         fixed_fleet = self.build_fleet(seed)
         assert fixed_fleet.station is not None
-        history = fixed_fleet.run(
-            should_stop=lambda closed_rounds: (
-                seconds is not None and bool(closed_rounds) and closed_rounds[-1].closed_at > seconds
-            )
-        ).history
+
+        def is_out_of_time(closed_rounds: tuple[RoundRecord, ...]) -> bool:
+            return seconds is not None and bool(closed_rounds) and closed_rounds[-1].closed_at > seconds
+
+        history = fixed_fleet.run(should_stop=is_out_of_time).history
         return radio_report(
             fixed_fleet.station.log,
             [record for record in history if seconds is None or record.closed_at <= seconds],

@@ -37,14 +37,14 @@ STANDING_IID: Final = "standing, IID"
 """An additional setting for the first study, whose convergence bound treats all rows as alike."""
 PAPER_LOSS_REDUCTION: Final = {"random_blocks": 10.0, "random": 16.0, "proportional_fair": None}
 """The largest published percentage by which joint scheduling lowers the loss against each rule."""
-PAPER_TIME_SAVED, PAPER_ACCURACY_GAIN = 56.0, 3.0
-"""Published: per cent of the convergence time saved and of accuracy gained, at most."""
-ALL_RANDOM, FASTEST_BLOCKS, BY_NORM, BY_NORM_FASTEST_BLOCKS = (
-    "random nodes, random blocks",
-    "random nodes, fastest blocks",
-    "by norm, random blocks",
-    "by norm, fastest blocks",
-)
+PAPER_TIME_SAVED = 56.0
+"""The largest published percentage of the convergence time that selection by gradient norm saves."""
+PAPER_ACCURACY_GAIN = 3.0
+"""The largest published gain in accuracy from that selection, in per cent."""
+ALL_RANDOM = "random nodes, random blocks"
+FASTEST_BLOCKS = "random nodes, fastest blocks"
+BY_NORM = "by norm, random blocks"
+BY_NORM_FASTEST_BLOCKS = "by norm, fastest blocks"
 SELECTIONS: Final[dict[str, tuple[str, BlockRule]]] = {
     ALL_RANDOM: ("random", "random"),
     FASTEST_BLOCKS: ("random", "fastest"),
@@ -85,13 +85,10 @@ class CellStudy(Struct, frozen=True, kw_only=True):
         sampling_rule, rule = SELECTIONS[name]
         # Without a waterfall threshold, the signal quality below which an update is lost, there are no packet errors.
         scheduler = SchedulerModel(by=rule, blocks=self.blocks, waterfall_db=None)
-        return self._cell_run(
-            scheduler,
-            speed_m_s,
-            10_000,
-            NON_IID_PARTITION,
-            {"participation": {"count": self.blocks, "by": sampling_rule}},
-        ).simulate(seed, self.total_s)
+        max_rounds = 10_000  # the time budget ends the job long before
+        sections = {"participation": {"count": self.blocks, "by": sampling_rule}}
+        cell_run = self._cell_run(scheduler, speed_m_s, max_rounds, NON_IID_PARTITION, sections)
+        return cell_run.simulate(seed, self.total_s)
 
     def _cell_run(
         self,
@@ -113,7 +110,8 @@ class CellStudy(Struct, frozen=True, kw_only=True):
 
 def run(settings: ExperimentSettings, study: CellStudy | None = None) -> ExperimentOutcome:
     """Run the experiment. Tests override `study`."""
-    study, seeds = study or CellStudy(), settings.seed_range(full=10, quick=1)
+    study = study or CellStudy()
+    seeds = settings.seed_range(full=10, quick=1)
     fleets: dict[str, tuple[float, dict[str, Any]]] = {
         **{motion: (speed, NON_IID_PARTITION) for motion, speed in SPEEDS.items()},
         STANDING_IID: (0.0, {"kind": "iid"}),
@@ -129,7 +127,8 @@ def run(settings: ExperimentSettings, study: CellStudy | None = None) -> Experim
         for name in SELECTIONS
     }
     runs: StudyRuns = settings.run_per_seed({**rules, **selections}, seeds)
-    scheduler_runs, selection_runs = {case: runs[case] for case in rules}, {case: runs[case] for case in selections}
+    scheduler_runs = {case: runs[case] for case in rules}
+    selection_runs = {case: runs[case] for case in selections}
     outcome = ExperimentOutcome(
         setting=asdict(study) | {"seeds": list(seeds), "speeds_m_s": SPEEDS},
         tables=[
@@ -171,9 +170,9 @@ def run(settings: ExperimentSettings, study: CellStudy | None = None) -> Experim
     )
     for motion in fleets:
         for rule, published in PAPER_LOSS_REDUCTION.items():
-            gains = _percent_lower(
-                *([_final_mean(run, "loss") for run in scheduler_runs[motion, each]] for each in ("joint", rule))
-            )
+            joint_losses = [_final_mean(run, "loss") for run in scheduler_runs[motion, "joint"]]
+            other_losses = [_final_mean(run, "loss") for run in scheduler_runs[motion, rule]]
+            gains = _percent_lower(joint_losses, other_losses)
             _report_gain(outcome, f"{motion}: joint against {rule}", "loss lower by", gains, published)
     for motion in SPEEDS:
         for name, base in (
@@ -181,22 +180,27 @@ def run(settings: ExperimentSettings, study: CellStudy | None = None) -> Experim
             (FASTEST_BLOCKS, ALL_RANDOM),
             (BY_NORM_FASTEST_BLOCKS, FASTEST_BLOCKS),
         ):
-            row, is_published_pair = (
-                f"{motion}: {name} against {base}",
-                (name, base) == (BY_NORM_FASTEST_BLOCKS, ALL_RANDOM),
-            )
-            gains = _percent_lower(
-                *([run.until(study.target).seconds for run in selection_runs[motion, each]] for each in (name, base))
-            )
+            row = f"{motion}: {name} against {base}"
+            is_published_pair = (name, base) == (BY_NORM_FASTEST_BLOCKS, ALL_RANDOM)
+            times = [run.until(study.target).seconds for run in selection_runs[motion, name]]
+            base_times = [run.until(study.target).seconds for run in selection_runs[motion, base]]
+            gains = _percent_lower(times, base_times)
             _report_gain(
                 outcome, row, "convergence time lower by", gains, PAPER_TIME_SAVED if is_published_pair else None
             )
-            points = [
-                100 * (_final_mean(a, "accuracy") - _final_mean(b, "accuracy"))
-                for a, b in zip(selection_runs[motion, name], selection_runs[motion, base], strict=True)
+            accuracy_gains = [
+                100 * (_final_mean(variant_run, "accuracy") - _final_mean(base_run, "accuracy"))
+                for variant_run, base_run in zip(
+                    selection_runs[motion, name], selection_runs[motion, base], strict=True
+                )
             ]
             _report_gain(
-                outcome, row, "accuracy higher by", points, PAPER_ACCURACY_GAIN if is_published_pair else None, "points"
+                outcome,
+                row,
+                "accuracy higher by",
+                accuracy_gains,
+                PAPER_ACCURACY_GAIN if is_published_pair else None,
+                "points",
             )
     return outcome
 
@@ -207,7 +211,7 @@ def _final_mean(report: RadioReport, name: str) -> float:
 
 def _percent_lower(ours: Sequence[float], others: Sequence[float]) -> list[float]:
     """Return by how much `ours` is lower for each seed, as a percentage of the mean of `others`."""
-    return [100 * (other - own) / fmean(others) for own, other in zip(ours, others, strict=True)]
+    return [100 * (other - value) / fmean(others) for value, other in zip(ours, others, strict=True)]
 
 
 def _report_gain(
