@@ -154,7 +154,8 @@ class FixedFleet:
         self.broker: SimBroker = NoCoordinatorBroker(self.kernel, seed)
         self.nodes: dict[str, SimNode] = {}
         self.station = None if cell is None else BaseStation.of(cell, self.kernel, self.nodes)
-        spec = spec if cell is None or self.station is None else with_link_grants(spec, cell.model)
+        if cell is not None and self.station is not None:
+            spec = with_link_grants(spec, cell.model)
         self.job = job_from(spec, "the experiment's job")
         if self.job.own_models is None and personalised_model_terms(self.job) is not None:
             # Keep personalised models (`own_models`) on their nodes, so that only the bytes of training are counted.
@@ -164,8 +165,12 @@ class FixedFleet:
             from fog_lab.papers.backend import open_backend
 
             backend = open_backend
-        self.spec, self._open_backend, self._tasks = spec, backend, tuple(tasks)
-        self._rng, self._redraw_s, self._spread = random.Random(f"stage-{seed}"), redraw_s, spread
+        self.spec = spec
+        self._open_backend = backend
+        self._tasks = tuple(tasks)
+        self._rng = random.Random(f"stage-{seed}")
+        self._redraw_s = redraw_s
+        self._spread = spread
         method, _ = resolve_method(self.job)
         self.root = next(task.name for task in tasks if task.role == method.root)
         self.on_round: Callable[[int], None] = lambda round_number: None
@@ -181,9 +186,10 @@ class FixedFleet:
             profile = Profile(
                 tier=task.tier, site=task.site, cores=4, memory_bytes=4 << 30, memory_free_bytes=4 << 30, torch=True
             )
-            port = (
-                Port(cell.terminal(task.name)) if cell is not None and task.slot >= 0 else Port(*links(task), task.site)
-            )
+            if cell is not None and task.slot >= 0:
+                port = Port(cell.terminal(task.name))
+            else:
+                port = Port(*links(task), task.site)
             node = SimNode(
                 self,
                 task.name,
@@ -201,16 +207,15 @@ class FixedFleet:
 
     def prepare_backend(self, desired: DesiredJob) -> SharedBackend:
         if self._shared_backend is None:
-            roster = {task.name: task.slot for task in self._tasks if task.slot >= 0}
-            self._shared_backend = SharedBackend(
-                self.job, *self._open_backend(self.job, roster, len(set(roster.values())))
-            )
+            slot_by_task = {task.name: task.slot for task in self._tasks if task.slot >= 0}
+            slot_count = len(set(slot_by_task.values()))
+            self._shared_backend = SharedBackend(self.job, *self._open_backend(self.job, slot_by_task, slot_count))
             self.backend = self._shared_backend.backend
         return self._shared_backend
 
     def on_checkpoint_written(self, node: str, record: CheckpointRecord, replica: bool) -> None:
         if record.task == self.root and not replica:
-            self.on_round(record.label)
+            self.on_round(record.label)  # a checkpoint is labelled with its round
 
     def trace(self, kind: str, node: str, text: str) -> None:
         if kind == "op failed":
@@ -238,7 +243,8 @@ class FixedFleet:
         if self._redraw_s:
             self._redraw_speeds()
         self._assign_tasks(2, live=True)
-        state, rounds = self.root_state(), rounds_of(self.job)
+        state = self.root_state()
+        rounds = rounds_of(self.job)
 
         def has_ended() -> bool:
             nonlocal state
@@ -258,6 +264,9 @@ class FixedFleet:
     def results_so_far(self) -> FixedFleetResult:
         """Return the results up to now. The history may lack the newest rounds."""
         workers = self.workers.values()
+        # A worker has no host, the part that runs its tasks, until it has started them.
+        outboxes = [worker.core.host.outbox for worker in workers if worker.core.host is not None]
+        root_host = self.workers[self.root].core.host
         return FixedFleetResult(
             history=tuple(self._closed_rounds),
             virtual_s=self.kernel.now - self._started_at,
@@ -265,16 +274,15 @@ class FixedFleet:
             near={name: _interface_traffic(node.port.local) for name, node in self.nodes.items()},
             op_joules={name: node.op_joules for name, node in self.nodes.items()},
             sent={plane: sum(worker.core.sent[plane] for worker in workers) for plane in ("up", "down", "d2d", "cast")},
-            ideal_root_bytes=host.outbox.ideal_bytes if (host := self.workers[self.root].core.host) else 0,
+            ideal_root_bytes=root_host.outbox.ideal_bytes if root_host else 0,
             parts={use: sum(worker.core.metrics.sent_bytes[use] for worker in workers) for use in SENT_COUNTER_BY_USE},
-            ideal_bytes=sum(worker.core.host.outbox.ideal_bytes for worker in workers if worker.core.host is not None),
-            ideal_cast_bytes=sum(
-                worker.core.host.outbox.ideal_broadcast_bytes for worker in workers if worker.core.host is not None
-            ),
+            ideal_bytes=sum(outbox.ideal_bytes for outbox in outboxes),
+            ideal_cast_bytes=sum(outbox.ideal_broadcast_bytes for outbox in outboxes),
         )
 
     def _run_until(self, limit_s: float, condition: Callable[[], bool]) -> bool:
-        deadline, step_s = self.kernel.now + limit_s, 0.05
+        deadline = self.kernel.now + limit_s
+        step_s = 0.05
         while not condition():
             if self.kernel.now >= deadline or not self.kernel.pending:
                 return False
@@ -284,7 +292,7 @@ class FixedFleet:
 
     def root_state(self) -> TaskState:
         """Move the root's newly closed rounds into this fleet's history, and return the root's state."""
-        host = self.workers[self.root].core.host  # the part of the worker that runs its tasks
+        host = self.workers[self.root].core.host
         assert host is not None
         while True:
             state = next(
@@ -303,26 +311,22 @@ class FixedFleet:
         """
         peers = tuple(
             Peer(
-                task.name,
-                task.role,
-                task.slot,
-                task.name,
-                task.site,
-                task.tier,
-                int(live),
-                view,
-                task.parent,
-                0,
-                task.link,
-                task.rows,
+                task=task.name,
+                role=task.role,
+                slot=task.slot,
+                node=task.name,
+                site=task.site,
+                tier=task.tier,
+                incarnation=int(live),  # the number of the task's worker process, which is 0 until it runs
+                since=view,
+                parent=task.parent,
+                layer=0,
+                link=task.link,
+                examples=task.rows,
             )
             for task in self._tasks
         )
-        groups = (
-            peer.slot >= 0 and model_group_of(self.job, peer.slot, peer.node, peer.tier, peer.site, {})
-            for peer in peers
-        )
-        peers = tuple(replace(peer, model=group) if group else peer for peer, group in zip(peers, groups, strict=True))
+        peers = tuple(self._with_model_group(peer) for peer in peers)
         slots = len({peer.slot for peer in peers if peer.slot >= 0})
         desired = DesiredJob(
             self.job.name,
@@ -332,6 +336,13 @@ class FixedFleet:
         for worker in self.workers.values():
             worker.assign(desired)
 
+    def _with_model_group(self, peer: Peer) -> Peer:
+        """Record which architecture the task trains, if the job has several."""
+        if peer.slot < 0:
+            return peer
+        group = model_group_of(self.job, peer.slot, peer.node, peer.tier, peer.site, {})
+        return replace(peer, model=group) if group else peer
+
     def _redraw_speeds(self) -> None:
         for task in self._tasks:
             if task.slot >= 0:
@@ -339,10 +350,10 @@ class FixedFleet:
         self.kernel.after(self._redraw_s, self._redraw_speeds)
 
 
-def _interface_traffic(lane: NetworkInterface | None) -> InterfaceTraffic:
-    return (
-        InterfaceTraffic() if lane is None else InterfaceTraffic(lane.sent_bytes, lane.received_bytes, lane.transfer_j)
-    )
+def _interface_traffic(interface: NetworkInterface | None) -> InterfaceTraffic:
+    if interface is None:
+        return InterfaceTraffic()
+    return InterfaceTraffic(interface.sent_bytes, interface.received_bytes, interface.transfer_j)
 
 
 def first_round_reaching(accuracy: float, history: Sequence[RoundRecord]) -> RoundRecord | None:

@@ -64,38 +64,36 @@ def as_json(
 
 def as_markdown(experiment: Experiment, outcome: ExperimentOutcome, data: dict[str, Any]) -> str:
     """Return the Markdown report. `data` is the result of `as_json`."""
-    parts = [
+    paragraphs = [
         f"# {experiment.name}: {experiment.title}",
         f"{experiment.source}. `{data['command']}`, {data['date']}, {data['took_s']} s.",
     ]
     if data.get("resumed_runs"):
-        parts.append(
+        paragraphs.append(
             f"Resumed: an earlier command made {data['resumed_runs']} of the runs, "
             f"which took another {data['resumed_s']} s."
         )
-    parts += (
-        ["Quick run: fewer steps, seeds and points; the checks are meant for the full run."] if data["quick"] else []
-    )
-    parts += (
-        ["## Setting", ", ".join(f"{key}: {_format_setting(value)}" for key, value in outcome.setting.items()) + "."]
-        if outcome.setting
-        else []
-    )
-    parts += [
+    if data["quick"]:
+        paragraphs.append("Quick run: fewer steps, seeds and points; the checks are meant for the full run.")
+    if outcome.setting:
+        setting = ", ".join(f"{key}: {_format_setting(value)}" for key, value in outcome.setting.items())
+        paragraphs += ["## Setting", setting + "."]
+    paragraphs += [
         "## Ours beside the paper's",
         _markdown_table(("row", "column", "paper", "ours", "unit", "note"), row_cells(outcome.rows)),
     ]
     for table in outcome.tables:
-        parts += [f"## {table.title}", _markdown_table(table.columns, table.rows)]
+        paragraphs += [f"## {table.title}", _markdown_table(table.columns, table.rows)]
     for title, lines in (
         ("What holds", outcome.findings),
         ("What is simulated", outcome.simulated),
         ("Assumptions", outcome.assumptions),
     ):
-        parts += [f"## {title}", "\n".join(f"- {line}" for line in lines)] if lines else []
-    parts += [f"![{plot.title}]({experiment.name}-{plot.name}.png)" for plot in outcome.plots]
-    parts += [f"![{animation.title}]({experiment.name}-{animation.name}.svg)" for animation in outcome.animations]
-    return "\n\n".join(parts) + "\n"
+        if lines:
+            paragraphs += [f"## {title}", "\n".join(f"- {line}" for line in lines)]
+    paragraphs += [f"![{plot.title}]({experiment.name}-{plot.name}.png)" for plot in outcome.plots]
+    paragraphs += [f"![{animation.title}]({experiment.name}-{animation.name}.svg)" for animation in outcome.animations]
+    return "\n\n".join(paragraphs) + "\n"
 
 
 def row_cells(rows: Sequence[TableRow]) -> list[list[str]]:
@@ -139,22 +137,25 @@ def write_report(
         The written files, and the reason why the plots were left out (None if they were not).
     """
     folder.mkdir(parents=True, exist_ok=True)
-    markdown_file, json_file = folder / f"{experiment.name}.md", folder / f"{experiment.name}.json"
+    markdown_file = folder / f"{experiment.name}.md"
+    json_file = folder / f"{experiment.name}.json"
     json_file.write_text(
         json.dumps(replace_non_finite(data), indent=1, ensure_ascii=False, default=str) + "\n", encoding="utf-8"
     )
-    written, reason = [markdown_file, json_file], None
+    written = [markdown_file, json_file]
+    reason = None
     if outcome.plots and find_spec("matplotlib") is None:
         reason = "no plots: matplotlib is not installed; pip install 'foglearn[plot]'"
     else:
         for plot in outcome.plots:
             written.append(draw_plot(plot, folder / f"{experiment.name}-{plot.name}.png"))
+    extensions = ("svg", "gif") if gif else ("svg",)
     for animation in outcome.animations:
         from fog_learning.research.environments.animation.files import write_flight
 
         written += [
             write_flight(animation.flight, animation.title, folder / f"{experiment.name}-{animation.name}.{extension}")
-            for extension in ("svg", "gif")[: 1 + gif]
+            for extension in extensions
         ]
     reported_outcome = outcome if not reason else msgspec.structs.replace(outcome, plots=[])
     markdown_file.write_text(as_markdown(experiment, reported_outcome, data), encoding="utf-8")
@@ -191,27 +192,25 @@ def draw_plot(plot: Plot | HeatMap | ImageGallery, file: Path) -> Path:
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 
-    canvas_figure = Figure(figsize=(7, 6 if isinstance(plot, HeatMap) else 4.5), layout="constrained")
+    figure = Figure(figsize=(7, 6 if isinstance(plot, HeatMap) else 4.5), layout="constrained")
     if isinstance(plot, HeatMap):
-        draw_pairs(canvas_figure.add_subplot(), plot.pairs)
+        draw_pairs(figure.add_subplot(), plot.pairs)
     elif isinstance(plot, ImageGallery):
-        canvas_figure.set_size_inches(9, 0.6 + 0.5 * len(plot.rows))
-        _draw_gallery(canvas_figure.add_subplot(), plot)
+        figure.set_size_inches(9, 0.6 + 0.5 * len(plot.rows))
+        _draw_gallery(figure.add_subplot(), plot)
     else:
-        _draw_lines(canvas_figure.add_subplot(), plot)
-    FigureCanvasAgg(canvas_figure).print_png(str(file))
+        _draw_lines(figure.add_subplot(), plot)
+    FigureCanvasAgg(figure).print_png(str(file))
     return file
 
 
 def _draw_gallery(axes: Axes, gallery: ImageGallery) -> None:
     import numpy as np
 
-    grid = np.block(
-        [
-            [np.frombuffer(image, np.uint8).reshape(isqrt(len(image)), -1) for image in row]
-            for row in gallery.rows.values()
-        ]
-    )
+    def as_square(image: bytes) -> Any:
+        return np.frombuffer(image, np.uint8).reshape(isqrt(len(image)), -1)
+
+    grid = np.block([[as_square(image) for image in row] for row in gallery.rows.values()])
     side = len(grid) // len(gallery.rows)
     axes.imshow(grid, cmap="gray", vmin=0, vmax=255, interpolation="nearest")
     axes.set(title=gallery.title, xticks=[], yticks=range(side // 2, len(grid), side), yticklabels=list(gallery.rows))

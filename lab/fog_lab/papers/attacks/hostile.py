@@ -70,18 +70,21 @@ class HostileFleet(Struct, frozen=True, kw_only=True):
         """Train under one attack by calling the ops directly, and return the test accuracy after the last round."""
         job = self.job(rule, partition, seed)
         backend = HostileBackend(job, {}, self.nodes, device="cpu", threads=1, evaluates=True, read=load_dataset_cached)
-        backend.attack, backend.hostile_slots = attack, self.hostile
+        backend.attack = attack
+        backend.hostile_slots = self.hostile
         # An op names its inputs by refs, such as these handles. `values` holds the tensors behind each ref.
         model, total = Handle("model"), Handle("sum")
         values: dict[Ref, Any] = {model: backend.run("init", "server", {}, {})[0]["weights"]}
 
-        def run_op(run: RunOp) -> dict[str, Any]:
-            return backend.run(
-                run.op, "server", {name: values.get(ref) for name, ref in run.refs.items()}, run.numbers
-            )[0]
+        def run_op(request: RunOp) -> dict[str, Any]:
+            inputs = {name: values.get(ref) for name, ref in request.refs.items()}
+            params = request.numbers
+            outputs, _ = backend.run(request.op, "server", inputs, params)
+            return outputs
 
         for round_number in range(1, self.rounds + 1):
-            values, updates = {model: values[model]}, []
+            values = {model: values[model]}
+            updates = []
             for slot in range(self.nodes):
                 update = Handle(f"update{slot}")
                 outputs, metrics = backend.run(
@@ -98,9 +101,11 @@ class HostileFleet(Struct, frozen=True, kw_only=True):
                 except OpError:  # the server refuses this update, for example because it is not finite
                     continue
                 updates.append((update, metrics["examples"]))
-                values |= {total: accumulated["sum"]} if accumulated else {}
+                if accumulated:
+                    values[total] = accumulated["sum"]
             values[model] = run_op(merge_updates_op(job.averaging, updates, model, total, ("weights",)))["weights"]
-        return backend.run("evaluate", "server", {"weights": values[model]}, {})[1]["accuracy"]
+        _, test_metrics = backend.run("evaluate", "server", {"weights": values[model]}, {})
+        return test_metrics["accuracy"]
 
 
 class HostileBackend(TorchBackend):
@@ -122,14 +127,9 @@ class HostileBackend(TorchBackend):
             return outputs, metrics
         before, after = inputs["weights"], outputs["weights"]
         poisoned = {name: before[name] - 10 * (after[name] - before[name]) for name in after}
-        return {
-            "weights": Weights(
-                {
-                    name: torch.full_like(each, torch.nan) if self.attack == "nan" else each
-                    for name, each in poisoned.items()
-                }
-            )
-        }, metrics
+        if self.attack == "nan":
+            poisoned = {name: torch.full_like(tensor, torch.nan) for name, tensor in poisoned.items()}
+        return {"weights": Weights(poisoned)}, metrics
 
 
 def run(
@@ -171,9 +171,8 @@ def run(
         for attack in ATTACKS:
             for rule in rules:
                 attacked = accuracies[partition, attack, rule]
-                accuracy_lost[partition, attack, rule] = mean_std(
-                    [best - each for best, each in zip(clean, attacked, strict=True)]
-                )[0]
+                drops = [baseline - accuracy for baseline, accuracy in zip(clean, attacked, strict=True)]
+                accuracy_lost[partition, attack, rule], _ = mean_std(drops)
                 outcome.rows.append(
                     mean_row(
                         f"{partition}, {attack}",

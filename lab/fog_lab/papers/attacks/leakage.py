@@ -94,12 +94,11 @@ class CuriousObserver(Struct, frozen=True, kw_only=True):
 
         Each node trains on one slot, its numbered part of the data.
         """
-        slots, max_nodes = range(NODES_BY_SCENARIO[scenario]), max(NODES_BY_SCENARIO.values())
-        privacy = (
-            {"dp": {"epsilon": 3, "unit": "row" if scenario == DP_PER_ROW else "node"}}
-            if scenario in (DP_PER_ROW, DP_PER_NODE)
-            else {}
-        )
+        slots = range(NODES_BY_SCENARIO[scenario])
+        max_nodes = max(NODES_BY_SCENARIO.values())
+        privacy = {}
+        if scenario in (DP_PER_ROW, DP_PER_NODE):
+            privacy["dp"] = {"epsilon": 3, "unit": "row" if scenario == DP_PER_ROW else "node"}
         sections = {
             "method": {"name": "fedavg", "local_steps": 1},
             "model": {"name": "mlp"},
@@ -107,7 +106,8 @@ class CuriousObserver(Struct, frozen=True, kw_only=True):
         }
         job = job_from(self._job(seed, max_nodes * self.batch_size, privacy=privacy, **sections))
         backend = TorchBackend(job, {}, max_nodes, device="cpu", threads=1, read=load_dataset_cached)
-        initial_weights, secrets = backend.initial_arrays(), NodeSecrets(job.name, Random(seed).randbytes)
+        initial_weights = backend.initial_arrays()
+        secrets = NodeSecrets(job.name, Random(seed).randbytes)
 
         def run(op: str, inputs: dict[str, Any], **params: Any) -> Arrays:
             """Run the tensor computation named `op` through the guard, which applies the job's DP, if it has any."""
@@ -119,23 +119,23 @@ class CuriousObserver(Struct, frozen=True, kw_only=True):
         ]
         observed = _flatten(initial_weights) - _flatten(updates[0])
         if scenario == DP_PER_NODE:
+            # "like" gives the model from which the updates started.
             inputs = {"like": initial_weights, **{f"add{slot}": updates[slot] for slot in slots}}
-            observed = _flatten(initial_weights) - _flatten(
-                run("combine", inputs, updates=len(slots), rule="clipped", byzantine=0)
-            )
+            noisy_model = run("combine", inputs, updates=len(slots), rule="clipped", byzantine=0)
+            observed = _flatten(initial_weights) - _flatten(noisy_model)
         elif len(slots) > 1:
-            secure = SecureSum(initial_weights, [(each, self.batch_size) for each in updates], seed=seed)
+            secure = SecureSum(initial_weights, [(update, self.batch_size) for update in updates], seed=seed)
             unmasked = secure.run()
             assert isinstance(unmasked, SumUnmasked)
             observed = _flatten(initial_weights) - _flatten(secure.values[unmasked.weights])
             if scenario == MASKED:
                 masked = next(send.message.masked for _, send in secure.sent if isinstance(send.message, MaskedUpdate))
-                observed, slots = -torch.from_numpy(secure.values[masked]["values"].astype(np.float32)), slots[:1]
-        module, private_images = backend.models.build_module(), backend.rows.train(0).unscaled_inputs(slice(None)) / 255
-        parameters, labels = (
-            [each for _, each in sorted(module.named_parameters())],
-            torch.cat([backend.rows.train(slot).y for slot in slots]),
-        )
+                observed = -torch.from_numpy(secure.values[masked]["values"].astype(np.float32))
+                slots = slots[:1]
+        module = backend.models.build_module()
+        private_images = backend.rows.train(0).unscaled_inputs(slice(None)) / 255
+        parameters = [parameter for _, parameter in sorted(module.named_parameters())]
+        labels = torch.cat([backend.rows.train(slot).y for slot in slots])
         torch.manual_seed(seed)
         reconstructions = match_gradient(
             lambda images: module(_standardise(images)),
@@ -145,9 +145,8 @@ class CuriousObserver(Struct, frozen=True, kw_only=True):
             private_images.shape[1:],
             self.matching_steps,
         )
-        return score_reconstructions(
-            reconstructions, private_images, backend.rows.test().unscaled_inputs(slice(None)) / 255
-        )
+        test_images = backend.rows.test().unscaled_inputs(slice(None)) / 255
+        return score_reconstructions(reconstructions, private_images, test_images)
 
     def reconstruct_from_activations(self, cut: str, codec: str, seed: int) -> ReconstructionScore:
         """Rebuild training images from the activations that a node sends to the server."""
@@ -155,30 +154,25 @@ class CuriousObserver(Struct, frozen=True, kw_only=True):
         front_blocks = backend.models.build_module(0, CUTS.index(cut) + 1)
         front_blocks.load_state_dict({name: weights[name] for name in front_blocks.state_dict()})
         training = backend.rows.train(0).unscaled_inputs(slice(self.cut_images + self.own_images)) / 255
-        auxiliary_images, private_images = (
-            backend.rows.test().unscaled_inputs(slice(self.own_images)) / 255,
-            training[: self.cut_images],
-        )
+        auxiliary_images = backend.rows.test().unscaled_inputs(slice(self.own_images)) / 255
+        private_images = training[: self.cut_images]
 
         def sent_activations(images: Tensor) -> Tensor:
             with torch.no_grad():
-                rows = front_blocks(_standardise(images)).flatten(1)
-            if (scheme := CODECS[codec]) is None or (encoded := encode_rows(rows.numpy(), scheme)) is None:
-                return rows
-            return torch.from_numpy(decode_rows(encoded, rows.shape[1], scheme))
+                activations = front_blocks(_standardise(images)).flatten(1)
+            scheme = CODECS[codec]
+            if scheme is None:
+                return activations
+            encoded = encode_rows(activations.numpy(), scheme)
+            if encoded is None:
+                return activations
+            return torch.from_numpy(decode_rows(encoded, activations.shape[1], scheme))
 
         torch.manual_seed(seed)
-        return score_reconstructions(
-            invert_activations(
-                sent_activations(auxiliary_images),
-                auxiliary_images,
-                sent_activations(private_images),
-                self.decoder_steps,
-            ),
-            private_images,
-            training[self.cut_images :],
-            paired=True,
+        reconstructions = invert_activations(
+            sent_activations(auxiliary_images), auxiliary_images, sent_activations(private_images), self.decoder_steps
         )
+        return score_reconstructions(reconstructions, private_images, training[self.cut_images :], paired=True)
 
 
 @lru_cache(maxsize=1)
@@ -197,9 +191,8 @@ def _train_split_model(observer: CuriousObserver, seed: int) -> tuple[Any, Any]:
 def run(settings: ExperimentSettings, observer: CuriousObserver | None = None) -> ExperimentOutcome:
     """Run the experiment. Tests override `observer`."""
     require_opacus()
-    observer = observer or (
-        CuriousObserver(matching_steps=400, decoder_steps=300) if settings.quick else CuriousObserver()
-    )
+    if observer is None:
+        observer = CuriousObserver(matching_steps=400, decoder_steps=300) if settings.quick else CuriousObserver()
     seeds = settings.seed_range(full=3, quick=1)
     updates = settings.run_per_seed(
         {scenario: partial(observer.reconstruct_from_update, scenario) for scenario in NODES_BY_SCENARIO},
@@ -239,17 +232,22 @@ def run(settings: ExperimentSettings, observer: CuriousObserver | None = None) -
         ("updates", "Rebuilt from one round", updates),
         ("cuts", "Rebuilt from activations", cuts),
     ):
-        for row, runs in results.items():
-            identified_percent[row], identified_std = mean_std([100 * each.identified for each in runs])
-            psnr, std = mean_std([each.psnr_db for each in runs])
+        for scenario_name, runs in results.items():
+            identified_percent[scenario_name], identified_std = mean_std([100 * score.identified for score in runs])
+            psnr, std = mean_std([score.psnr_db for score in runs])
             outcome.rows += [
-                TableRow(row=row, column="identified", ours=identified_percent[row], std=identified_std, unit="%"),
-                TableRow(row=row, column="PSNR", ours=psnr, std=std, unit="dB"),
+                TableRow(
+                    row=scenario_name,
+                    column="identified",
+                    ours=identified_percent[scenario_name],
+                    std=identified_std,
+                    unit="%",
+                ),
+                TableRow(row=scenario_name, column="PSNR", ours=psnr, std=std, unit="dB"),
             ]
-        images = {row: runs[0].images for row, runs in results.items()}
-        outcome.plots.append(
-            ImageGallery(name, title, {"the node's images": next(iter(results.values()))[0].originals, **images})
-        )
+        images = {scenario_name: runs[0].images for scenario_name, runs in results.items()}
+        originals = next(iter(results.values()))[0].originals
+        outcome.plots.append(ImageGallery(name, title, {"the node's images": originals, **images}))
     claims = {
         "a plain update gives most of its images away": (NO_DEFENCE, True),
         "a masked update gives none away": (MASKED, False),
@@ -259,9 +257,9 @@ def run(settings: ExperimentSettings, observer: CuriousObserver | None = None) -
     outcome.findings = [
         format_verdict(
             claim,
-            identified_percent[row] > 50 if leaks else not identified_percent[row],
-            f"{identified_percent[row]:.0f} % identified",
+            identified_percent[scenario_name] > 50 if leaks else not identified_percent[scenario_name],
+            f"{identified_percent[scenario_name]:.0f} % identified",
         )
-        for claim, (row, leaks) in claims.items()
+        for claim, (scenario_name, leaks) in claims.items()
     ]
     return outcome

@@ -14,6 +14,8 @@ from torch import Tensor, nn
 from torch.nn.functional import cosine_similarity, cross_entropy, mse_loss, normalize
 
 IMAGES_SHOWN = 8
+TOTAL_VARIATION_WEIGHT = 0.02
+"""How strongly gradient matching prefers smooth images."""
 
 
 class ReconstructionScore(Struct, frozen=True):
@@ -43,9 +45,8 @@ def match_gradient(
     for _ in range(steps):
         gradients = torch.autograd.grad(cross_entropy(forward(images), labels), parameters, create_graph=True)
         total_variation = images.diff(dim=-1).abs().mean() + images.diff(dim=-2).abs().mean()
-        loss = 0.02 * total_variation - cosine_similarity(
-            torch.cat([each.flatten() for each in gradients]), observed, dim=0
-        )
+        flat_gradient = torch.cat([gradient.flatten() for gradient in gradients])
+        loss = TOTAL_VARIATION_WEIGHT * total_variation - cosine_similarity(flat_gradient, observed, dim=0)
         (images.grad,) = torch.autograd.grad(loss, images)
         optimizer.step()
         schedule.step()
@@ -55,7 +56,8 @@ def match_gradient(
 
 def invert_activations(auxiliary_activations: Tensor, auxiliary_images: Tensor, observed: Tensor, steps: int) -> Tensor:
     """Train a decoder on the observer's own images, and apply it to the activations `observed` (He et al. 2019)."""
-    targets, mean, deviation = auxiliary_images.flatten(1), auxiliary_activations.mean(0), auxiliary_activations.std()
+    targets = auxiliary_images.flatten(1)
+    mean, deviation = auxiliary_activations.mean(0), auxiliary_activations.std()
     decoder = nn.Sequential(
         nn.Linear(observed.shape[1], 512), nn.ReLU(), nn.Linear(512, targets.shape[1]), nn.Sigmoid()
     )
@@ -70,21 +72,30 @@ def invert_activations(auxiliary_activations: Tensor, auxiliary_images: Tensor, 
 def score_reconstructions(
     reconstructions: Tensor, private_images: Tensor, other_images: Tensor, paired: bool = False
 ) -> ReconstructionScore:
-    """Score the reconstructions against a pool that consists of the private images and `other_images`.
+    """Score the reconstructions against the candidates, which are the private images and `other_images`.
 
     With `paired`, reconstruction i belongs to private image i, and counts for no other.
     """
     reconstructions, private_images = reconstructions.flatten(1), private_images.flatten(1)
-    normalised, pool = (
-        normalize(each - each.mean(1, keepdim=True))
-        for each in (reconstructions, torch.cat([private_images, other_images.flatten(1)]))
-    )
-    correlations, indices = normalised @ pool.T, torch.arange(len(private_images))
-    is_identified = correlations.argmax(1) == indices if paired else torch.isin(indices, correlations.argmax(1))
-    best = reconstructions if paired else reconstructions[correlations[:, : len(private_images)].argmax(0)]
+    candidates = torch.cat([private_images, other_images.flatten(1)])
+    correlations = _centre_and_normalise(reconstructions) @ _centre_and_normalise(candidates).T
+    most_similar_candidate = correlations.argmax(1)
+    private_indices = torch.arange(len(private_images))
+    if paired:
+        is_identified = most_similar_candidate == private_indices
+        best = reconstructions
+    else:
+        is_identified = torch.isin(private_indices, most_similar_candidate)
+        best = reconstructions[correlations[:, : len(private_images)].argmax(0)]
     psnr = -10 * (best - private_images).square().mean(1).clamp(min=1e-10).log10()
-    best_images, originals = (
-        [(255 * image).round().byte().numpy().tobytes() for image in each[:IMAGES_SHOWN]]
-        for each in (best, private_images)
+    return ReconstructionScore(
+        float(is_identified.double().mean()), float(psnr.mean()), _shown_as_bytes(best), _shown_as_bytes(private_images)
     )
-    return ReconstructionScore(float(is_identified.double().mean()), float(psnr.mean()), best_images, originals)
+
+
+def _centre_and_normalise(images: Tensor) -> Tensor:
+    return normalize(images - images.mean(1, keepdim=True))
+
+
+def _shown_as_bytes(images: Tensor) -> list[bytes]:
+    return [(255 * image).round().byte().numpy().tobytes() for image in images[:IMAGES_SHOWN]]

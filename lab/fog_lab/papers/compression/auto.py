@@ -52,13 +52,14 @@ def run_to_target(
     nodes do not declare their link rates.
     """
     spec = setup.spec(CodecPair("auto" if uplink_codec == AUTO_UNANNOUNCED else uplink_codec), seed)
-    # A task is the server or a trainer. Its slot numbers its part of the data, and is negative for the server.
-    tasks = [
-        task
-        if task.slot < 0
-        else replace(task, link=NodeLink() if uplink_codec == AUTO_UNANNOUNCED else links[task.slot].facts())
-        for task in star_tasks(spec, len(links))
-    ]
+
+    def with_declared_link(task: FixedTask) -> FixedTask:
+        # A task is the server or a trainer. Its slot numbers its part of the data, and is negative for the server.
+        if task.slot < 0:
+            return task
+        return replace(task, link=NodeLink() if uplink_codec == AUTO_UNANNOUNCED else links[task.slot].facts())
+
+    tasks = [with_declared_link(task) for task in star_tasks(spec, len(links))]
 
     def link(task: FixedTask) -> tuple[LinkModel, None]:
         return WIRED if task.slot < 0 else links[task.slot], None
@@ -81,7 +82,8 @@ def run(
     fleets: Mapping[str, Sequence[LinkModel]] = FLEETS,
 ) -> ExperimentOutcome:
     """Run the experiment. Tests override `setup`, `target` and `fleets`."""
-    setup, seeds = setup or CompressionSetup(rounds=80), settings.seed_range(full=3, quick=1)
+    setup = setup or CompressionSetup(rounds=80)
+    seeds = settings.seed_range(full=3, quick=1)
     single_codecs = [str(scheme) for scheme in ROUNDS_BY_SCHEME]
     cases = {
         (name, uplink_codec): partial(run_to_target, setup, links, uplink_codec, target)
@@ -111,22 +113,23 @@ def run(
         ],
     )
     for (name, uplink_codec), runs in results.items():
-        missed = sum(not each.arrived for each in runs)
+        missed = sum(not result.arrived for result in runs)
         for column, values in (
-            ("seconds", [each.seconds for each in runs]),
-            ("rounds", [float(each.rounds) for each in runs]),
+            ("seconds", [result.seconds for result in runs]),
+            ("rounds", [float(result.rounds) for result in runs]),
         ):
             note = f"{missed} of {len(runs)} seeds miss the target" if missed else ""
             outcome.rows.append(mean_row(f"{name}: {uplink_codec}", column, values, note=note))
     for name in fleets:
         seconds = {
-            uplink_codec: fmean(each.seconds for each in runs)
+            uplink_codec: fmean(result.seconds for result in runs)
             for (fleet, uplink_codec), runs in results.items()
             if fleet == name
         }
         best = min(single_codecs, key=seconds.__getitem__)
         for uplink_codec in ("auto", AUTO_UNANNOUNCED):
-            holds = seconds[uplink_codec] <= seconds[best] and all(each.arrived for each in results[name, uplink_codec])
+            all_arrived = all(result.arrived for result in results[name, uplink_codec])
+            holds = seconds[uplink_codec] <= seconds[best] and all_arrived
             evidence = f"{seconds[uplink_codec]:.2f} s against {seconds[best]:.2f} s with {best}"
             outcome.findings += [
                 format_verdict(

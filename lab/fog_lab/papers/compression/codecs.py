@@ -76,10 +76,10 @@ SPARSE_TCS: Final = CodecPair("tcs 0.002", "union")
 SPARSE_TOPK: Final = CodecPair("topk 0.0005", "union")
 COMPARISONS: Final = (
     CodecComparison(
-        "iid",
-        0.95,
-        150,
-        {
+        partition="iid",
+        target=0.95,
+        min_saving=150,
+        prototype={
             DENSE: (10.7, 1),
             CodecPair("quantize 4"): (11, 8),
             CodecPair("quantize 1"): (14.7, 23),
@@ -93,16 +93,16 @@ COMPARISONS: Final = (
         },
     ),
     CodecComparison(
-        "shards",
-        0.93,
-        250,
-        {DENSE: (23.3, 1), CodecPair("ternary 0.01"): (39.7, 204), CodecPair("ternary 0.0025"): (83, 313)},
+        partition="shards",
+        target=0.93,
+        min_saving=250,
+        prototype={DENSE: (23.3, 1), CodecPair("ternary 0.01"): (39.7, 204), CodecPair("ternary 0.0025"): (83, 313)},
     ),
     CodecComparison(
-        "shards",
-        0.93,
-        250,
-        {
+        partition="shards",
+        target=0.93,
+        min_saving=250,
+        prototype={
             DENSE: (23.3, 1),
             CodecPair("ternary 0.01"): (39.7, 204),
             CodecPair("ternary 0.005"): (None, None),
@@ -128,16 +128,15 @@ def run(
     The full-length runs use only the first seed, unless `--seeds` is given.
     """
     if settings.quick:
-        comparisons, survey_codecs = (
-            [
-                replace(comparison, prototype={codecs: comparison.prototype[codecs] for codecs in QUICK_CODECS})
-                for comparison in comparisons
-            ],
-            (TCS,),
-        )
+        comparisons = [
+            replace(comparison, prototype={codecs: comparison.prototype[codecs] for codecs in QUICK_CODECS})
+            for comparison in comparisons
+        ]
+        survey_codecs = (TCS,)
     cifar_setup = None if fleet or settings.quick else _cifar_setup(settings)
     fleet = fleet or CompressionSetup(rounds=60 if settings.quick else 200)
-    seeds, full_run_seeds = settings.seed_range(3, 1), settings.seed_range(1, 1)
+    seeds = settings.seed_range(full=3, quick=1)
+    full_run_seeds = settings.seed_range(full=1, quick=1)
     calls = {
         (comparison.name, codecs): partial(comparison.setup_for(fleet, codecs).simulate, codecs, comparison.target)
         for comparison in comparisons
@@ -151,11 +150,12 @@ def run(
         }
         for comparison in comparisons
     }
-    full_run_setups |= {cifar_setup.data: dict.fromkeys((DENSE, *survey_codecs), cifar_setup)} if cifar_setup else {}
+    if cifar_setup:
+        full_run_setups[cifar_setup.data] = dict.fromkeys((DENSE, *survey_codecs), cifar_setup)
     calls = {
-        (name, codecs): partial(each.simulate, codecs, None)
+        (name, codecs): partial(setup.simulate, codecs, None)
         for name, setups in full_run_setups.items()
-        for codecs, each in setups.items()
+        for codecs, setup in setups.items()
     }
     full_runs = settings.run_per_seed(calls, full_run_seeds, "all rounds")
     outcome = ExperimentOutcome(
@@ -197,23 +197,25 @@ def _report_runs_to_target(
 
     A saving is a ratio of means, and is reported only for codecs with which every seed reaches the target.
     """
-    dense, cells, byte_use_rows, savings = histories[DENSE], [], [], {}
+    dense = histories[DENSE]
+    cells = []
+    byte_use_rows = []
+    savings = {}
     for codecs, runs in histories.items():
-        name, (rounds, saving) = f"{comparison.name}, {codecs}", comparison.prototype[codecs]
+        name = f"{comparison.name}, {codecs}"
+        prototype_rounds, prototype_saving = comparison.prototype[codecs]
         rounds_to_target = [
             round_number for history in runs if (round_number := history.rounds_to_accuracy(comparison.target))
         ]
         mean, std = mean_std(rounds_to_target) if rounds_to_target else (None, None)
-        note = (
-            ""
-            if len(rounds_to_target) == len(runs)
-            else f"{len(rounds_to_target)} of {len(runs)} seeds reach the target"
-        )
+        note = ""
+        if len(rounds_to_target) != len(runs):
+            note = f"{len(rounds_to_target)} of {len(runs)} seeds reach the target"
         outcome.rows.append(
             TableRow(
                 row=name,
                 column="rounds",
-                paper=rounds,
+                paper=prototype_rounds,
                 ours=mean,
                 std=std,
                 note=note,
@@ -222,11 +224,12 @@ def _report_runs_to_target(
         )
         if note or not all(history.rounds_to_accuracy(comparison.target) for history in dense):
             continue
-        savings[codecs] = in_payload, on_wire = (
-            _mean_bytes(dense, "payload") / _mean_bytes(runs, "payload"),
-            _mean_bytes(dense, "wire") / _mean_bytes(runs, "wire"),
+        in_payload = _mean_bytes(dense, "payload") / _mean_bytes(runs, "payload")
+        on_wire = _mean_bytes(dense, "wire") / _mean_bytes(runs, "wire")
+        savings[codecs] = in_payload, on_wire
+        outcome.rows.append(
+            TableRow(row=name, column="saving in payload", paper=prototype_saving, ours=in_payload, unit="times")
         )
-        outcome.rows.append(TableRow(row=name, column="saving in payload", paper=saving, ours=in_payload, unit="times"))
         outcome.rows.append(TableRow(row=name, column="saving on the wire", ours=on_wire, unit="times"))
         sizes = (f"{_mean_bytes(runs, kind) / 1e3:,.1f}" for kind in ("up", "down", "wire"))
         cells.append([str(codecs), f"{mean:.1f}", *sizes, f"{in_payload:.1f}", f"{on_wire:.1f}"])
@@ -242,17 +245,15 @@ def _report_runs_to_target(
         )
     )
     best = max(savings, key=savings.__getitem__, default=None)
-    evidence = (
-        "the uncompressed run does not reach the target"
-        if best is None
-        else f"{best}: {savings[best][0]:.0f} times, on the wire {savings[best][1]:.0f} times"
-    )
+    if best is None:
+        holds = False
+        evidence = "the uncompressed run does not reach the target"
+    else:
+        in_payload, on_wire = savings[best]
+        holds = in_payload >= comparison.min_saving
+        evidence = f"{best}: {in_payload:.0f} times, on the wire {on_wire:.0f} times"
     outcome.findings.append(
-        format_verdict(
-            f"{title}: at least {comparison.min_saving:g} times less payload",
-            best is not None and savings[best][0] >= comparison.min_saving,
-            evidence,
-        )
+        format_verdict(f"{title}: at least {comparison.min_saving:g} times less payload", holds, evidence)
     )
 
 

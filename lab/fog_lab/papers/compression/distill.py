@@ -13,8 +13,6 @@ from functools import partial
 from statistics import fmean
 from typing import Any, Final
 
-from msgspec.structs import replace
-
 from fog_lab.papers.base import (
     ExperimentOutcome,
     ExperimentSettings,
@@ -28,15 +26,13 @@ from fog_lab.papers.base import (
 )
 from fog_lab.papers.compression.distill_runs import PARTITIONS, DistillationResult, DistillationSetup
 
-LOCAL, FD, FEDMD, DSFL, FEDAVG, TERNARY, SMALL_PUBLIC_SET = (
-    "local",
-    "FD",
-    "FedMD",
-    "DS-FL",
-    "FedAvg",
-    "FedAvg, ternary 1/100",
-    "DS-FL, small public set",
-)
+LOCAL = "local"
+FD = "FD"
+FEDMD = "FedMD"
+DSFL = "DS-FL"
+FEDAVG = "FedAvg"
+TERNARY = "FedAvg, ternary 1/100"
+SMALL_PUBLIC_SET = "DS-FL, small public set"
 IID, LABELS_MISSING, TWO_LABELS = PARTITIONS
 MIXED_MODELS: Final = "two architectures"
 MIN_ACCURACY: Final = 0.80
@@ -66,10 +62,10 @@ RunsByCase = Mapping[tuple[str, str], Sequence[DistillationResult]]
 
 def run(settings: ExperimentSettings, setup: DistillationSetup | None = None) -> ExperimentOutcome:
     """Run the experiment. Tests override `setup`."""
-    setup = setup or (
-        replace(DistillationSetup(), rounds=8, every=4, test_rows=1000) if settings.quick else DistillationSetup()
-    )
-    seeds, methods = settings.seed_range(full=3, quick=1), _methods(setup)
+    if setup is None:
+        setup = DistillationSetup(rounds=8, every=4, test_rows=1000) if settings.quick else DistillationSetup()
+    seeds = settings.seed_range(full=3, quick=1)
+    methods = _methods(setup)
     cases = {
         (partition, name): partial(setup.simulate, spec_arguments, partition)
         for partition in PARTITIONS
@@ -85,7 +81,7 @@ def run(settings: ExperimentSettings, setup: DistillationSetup | None = None) ->
     }
     results = settings.run_per_seed(cases, seeds)
     return ExperimentOutcome(
-        rows=[_row(case, each, setup) for case, each in results.items()],
+        rows=[_row(case, seed_runs, setup) for case, seed_runs in results.items()],
         tables=[_bytes_table(results, setup), _mixed_table(results, setup)],
         plots=[plot for index, partition in enumerate(PARTITIONS) for plot in _plots(index + 1, partition, results)],
         setting={name: getattr(setup, name) for name in setup.__struct_fields__} | {"seeds": list(seeds)},
@@ -139,25 +135,30 @@ def _mean_payload(results: Sequence[DistillationResult]) -> float:
 
 
 def _row(case: tuple[str, str], results: Sequence[DistillationResult], setup: DistillationSetup) -> TableRow:
-    notes = [] if case[1] == LOCAL else [f"{_mean_payload(results) / setup.rounds / 1e3:,.1f} kB per epoch"]
-    notes += [f"prototype {PROTOTYPE_ACCURACIES[case]}"] if case in PROTOTYPE_ACCURACIES else []
+    _, method = case
+    notes = []
+    if method != LOCAL:
+        notes.append(f"{_mean_payload(results) / setup.rounds / 1e3:,.1f} kB per epoch")
+    if case in PROTOTYPE_ACCURACIES:
+        notes.append(f"prototype {PROTOTYPE_ACCURACIES[case]}")
     return mean_row(*case, [result.accuracy for result in results], "accuracy", note=", ".join(notes))
 
 
 def _bytes_table(results: RunsByCase, setup: DistillationSetup) -> ResultTable:
     public = {FEDMD: setup.public_rows, DSFL: setup.public_rows, SMALL_PUBLIC_SET: setup.few_public_rows}
-    fedavg_payload, rows = _mean_payload(results[LABELS_MISSING, FEDAVG]), []
-    for (partition, name), each in results.items():
+    fedavg_payload = _mean_payload(results[LABELS_MISSING, FEDAVG])
+    rows = []
+    for (partition, name), seed_runs in results.items():
         if partition == LABELS_MISSING and name != LOCAL:
-            per_epoch = (
-                size / setup.rounds / 1e3 for size in (_mean_payload(each), fmean(result.wire for result in each))
-            )
+            payload = _mean_payload(seed_runs)
+            wire = fmean(result.wire for result in seed_runs)
+            per_epoch = (size / setup.rounds / 1e3 for size in (payload, wire))
             public_rows_kb = f"{setup.public_bytes(public[name]) / 1e3:,.0f}" if name in public else "-"
             rows.append(
                 [
                     name,
                     *(f"{size:,.1f}" for size in per_epoch),
-                    f"{100 * _mean_payload(each) / fedavg_payload:.2f}",
+                    f"{100 * payload / fedavg_payload:.2f}",
                     public_rows_kb,
                 ]
             )
@@ -169,8 +170,8 @@ def _mixed_table(results: RunsByCase, setup: DistillationSetup) -> ResultTable:
     """Return the accuracy per architecture in the runs that mix two. A slot numbers a node's part of the data."""
     groups = [slot for slot in range(setup.nodes) if slot not in setup.other_slots], setup.other_slots
     rows = [
-        [name, *(f"{fmean(result.by_slot[slot] for result in each for slot in slots):.3f}" for slots in groups)]
-        for (partition, name), each in results.items()
+        [name, *(f"{fmean(result.by_slot[slot] for result in seed_runs for slot in slots):.3f}" for slots in groups)]
+        for (partition, name), seed_runs in results.items()
         if partition == MIXED_MODELS
     ]
     columns = (
@@ -183,16 +184,19 @@ def _mixed_table(results: RunsByCase, setup: DistillationSetup) -> ResultTable:
 def _plots(plot_number: int, partition: str, results: RunsByCase) -> list[Plot]:
     """Plot the mean accuracy over the seeds, once by epoch and once by bytes."""
     by_epoch, by_bytes = [], []
-    for name, each in ((name, each) for (run_partition, name), each in results.items() if run_partition == partition):
-        accuracies = {epoch: fmean(result.accuracies[epoch] for result in each) for epoch in each[0].accuracies}
+    for (run_partition, name), seed_runs in results.items():
+        if run_partition != partition:
+            continue
+        accuracies = {
+            epoch: fmean(result.accuracies[epoch] for result in seed_runs) for epoch in seed_runs[0].accuracies
+        }
         by_epoch.append(PlotLine(name, list(accuracies.items())))
         if name != LOCAL:
-            by_bytes.append(
-                PlotLine(
-                    name,
-                    [(fmean(result.payload[epoch - 1] for result in each) / 1e3, y) for epoch, y in accuracies.items()],
-                )
-            )
+            points = [
+                (fmean(result.payload[epoch - 1] for result in seed_runs) / 1e3, accuracy)
+                for epoch, accuracy in accuracies.items()
+            ]
+            by_bytes.append(PlotLine(name, points))
     return [
         Plot(name=f"epochs-{plot_number}", title=partition, x="epoch", y="test accuracy", lines=by_epoch),
         Plot(
@@ -207,12 +211,9 @@ def _plots(plot_number: int, partition: str, results: RunsByCase) -> list[Plot]:
 
 
 def _verdict_fd_no_worse(partition: str, results: RunsByCase) -> str:
-    mean, low, high = (
-        100 * each
-        for each in paired_difference(
-            *([result.accuracy for result in results[partition, name]] for name in (FD, LOCAL))
-        )
-    )
+    fd_accuracies = [result.accuracy for result in results[partition, FD]]
+    local_accuracies = [result.accuracy for result in results[partition, LOCAL]]
+    mean, low, high = (100 * difference for difference in paired_difference(fd_accuracies, local_accuracies))
     interval = f"95 % interval {low:+.2f} to {high:+.2f}" if len(results[partition, FD]) > 1 else "one seed"
     return format_verdict(
         f"{partition}: FD is no worse than local training", mean >= 0.0, f"{mean:+.2f} points, {interval}"
@@ -221,20 +222,21 @@ def _verdict_fd_no_worse(partition: str, results: RunsByCase) -> str:
 
 def _verdict_accuracy_and_bytes(name: str, results: RunsByCase, setup: DistillationSetup, public_rows: int) -> str:
     """Judge a method by MIN_ACCURACY and MAX_BYTES_SHARE, including the bytes to distribute `public_rows` rows."""
-    each = results[LABELS_MISSING, name]
-    bytes_share = (_mean_payload(each) + setup.public_bytes(public_rows)) / _mean_payload(
-        results[LABELS_MISSING, FEDAVG]
-    )
-    worst = min(result.accuracy for result in each)
+    seed_runs = results[LABELS_MISSING, name]
+    fedavg_payload = _mean_payload(results[LABELS_MISSING, FEDAVG])
+    bytes_share = (_mean_payload(seed_runs) + setup.public_bytes(public_rows)) / fedavg_payload
+    worst = min(result.accuracy for result in seed_runs)
     claim = (
         f"{LABELS_MISSING}: "
         f"{name} reaches {MIN_ACCURACY:g} with at most {100 * MAX_BYTES_SHARE:g} % of the bytes of FedAvg"
     )
     evidence = (
-        f"{fmean(result.accuracy for result in each):.3f}, worst seed {worst:.3f}, with {100 * bytes_share:.2f} %"
+        f"{fmean(result.accuracy for result in seed_runs):.3f}, worst seed {worst:.3f}, with {100 * bytes_share:.2f} %"
     )
+    if public_rows:
+        claim += ", its public rows included"
     return format_verdict(
-        claim + ", its public rows included" * bool(public_rows),
+        claim,
         worst >= MIN_ACCURACY and bytes_share <= MAX_BYTES_SHARE,
         evidence,
     )

@@ -83,7 +83,8 @@ class DistillationSetup(Struct, frozen=True, kw_only=True):
         }
         method = {**method, "local_steps": self.rows // self.batch}
         if public_rows:
-            data["public"], rows_per_round = {"rows": public_rows}, min(public_rows, self.public_per_round)
+            data["public"] = {"rows": public_rows}
+            rows_per_round = min(public_rows, self.public_per_round)
             method |= {"public_per_round": rows_per_round, "distill_steps": rows_per_round // self.batch}
         train = {"rounds": self.rounds, "batch_size": self.batch, "lr": self.lr}
         job = {
@@ -101,15 +102,20 @@ class DistillationSetup(Struct, frozen=True, kw_only=True):
         spec = self.spec(partition=partition, seed=seed, **spec_arguments)
         fixed_fleet = FixedFleet(spec, star_tasks(spec, self.nodes), links=lambda task: (LAN, None), seed=seed)
         payload: dict[int, int] = {}
-        fixed_fleet.on_round = lambda round_number: payload.update(
-            {round_number: self._payload_bytes(fixed_fleet.results_so_far())}
-        )
+
+        def record_payload(round_number: int) -> None:
+            payload[round_number] = self._payload_bytes(fixed_fleet.results_so_far())
+
+        fixed_fleet.on_round = record_payload
         run = fixed_fleet.run()
+        metrics_by_round = [(record.round, record.numbers) for record in run.history]
+        last_metrics = run.history[-1].numbers
         return DistillationResult(
-            {record.round: record.numbers["accuracy"] for record in run.history if "accuracy" in record.numbers},
-            list(metrics_by_slot(run.history[-1].numbers, PER_SLOT_PREFIX).values()),
-            [*(payload[round_number] for round_number in range(1, self.rounds + 1)), self._payload_bytes(run)],
-            sum(traffic.total for name, traffic in run.far.items() if name != fixed_fleet.root),
+            accuracies={number: metrics["accuracy"] for number, metrics in metrics_by_round if "accuracy" in metrics},
+            by_slot=list(metrics_by_slot(last_metrics, PER_SLOT_PREFIX).values()),
+            payload=[*(payload[round_number] for round_number in range(1, self.rounds + 1)), self._payload_bytes(run)],
+            # In this star, all of a node's traffic passes its "far" network interface.
+            wire=sum(traffic.total for name, traffic in run.far.items() if name != fixed_fleet.root),
         )
 
     def _payload_bytes(self, run: FixedFleetResult) -> int:

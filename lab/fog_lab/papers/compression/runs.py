@@ -40,9 +40,9 @@ DENSE: Final = CodecPair("none")
 def _scheme_as_job_value(text: str) -> Any:
     """Convert a codec with its parameter (a scheme) to the form in a job file: "topk 0.01" becomes {"topk": 0.01}."""
     scheme = Scheme.parse(text)
-    return (
-        {scheme.codec: int(scheme.amount) if scheme.amount >= 1 else scheme.amount} if scheme.amount else scheme.codec
-    )
+    if not scheme.amount:
+        return scheme.codec
+    return {scheme.codec: int(scheme.amount) if scheme.amount >= 1 else scheme.amount}
 
 
 def _scheme_title(text: str) -> str:
@@ -50,7 +50,7 @@ def _scheme_title(text: str) -> str:
         case Scheme("none"):
             return "dense"
         case Scheme("quantize", bits):
-            return f"{bits:g} bit{'s' * (bits > 1)}"
+            return f"{bits:g} bits" if bits > 1 else f"{bits:g} bit"
         case Scheme(codec, fraction) if 0 < fraction < 1:
             return f"{codec} 1/{1 / fraction:.0f}"
     return text
@@ -81,14 +81,10 @@ class RunHistory(Struct, frozen=True):
 
     def rounds_to_accuracy(self, accuracy: float) -> int | None:
         """Return the number of the first round that reaches the accuracy, or None if no round does."""
-        return next(
-            (
-                index + 1
-                for index, measured in enumerate(self.accuracies)
-                if measured is not None and measured >= accuracy
-            ),
-            None,
-        )
+        for round_number, measured in enumerate(self.accuracies, 1):
+            if measured is not None and measured >= accuracy:
+                return round_number
+        return None
 
 
 class CompressionSetup(Struct, frozen=True, kw_only=True):
@@ -135,24 +131,31 @@ class CompressionSetup(Struct, frozen=True, kw_only=True):
             seed=seed,
             replica_holder=tasks[1].name,
         )
-        bytes_by_round: dict[int, tuple[LinkBytes, dict[ByteUse, int]]] = {}
-        fixed_fleet.on_round = lambda round_number: bytes_by_round.update(
-            {round_number: (self._link_bytes(run := fixed_fleet.results_so_far(), fixed_fleet.root), run.parts)}
-        )
+        link_bytes_by_round: dict[int, LinkBytes] = {}
+        bytes_by_use_by_round: dict[int, dict[ByteUse, int]] = {}
+
+        def record_bytes(round_number: int) -> None:
+            so_far = fixed_fleet.results_so_far()
+            link_bytes_by_round[round_number] = self._link_bytes(so_far, fixed_fleet.root)
+            bytes_by_use_by_round[round_number] = so_far.parts
+
+        fixed_fleet.on_round = record_bytes
         run = fixed_fleet.run(
             should_stop=lambda history: target is not None and first_round_reaching(target, history) is not None
         )
         accuracies = [record.numbers.get("accuracy") for record in run.history]
-        last_round = (target and RunHistory(accuracies, [], {}).rounds_to_accuracy(target)) or len(accuracies)
+        target_round = RunHistory(accuracies, [], {}).rounds_to_accuracy(target) if target else None
+        last_round = target_round or len(accuracies)
         return RunHistory(
             accuracies[:last_round],
-            [bytes_by_round[round_number][0] for round_number in range(1, last_round + 1)],
-            bytes_by_round[last_round][1],
+            [link_bytes_by_round[round_number] for round_number in range(1, last_round + 1)],
+            bytes_by_use_by_round[last_round],
         )
 
     def _link_bytes(self, run: FixedFleetResult, root: str) -> LinkBytes:
         # The "ideal" counters hold the bytes of tensors alone, and count a broadcast ("cast") only once.
         up = run.ideal_bytes - run.ideal_root_bytes
         down = run.ideal_root_bytes + (self.nodes - 1) * run.ideal_cast_bytes
+        # In this star, all of a node's traffic passes its "far" network interface.
         wire = sum(traffic.total for name, traffic in run.far.items() if name != root)
         return LinkBytes(up / self.nodes, down / self.nodes, wire / self.nodes)

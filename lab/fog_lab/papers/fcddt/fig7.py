@@ -32,8 +32,9 @@ def run(
 ) -> ExperimentOutcome:
     """Run the experiment. Tests override `setup` and `batches`."""
     batch_sizes = batches or (QUICK_BATCHES if settings.quick else BATCHES)
-    seeds, steps = settings.seed_range(full=3, quick=1), QUICK_STEPS if settings.quick else STEPS
-    base = setup or TrainingSetup(
+    seeds = settings.seed_range(full=3, quick=1)
+    steps = QUICK_STEPS if settings.quick else STEPS
+    base_setup = setup or TrainingSetup(
         data=find_dataset(("cifar10", "cifar10-subset"), settings.env),
         model={"name": "lenet5"},
         steps=steps,
@@ -41,7 +42,7 @@ def run(
         momentum=0.9,
     )
     outcome = ExperimentOutcome(
-        setting=base.setting(seeds),
+        setting=base_setup.setting(seeds),
         assumptions=[
             *COMMON_ASSUMPTIONS[:1],
             (
@@ -52,14 +53,16 @@ def run(
         ],
         simulated=list(SIMULATION_NOTES),
     )
-    points, byte_table, row_count = [], ByteTable("batch"), count_training_rows(base.data, settings)
-    setups = {batch: msgspec.structs.replace(base, batch=batch) for batch in batch_sizes}
-    runs = settings.run_per_seed({f"B={batch}": partial(each.run, "FCDDT") for batch, each in setups.items()}, seeds)
-    for (batch, each), seed_runs in zip(setups.items(), runs.values(), strict=True):
-        accuracies, step_bytes = (
-            [result.accuracy() for result in seed_runs],
-            bytes_per_step(each, "FCDDT", seed_runs[-1], row_count),
-        )
+    points = []
+    byte_table = ByteTable("batch")
+    row_count = count_training_rows(base_setup.data, settings)
+    setups = {batch: msgspec.structs.replace(base_setup, batch=batch) for batch in batch_sizes}
+    runs = settings.run_per_seed(
+        {f"B={batch}": partial(batch_setup.run, "FCDDT") for batch, batch_setup in setups.items()}, seeds
+    )
+    for (batch, batch_setup), seed_runs in zip(setups.items(), runs.values(), strict=True):
+        accuracies = [result.accuracy() for result in seed_runs]
+        step_bytes = bytes_per_step(batch_setup, "FCDDT", seed_runs[-1], row_count)
         byte_table.add(f"B={batch}", step_bytes=step_bytes)
         points.append((float(batch), fmean(accuracies)))
         outcome.rows.append(
@@ -76,10 +79,12 @@ def run(
             log_x=True,
         )
     ]
-    best, smallest = max(points, key=lambda point: point[1]), points[0]
+    best_batch, best_accuracy = max(points, key=lambda point: point[1])
+    smallest_batch, smallest_accuracy = points[0]
+    effect = "better, until it no longer matters" if best_batch > smallest_batch else "no better here"
     outcome.findings.append(
-        f"Best at B={best[0]:g} ({best[1]:.3f}), smallest batch {smallest[1]:.3f}: with the same number of steps a "
-        f"larger batch is {'better, until it no longer matters' if best[0] > smallest[0] else 'no better here'}."
+        f"Best at B={best_batch:g} ({best_accuracy:.3f}), smallest batch {smallest_accuracy:.3f}: "
+        f"with the same number of steps a larger batch is {effect}."
     )
     outcome.findings.append(byte_table.finding())
     return outcome

@@ -45,10 +45,8 @@ def run(
     rates: tuple[float, ...] | None = None,
 ) -> ExperimentOutcome:
     """Run the experiment. Tests override `setup`, `batches` and `rates`."""
-    straggler_rates, seeds = (
-        rates or ((0.0, 0.4, 0.8) if settings.quick else STRAGGLER_RATES),
-        settings.seed_range(full=3, quick=1),
-    )
+    straggler_rates = rates or ((0.0, 0.4, 0.8) if settings.quick else STRAGGLER_RATES)
+    seeds = settings.seed_range(full=3, quick=1)
     base = setup or TrainingSetup(
         data=find_dataset(("cifar10", "cifar10-subset"), settings.env),
         model={"name": "lenet5"},
@@ -79,20 +77,23 @@ def run(
         simulated=[*SIMULATION_NOTES, "Simulated speeds and links decide which nodes answer first in a step."],
     )
     accuracy: dict[tuple[int, float], float] = {}
-    byte_table, row_count = ByteTable("batch", "straggler rate"), count_training_rows(base.data, settings)
-    points = {
+    byte_table = ByteTable("batch", "straggler rate")
+    row_count = count_training_rows(base.data, settings)
+    setups = {
         (batch, rate): msgspec.structs.replace(base, batch=max(1, batch // base.nodes), straggler_rate=rate)
         for batch in batches
         for rate in straggler_rates
     }
     runs = settings.run_per_seed(
-        {f"batch {batch}, rate {rate:g}": partial(point.run, "FCDDT") for (batch, rate), point in points.items()}, seeds
+        {
+            f"batch {batch}, rate {rate:g}": partial(case_setup.run, "FCDDT")
+            for (batch, rate), case_setup in setups.items()
+        },
+        seeds,
     )
-    for (batch, rate), seed_runs in zip(points, runs.values(), strict=True):
-        accuracies, step_bytes = (
-            [result.accuracy() for result in seed_runs],
-            bytes_per_step(points[batch, rate], "FCDDT", seed_runs[-1], row_count),
-        )
+    for (batch, rate), seed_runs in zip(setups, runs.values(), strict=True):
+        accuracies = [result.accuracy() for result in seed_runs]
+        step_bytes = bytes_per_step(setups[batch, rate], "FCDDT", seed_runs[-1], row_count)
         byte_table.add(f"batch {batch}", f"rate {rate:g}", step_bytes=step_bytes)
         accuracy[batch, rate] = fmean(accuracies)
         extra_json = {"batch": batch, "straggler_rate": rate, "p": base.nodes, **step_bytes.as_json()}
@@ -126,7 +127,8 @@ def _report_verdicts(
     accuracy_lost = {batch: accuracy[batch, low] - accuracy[batch, high] for batch in batches}
     summary = ", ".join(f"batch {batch}: {accuracy_lost[batch]:+.3f}" for batch in batches)
     outcome.findings.append(f"Accuracy lost from rate {low:g} to {high:g}: {summary}.")
-    small_batch_loss, large_batch_loss = accuracy_lost[batches[0]], max(accuracy_lost[batch] for batch in batches[-2:])
+    small_batch_loss = accuracy_lost[batches[0]]
+    large_batch_loss = max(accuracy_lost[batch] for batch in batches[-2:])
     outcome.findings.append(
         format_verdict(
             "the paper's shape, first part: the larger the batch, the less is lost (smallest against largest)",

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from functools import partial
 from math import ceil, gcd, inf, lcm
 from statistics import fmean
 from typing import Final, Literal
@@ -38,6 +39,8 @@ HYPERPERIOD_S: Final = lcm(*PERIODS_MS, CLOUD_PERIOD_MS, STEP_MS) / 1000
 """The hyperperiod: the least common multiple of all periods, after which the schedule repeats."""
 STEPS_PER_HYPERPERIOD: Final = round(1000 * HYPERPERIOD_S) // STEP_MS
 """Steps of learning in a hyperperiod."""
+CLOUD: Final = -1
+"""Stands for the cloud where the number of an FN is expected."""
 REQUEST_BYTES: Final = 1400
 CLOUD_REPLY_BYTES: Final = 5000
 NEIGHBOUR_REPLY_BYTES: Final = 4000
@@ -149,7 +152,9 @@ class _LinkQueue:
     __slots__ = ("bits_s", "carried_bytes", "free_at")
 
     def __init__(self, bits_s: float) -> None:
-        self.bits_s, self.free_at, self.carried_bytes = bits_s, 0.0, 0
+        self.bits_s = bits_s
+        self.free_at = 0.0
+        self.carried_bytes = 0
 
     def enqueue(self, now: float, size: int) -> float:
         """Queue a frame that enters now; returns the time at which its last bit is at the other end."""
@@ -162,32 +167,34 @@ class _NetworkModel:
     """The links' queues during one hyperperiod, with the delays and bytes measured so far."""
 
     def __init__(self, nodes: int, network: Network) -> None:
-        self.kernel, self.network = Kernel(), network
+        self.kernel = Kernel()
+        self.network = network
         self.up = [_LinkQueue(network.access_bits_s) for _ in range(nodes)]
         self.down = [_LinkQueue(network.access_bits_s) for _ in range(nodes)]
-        self.to_cloud, self.from_cloud = _LinkQueue(network.trunk_bits_s), _LinkQueue(network.trunk_bits_s)
+        self.to_cloud = _LinkQueue(network.trunk_bits_s)
+        self.from_cloud = _LinkQueue(network.trunk_bits_s)
         self.delays: list[float] = []
         self.offered_bytes = self.learning_bytes = self.header_bytes = 0
 
     def send(self, source: int, target: int, size: int, on_arrival: Callable[[], None] | None, critical: bool) -> None:
-        """Send a message between two FNs, where -1 is the cloud. Call `on_arrival` when its last bit arrives."""
+        """Send a message from one FN or the CLOUD to another. Call `on_arrival` when its last bit arrives."""
         first_hop = self.from_cloud if source < 0 else self.up[source]
         second_hop = self.to_cloud if target < 0 else self.down[target]
-        released_at, remaining_bytes = self.kernel.now, size
+        released_at = self.kernel.now
+        remaining_bytes = size
         self.offered_bytes += size
         max_frame_bytes = self.network.frame_bytes if critical else self.network.learning_frame_bytes
         if not critical:
             self.learning_bytes += size
             self.header_bytes += self.network.overhead_bytes * ceil(size / max_frame_bytes)
         while remaining_bytes > 0:
-            payload_bytes, remaining_bytes = min(remaining_bytes, max_frame_bytes), remaining_bytes - max_frame_bytes
+            payload_bytes = min(remaining_bytes, max_frame_bytes)
+            remaining_bytes -= max_frame_bytes
             frame_bytes = payload_bytes + self.network.overhead_bytes
             forward_at = first_hop.enqueue(released_at, frame_bytes) + self.network.switch_s
+            message_released_at = released_at if remaining_bytes <= 0 else None
             self.kernel.at(
-                forward_at,
-                lambda frame_bytes=frame_bytes, last=remaining_bytes <= 0: self._forward(  # type: ignore[misc]
-                    second_hop, frame_bytes, released_at if last else None, on_arrival, critical
-                ),
+                forward_at, partial(self._forward, second_hop, frame_bytes, message_released_at, on_arrival, critical)
             )
 
     def _forward(
@@ -210,8 +217,11 @@ class _NetworkModel:
     def schedule_exchange(self, source: int, target: int, reply_bytes: int, period_s: float, phase_s: float) -> None:
         """Schedule one hyperperiod of periodic requests, starting at `phase_s`. Each is answered at once."""
 
+        def reply() -> None:
+            self.send(target, source, reply_bytes, None, critical=True)
+
         def release() -> None:
-            self.send(source, target, REQUEST_BYTES, lambda: self.send(target, source, reply_bytes, None, True), True)
+            self.send(source, target, REQUEST_BYTES, reply, critical=True)
 
         for k in range(round(HYPERPERIOD_S / period_s)):
             self.kernel.at(phase_s + k * period_s, release)
@@ -232,22 +242,16 @@ class _NetworkModel:
                 waiting.discard(node)
                 if not waiting and down:
                     for other in range(nodes):
-                        self.send(-1, other, down, None, False)
+                        self.send(CLOUD, other, down, None, critical=False)
+
+            def answer(node: int) -> None:
+                self.send(node, CLOUD, up, partial(on_answer, node), critical=False)
 
             for node in range(nodes):
-                self.send(
-                    -1,
-                    node,
-                    LEARNING_REQUEST_BYTES,
-                    lambda node=node: self.send(node, -1, up, lambda: on_answer(node), False),  # type: ignore[misc]
-                    False,
-                )
+                self.send(CLOUD, node, LEARNING_REQUEST_BYTES, partial(answer, node), critical=False)
 
         for step_number in range(STEPS_PER_HYPERPERIOD):
-            self.kernel.at(
-                step_number * STEP_MS / 1000,
-                lambda step_number=step_number: step(previous_steps + step_number + 1),  # type: ignore[misc]
-            )
+            self.kernel.at(step_number * STEP_MS / 1000, partial(step, previous_steps + step_number + 1))
 
 
 class ExchangePhases:
@@ -263,9 +267,9 @@ class ExchangePhases:
         self._rng = random.Random(f"mixed-{seed}-{nodes}-{samples}")
         self.samples = samples
         self.exchanges: list[tuple[int, int, int, float, list[float]]] = []
-        """(source FN, target FN or -1 for the cloud, reply bytes, period in s, phase in s for each sample)"""
+        """(source FN, target FN or CLOUD, reply bytes, period in s, phase in s for each sample)"""
         for node in range(nodes):
-            self._add_exchange(node, -1, CLOUD_REPLY_BYTES, CLOUD_PERIOD_MS)
+            self._add_exchange(node, CLOUD, CLOUD_REPLY_BYTES, CLOUD_PERIOD_MS)
             for other in sorted({(node - 1) % nodes, (node + 1) % nodes} - {node}):
                 self._add_exchange(node, other, NEIGHBOUR_REPLY_BYTES, self._rng.choice(PERIODS_MS))
 

@@ -84,13 +84,10 @@ def compare_methods(
     """
     means: dict[Column, float] = {}
     lines: list[PlotLine] = []
-    for column, runs in settings.run_per_seed(
-        {column: partial(setup.run, column) for column in COLUMNS}, seeds, name
-    ).items():
-        accuracies, curves = (
-            [result.accuracy() for result in runs],
-            [setup.accuracy_curve(column, result) for result in runs],
-        )
+    runs_by_method = settings.run_per_seed({column: partial(setup.run, column) for column in COLUMNS}, seeds, name)
+    for column, runs in runs_by_method.items():
+        accuracies = [result.accuracy() for result in runs]
+        curves = [setup.accuracy_curve(column, result) for result in runs]
         step_bytes = bytes_per_step(setup, column, runs[-1], row_count)
         means[column] = fmean(accuracies)
         outcome.rows.append(

@@ -32,7 +32,8 @@ NEEDS_GPU = "not run: needs a GPU"
 def run(settings: ExperimentSettings, steps: int | None = None) -> ExperimentOutcome:
     """Run the experiment. Tests override `steps`."""
     data = find_dataset(("cifar10", "cifar10-subset"), settings.env)
-    row_count, seeds = count_training_rows(data, settings), settings.seed_range(full=3)
+    row_count = count_training_rows(data, settings)
+    seeds = settings.seed_range(full=3)
     step_count = steps or (QUICK_STEPS if settings.quick else STEPS)
     lenet = TrainingSetup(
         data=data, model={"name": "lenet5"}, steps=step_count, batch=50, lr=0.05, momentum=0.9, evaluations=EVALUATIONS

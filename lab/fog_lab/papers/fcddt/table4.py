@@ -76,11 +76,16 @@ class MeanCost(NamedTuple):
     """The bandwidth used, in per cent."""
 
 
+def _paper_delay_us(nodes: int, method: Method) -> float:
+    delay_us, _ = PAPER[nodes][method]
+    return delay_us
+
+
 def traffic_cases(learning: LearningTraffic) -> list[TrafficCase]:
     longer_syncs = [replace(learning, sync_every=every) for every in LONGER_SYNC_INTERVALS]
     return [
         *(TrafficCase(method, method, learning) for method in METHODS),
-        *(TrafficCase(sync_column_name(each), "FCDDT", each) for each in longer_syncs),
+        *(TrafficCase(sync_column_name(traffic), "FCDDT", traffic) for traffic in longer_syncs),
     ]
 
 
@@ -89,7 +94,9 @@ def sync_column_name(learning: LearningTraffic) -> str:
 
 
 def run(settings: ExperimentSettings) -> ExperimentOutcome:
-    seeds, learning, network = settings.seed_range(full=3), LearningTraffic(), Network()
+    seeds = settings.seed_range(full=3)
+    learning = LearningTraffic()
+    network = Network()
     hyperperiods = 10 if settings.quick else 20  # at the base load collisions are frequent, so few suffice
     outcome = ExperimentOutcome(
         setting={
@@ -147,8 +154,11 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
         (nodes, name): _report_mean_cost(nodes, case, results[f"{nodes} FNs", name], outcome)
         for (nodes, name), case in columns.items()
     }
-    decomposed = ["FCDDT", *(sync_column_name(replace(learning, sync_every=every)) for every in LONGER_SYNC_INTERVALS)]
-    for name in decomposed:
+    fcddt_columns = [
+        "FCDDT",
+        *(sync_column_name(replace(learning, sync_every=every)) for every in LONGER_SYNC_INTERVALS),
+    ]
+    for name in fcddt_columns:
         _report_ratios(outcome, means, name)
         _report_order(outcome, means, name)
     _report_added_delay(outcome, means)
@@ -168,7 +178,7 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
                     for case in traffic_cases(learning)
                 ),
                 *(
-                    PlotLine(f"{method}, paper", [(n, PAPER[n][method][0]) for n in PAPER], dashed=True)
+                    PlotLine(f"{method}, paper", [(n, _paper_delay_us(n, method)) for n in PAPER], dashed=True)
                     for method in COMPARED_METHODS
                 ),
             ],
@@ -191,14 +201,12 @@ def _report_mean_cost(
     nodes: int, case: TrafficCase, results: list[TrafficResult], outcome: ExperimentOutcome
 ) -> MeanCost:
     """Add the delay and the bandwidth of one case to the outcome, and return them."""
-    paper = PAPER[nodes].get(case.method)
+    paper_delay, paper_load = PAPER[nodes].get(case.method, (None, None))
     delay, delay_std = mean_std([result.delay_us for result in results])
     load, load_std = mean_std([100 * result.load for result in results])
-    values, tensors, headers = (
-        case.learning.values_per_step(case.method),
-        results[0].learning_bytes,
-        results[0].header_bytes,
-    )
+    values = case.learning.values_per_step(case.method)
+    tensors = results[0].learning_bytes
+    headers = results[0].header_bytes
     extra_json = {
         "sync_every": case.learning.sync_every,
         "values_per_fn_and_step": values,
@@ -212,7 +220,7 @@ def _report_mean_cost(
         TableRow(
             row=name,
             column=case.name,
-            paper=paper[0] if paper else None,
+            paper=paper_delay,
             ours=delay,
             std=delay_std,
             unit="us",
@@ -222,7 +230,7 @@ def _report_mean_cost(
     bandwidth_row = TableRow(
         row=name,
         column=f"{case.name} bandwidth",
-        paper=paper[1] if paper else None,
+        paper=paper_load,
         ours=load,
         std=load_std,
         unit="%",
@@ -234,7 +242,8 @@ def _report_mean_cost(
 
 def _report_ratios(outcome: ExperimentOutcome, means: dict[tuple[int, str], MeanCost], fcddt: str) -> None:
     """Add the ratios between the methods. `fcddt` names the column that stands for FCDDT."""
-    table_rows, pairs = [], (("FL", "FCDDT"), ("CC", "FCDDT"), ("CC", "FL"))
+    table_rows = []
+    pairs = (("FL", "FCDDT"), ("CC", "FCDDT"), ("CC", "FL"))
     for nodes, paper in PAPER.items():
         cells = [str(nodes)]
         for index, unit in enumerate(("delay", "bandwidth")):
@@ -279,13 +288,14 @@ def _report_added_delay(outcome: ExperimentOutcome, means: dict[tuple[int, str],
         method: fmean(means[n, method].delay_us - means[n, "none"].delay_us for n in PAPER)
         for method in COMPARED_METHODS
     }
+    paper_baseline_us, paper_baseline_load = PAPER_WITHOUT_LEARNING
     paper_added = {
-        method: fmean(PAPER[n][method][0] for n in PAPER) - PAPER_WITHOUT_LEARNING[0] for method in COMPARED_METHODS
+        method: fmean(_paper_delay_us(n, method) for n in PAPER) - paper_baseline_us for method in COMPARED_METHODS
     }
     baseline_delay_us = fmean(means[n, "none"].delay_us for n in PAPER)
     outcome.findings.append(
-        f"Without learning traffic: {baseline_delay_us:.1f} us (paper {PAPER_WITHOUT_LEARNING[0]:g} us, "
-        f"{PAPER_WITHOUT_LEARNING[1]:g} %)."
+        f"Without learning traffic: {baseline_delay_us:.1f} us (paper {paper_baseline_us:g} us, "
+        f"{paper_baseline_load:g} %)."
     )
     added_text = ", ".join(
         f"{method} +{added[method]:.1f} us (paper +{paper_added[method]:.1f})" for method in COMPARED_METHODS
@@ -297,7 +307,9 @@ def _report_delay_growth(outcome: ExperimentOutcome, means: dict[tuple[int, str]
     """Judge the paper's finding that delays grow with the number of FNs."""
     small, large = min(PAPER), max(PAPER)
     ours = {method: means[large, method].delay_us / means[small, method].delay_us - 1 for method in COMPARED_METHODS}
-    paper_growth = {method: PAPER[large][method][0] / PAPER[small][method][0] - 1 for method in COMPARED_METHODS}
+    paper_growth = {
+        method: _paper_delay_us(large, method) / _paper_delay_us(small, method) - 1 for method in COMPARED_METHODS
+    }
     evidence = ", ".join(
         f"{method} {ours[method]:+.0%}, paper {paper_growth[method]:+.0%}" for method in COMPARED_METHODS
     )
@@ -312,17 +324,14 @@ def _report_bytes(outcome: ExperimentOutcome) -> None:
     rows, violations = [], []
     learning_rows = [row for row in outcome.rows if row.unit == "us" and row.extra_json["values_per_fn_and_step"]]
     for row in learning_rows:
-        tensors = row.extra_json["bytes_measured"] - row.extra_json["bytes_of_headers"]
-        cells = (
-            row.extra_json["bytes_measured"],
-            row.extra_json["bytes_of_headers"],
-            row.extra_json["bytes_formula"],
-            row.extra_json["mbit_s_measured"],
-        )
-        rows.append([row.row, row.column, *(f"{cell:,.0f}" for cell in cells[:3]), f"{cells[3]:.2f}"])
-        violations += (
-            [] if abs(tensors / row.extra_json["bytes_formula"] - 1) <= 0.05 else [f"{row.column} at {row.row}"]
-        )
+        measured = row.extra_json["bytes_measured"]
+        headers = row.extra_json["bytes_of_headers"]
+        formula = row.extra_json["bytes_formula"]
+        mbit_s = row.extra_json["mbit_s_measured"]
+        rows.append([row.row, row.column, *(f"{size:,.0f}" for size in (measured, headers, formula)), f"{mbit_s:.2f}"])
+        matches_formula = abs((measured - headers) / formula - 1) <= 0.05
+        if not matches_formula:
+            violations.append(f"{row.column} at {row.row}")
     columns = (
         "FNs",
         "method",
@@ -343,7 +352,8 @@ def _report_bytes(outcome: ExperimentOutcome) -> None:
 
 def _report_order_region(outcome: ExperimentOutcome, settings: ExperimentSettings, network: Network) -> None:
     """Report by formula where FCDDT < FL < CC holds, and check this by simulation on both sides of the bounds."""
-    rows, seeds = [], range(1 if settings.quick else 2)
+    rows = []
+    seeds = range(1 if settings.quick else 2)
     for sync in SYNC_INTERVALS:
         for hidden in WIDTHS:
             cells = [
@@ -361,21 +371,23 @@ def _report_order_region(outcome: ExperimentOutcome, settings: ExperimentSetting
         )
     )
     points = [(200, 64, 1), (200, 64, 2), (100, 64, 2), (600, 64, 2), (600, 64, 5)]
-    points += [] if settings.quick else [(200, 128, 2), (400, 128, 5), (400, 128, 10), (100, 32, 2), (50, 32, 2)]
-    learnings = {
+    if not settings.quick:
+        points += [(200, 128, 2), (400, 128, 5), (400, 128, 10), (100, 32, 2), (50, 32, 2)]
+    traffic_by_name = {
         f"B={batch} h={hidden} sync_every={sync}": LearningTraffic(batch=batch, hidden=hidden, sync_every=sync)
         for batch, hidden, sync in points
     }
     runs = {
         (name, method): partial(simulate, 10, method, learning, network, samples=hyperperiod_count(settings, 10))
-        for name, learning in learnings.items()
+        for name, learning in traffic_by_name.items()
         for method in COMPARED_METHODS
     }
     results = settings.run_per_seed(runs, seeds, "region")
     simulated_rows, mismatches = [], []
-    for name, learning in learnings.items():
+    for name, learning in traffic_by_name.items():
         delays = [fmean(result.delay_us for result in results[name, method]) for method in COMPARED_METHODS]
-        delays_in_order = delays[0] < delays[1] < delays[2]
+        fcddt_delay, fl_delay, cc_delay = delays
+        delays_in_order = fcddt_delay < fl_delay < cc_delay
         simulated_rows.append(
             [
                 *map(str, (learning.batch, learning.hidden, learning.sync_every)),
@@ -385,11 +397,8 @@ def _report_order_region(outcome: ExperimentOutcome, settings: ExperimentSetting
             ]
         )
         bytes_ratio = learning.values_per_step("FCDDT") / learning.values_per_step("FL")
-        mismatches += (
-            []
-            if delays_in_order == learning.has_paper_order()
-            else [f"{name}, where FCDDT's bytes are {bytes_ratio:.2f} of FL's"]
-        )
+        if delays_in_order != learning.has_paper_order():
+            mismatches.append(f"{name}, where FCDDT's bytes are {bytes_ratio:.2f} of FL's")
     columns = [
         "B",
         "h",
@@ -411,9 +420,9 @@ def _report_order_region(outcome: ExperimentOutcome, settings: ExperimentSetting
 def batch_size_bounds(hidden: int, sync_every: int) -> tuple[float, float]:
     """Return the batch size above which FL sends less than CC, and that below which FCDDT sends less than FL."""
     learning = LearningTraffic(hidden=hidden)
-    return 2 * learning.total_parameters / learning.inputs, (
-        learning.total_parameters - learning.local_parameters / sync_every
-    ) / hidden
+    lower = 2 * learning.total_parameters / learning.inputs
+    upper = (learning.total_parameters - learning.local_parameters / sync_every) / hidden
+    return lower, upper
 
 
 # -- at the paper's base load --------------------------------------------------------------
@@ -433,12 +442,16 @@ def report_base_load(outcome: ExperimentOutcome, settings: ExperimentSettings, s
         for method in methods
     }
     results = settings.run_per_seed(runs, seeds, "base load")
-    base = fmean(100 * result.load for (_, _, method), each in results.items() if method == "none" for result in each)
+    base_load = fmean(
+        100 * result.load for (_, _, method), seed_runs in results.items() if method == "none" for result in seed_runs
+    )
     claim = (
         f"{_format_link_rates(BASE_LOAD_NETWORK)} give the paper's base load of {PAPER_WITHOUT_LEARNING[1]:g} %, "
         "within one point"
     )
-    outcome.findings.append(format_verdict(claim, abs(base - PAPER_WITHOUT_LEARNING[1]) <= 1, f"{base:.1f} %"))
+    outcome.findings.append(
+        format_verdict(claim, abs(base_load - PAPER_WITHOUT_LEARNING[1]) <= 1, f"{base_load:.1f} %")
+    )
     for name in BASE_LOAD_TRAFFIC:
         _report_base_load_table(
             outcome,
@@ -451,36 +464,32 @@ def _report_base_load_table(
     outcome: ExperimentOutcome, scenario: str, results: dict[int, dict[Method, list[TrafficResult]]]
 ) -> None:
     means: dict[tuple[int, str], MeanCost] = {}
-    lines = []
+    table_rows = []
     for nodes, by_method in results.items():
-        lines.append([str(nodes)])
-        for method, each in by_method.items():
-            delay, delay_std = mean_std([result.delay_us for result in each])
-            load, load_std = mean_std([100 * result.load for result in each])
+        table_rows.append([str(nodes)])
+        for method, seed_runs in by_method.items():
+            delay, delay_std = mean_std([result.delay_us for result in seed_runs])
+            load, load_std = mean_std([100 * result.load for result in seed_runs])
             means[nodes, method] = MeanCost(delay, load)
             paper_us, paper_load = PAPER[nodes].get(method, (None, None))
-            note = "overloaded" if any(result.busiest > 1 for result in each) else ""
+            note = "overloaded" if any(result.busiest > 1 for result in seed_runs) else ""
             rates = {"access_bits_s": BASE_LOAD_NETWORK.access_bits_s, "trunk_bits_s": BASE_LOAD_NETWORK.trunk_bits_s}
-            row = partial(TableRow, row=f"{nodes} FNs", note=note, extra_json=rates)
+            make_row = partial(TableRow, row=f"{nodes} FNs", note=note, extra_json=rates)
             outcome.rows.append(
-                row(column=f"{scenario}: {method}", paper=paper_us, ours=delay, std=delay_std, unit="us")
+                make_row(column=f"{scenario}: {method}", paper=paper_us, ours=delay, std=delay_std, unit="us")
             )
             outcome.rows.append(
-                row(column=f"{scenario}: {method} bandwidth", paper=paper_load, ours=load, std=load_std, unit="%")
+                make_row(column=f"{scenario}: {method} bandwidth", paper=paper_load, ours=load, std=load_std, unit="%")
             )
-            lines[-1] += [f"{delay / 1000:.1f}{'*' if note else ''}", f"{load:.1f}"]
-    busiest = max(result.busiest for by_method in results.values() for each in by_method.values() for result in each)
+            table_rows[-1] += [f"{delay / 1000:.1f}{'*' if note else ''}", f"{load:.1f}"]
+    busiest = max(
+        result.busiest for by_method in results.values() for seed_runs in by_method.values() for result in seed_runs
+    )
     title = f"At the paper's {scenario} ({_format_link_rates(BASE_LOAD_NETWORK)}): delay and offered load"
-    title += (
-        "; *: a link is overloaded, so the delay is that of the first hyperperiod and keeps growing"
-        if busiest > 1
-        else ""
-    )
-    outcome.tables.append(
-        ResultTable(
-            title, ["FNs", *(f"{method} {unit}" for method in results[min(results)] for unit in ("ms", "%"))], lines
-        )
-    )
+    if busiest > 1:
+        title += "; *: a link is overloaded, so the delay is that of the first hyperperiod and keeps growing"
+    columns = [f"{method} {unit}" for method in results[min(results)] for unit in ("ms", "%")]
+    outcome.tables.append(ResultTable(title, ["FNs", *columns], table_rows))
     outcome.findings.append(
         format_verdict(
             f"{scenario}: every link carries its traffic",

@@ -77,11 +77,10 @@ class TrainingSetup(Struct, frozen=True, kw_only=True):
                     "straggler_rate": self.straggler_rate,
                 }
         rounds = self.steps // round_steps
-        evaluate_every = (
-            max(1, self.steps // self._longest_round_steps() // self.evaluations)
-            * self._longest_round_steps()
-            // round_steps
-        )
+        # All methods evaluate after the same steps, which must end a round for each of them.
+        longest_round_steps = self._longest_round_steps()
+        steps_between_evaluations = max(1, self.steps // longest_round_steps // self.evaluations) * longest_round_steps
+        evaluate_every = steps_between_evaluations // round_steps
         return {
             "name": f"paper-{column.lower()}",
             "method": method,
@@ -161,13 +160,14 @@ class StepBytes(Struct, frozen=True):
 
 def bytes_per_step(setup: TrainingSetup, column: Column, run: FixedFleetResult, rows: int) -> StepBytes:
     """Return a run's measured and predicted bytes per step. `rows` counts the training examples of all nodes."""
-    spec, p = setup.model_spec(), setup.nodes
-    batches = [min(setup.batch, rows // p)] * p
+    spec = setup.model_spec()
+    node_count = setup.nodes
+    batches = [min(setup.batch, rows // node_count)] * node_count
     devices = [name for name in run.far if not name.startswith(("center", "server", "trunk"))]
     # `far` and `near` are a node's two network interfaces. The "ideal" counters hold the bytes of tensors alone, and
     # count a broadcast ("cast") only once.
     measured = sum(run.far[name].total + run.near[name].total for name in devices) / setup.steps
-    tensors = (run.ideal_bytes + (p - 1) * run.ideal_cast_bytes) / setup.steps
+    tensors = (run.ideal_bytes + (node_count - 1) * run.ideal_cast_bytes) / setup.steps
     match column:
         case "FCDDT":
             plan = Plan(
@@ -176,23 +176,23 @@ def bytes_per_step(setup: TrainingSetup, column: Column, run: FixedFleetResult, 
                 round_steps=setup.sync_every,
                 straggler_rate=setup.straggler_rate,
             )
-            awaited_nodes = plan.quorum_size(p)
+            awaited_nodes = plan.quorum_size(node_count)
             traffic = fcddt.traffic_per_step(spec, plan, batches[:awaited_nodes], FLOAT_BYTES)
             # A straggler sends activations and gets no gradient back, just like a node whose layers are frozen.
             late_traffic = fcddt.traffic_per_step(
                 spec, Plan(cut=setup.cut, backward="frozen_front"), batches[awaited_nodes:], FLOAT_BYTES
             )
-            formula = traffic.up + traffic.down + p * traffic.broadcast + late_traffic.up
-            paper = fcddt.paper_values_per_step(spec, trunk_block_range(plan, spec.block_names)[0], batches)
+            formula = traffic.up + traffic.down + node_count * traffic.broadcast + late_traffic.up
+            trunk_start, _ = trunk_block_range(plan, spec.block_names)
+            paper_values = fcddt.paper_values_per_step(spec, trunk_start, batches)
         case "FL":
-            traffic = fedavg.traffic_per_step(spec, p, 1, FLOAT_BYTES)
-            formula, paper = traffic.up + traffic.down + p * traffic.broadcast, fedavg.paper_values_per_step(spec, p)
+            traffic = fedavg.traffic_per_step(spec, node_count, 1, FLOAT_BYTES)
+            formula = traffic.up + traffic.down + node_count * traffic.broadcast
+            paper_values = fedavg.paper_values_per_step(spec, node_count)
         case "CC":
-            formula, paper = (
-                centralized.traffic_per_step(spec, rows, setup.steps, 1).total,
-                centralized.paper_values_per_step(spec, batches),
-            )
-    return StepBytes(measured, tensors, formula, FLOAT_BYTES * paper)
+            formula = centralized.traffic_per_step(spec, rows, setup.steps, 1).total
+            paper_values = centralized.paper_values_per_step(spec, batches)
+    return StepBytes(measured, tensors, formula, FLOAT_BYTES * paper_values)
 
 
 def count_training_rows(data: str, settings: ExperimentSettings) -> int:

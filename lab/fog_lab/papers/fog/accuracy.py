@@ -32,7 +32,8 @@ def accuracy_by_round(workload: Workload, schedule: ClusterSchedule, seed: int) 
     A device trains `schedule.period` times per cloud round, and at most `workload.most_trainings` times in all. A
     schedule without consensus iterations stands for the star.
     """
-    rounds, devices = workload.most_trainings // schedule.period, workload.clusters * schedule.size
+    rounds = workload.most_trainings // schedule.period
+    devices = workload.clusters * schedule.size
     spec = workload.spec(schedule, rounds, seed)
     backend = open_torch_backend(job_from(spec, "the experiment's job"), devices)
     examples = [len(backend.rows.train(slot)) for slot in range(devices)]
@@ -49,57 +50,56 @@ def accuracy_by_round(workload: Workload, schedule: ClusterSchedule, seed: int) 
         return update
 
     def mixing_weights(head: str, members: Iterable[str], round_number: int) -> dict[str, float]:
-        return _mixing_weights(
-            ConsensusLeader(head, seed, "sample", convert(spec["method"]["consensus"], Consensus)),
-            sorted(members),
-            round_number,
-        )
+        leader = ConsensusLeader(head, seed, "sample", convert(spec["method"]["consensus"], Consensus))
+        return _mixing_weights(leader, sorted(members), round_number)
 
     def run_cluster_rounds(weights: Weights, round_number: int, head: str) -> Weights:
         for cluster_round in range((round_number - 1) * schedule.period + 1, round_number * schedule.period + 1):
-            by_slot = {
-                clusters[head][name]: share
-                for name, share in mixing_weights(head, clusters[head], cluster_round).items()
+            mixing_by_slot = {
+                clusters[head][name]: mixing_weight
+                for name, mixing_weight in mixing_weights(head, clusters[head], cluster_round).items()
             }
             weights = _weighted_mean(
-                [(train_slot(weights, cluster_round, slot), share * examples[slot]) for slot, share in by_slot.items()]
+                [
+                    (train_slot(weights, cluster_round, slot), mixing_weight * examples[slot])
+                    for slot, mixing_weight in mixing_by_slot.items()
+                ]
             )
         return weights
 
     cluster_examples = {head: sum(examples[slot] for slot in members.values()) for head, members in clusters.items()}
-    model, accuracies = backend.run("init", "server", {}, {})[0]["weights"], []
+    model = backend.run("init", "server", {}, {})[0]["weights"]
+    accuracies = []
     for round_number in range(1, rounds + 1):
         if schedule.iterations:
             model = _weighted_mean(
                 [
-                    (run_cluster_rounds(model, round_number, head), share * cluster_examples[head])
-                    for head, share in mixing_weights("server", clusters, round_number).items()
+                    (run_cluster_rounds(model, round_number, head), mixing_weight * cluster_examples[head])
+                    for head, mixing_weight in mixing_weights("server", clusters, round_number).items()
                 ]
             )
         else:
             model = _weighted_mean([(train_slot(model, round_number, slot), examples[slot]) for slot in range(devices)])
-        accuracies.append(backend.run("evaluate", "server", {"weights": model}, {})[1]["accuracy"])
+        _, metrics = backend.run("evaluate", "server", {"weights": model}, {})
+        accuracies.append(metrics["accuracy"])
         if accuracies[-1] >= workload.target:
             break
     return accuracies
 
 
-def _mixing_weights(agreement: ConsensusLeader, members: list[str], round_number: int) -> dict[str, float]:
+def _mixing_weights(leader: ConsensusLeader, members: list[str], round_number: int) -> dict[str, float]:
     """Return the sampled member's row of W^k, omitting members that are more than k hops away from it."""
-    graph = agreement.build_graph(len(members))
+    graph = leader.build_graph(len(members))
     mixing = np.array([[row.get(index, 0.0) for index in range(len(members))] for row in metropolis_weights(graph)])
-    sampled = members.index(next(agreement.random_holders(members, round_number)))
-    row = np.linalg.matrix_power(mixing, agreement.iterations_for(graph))[sampled]
-    return {name: float(share) for name, share in zip(members, row, strict=True) if share}
+    sampled = members.index(next(leader.random_holders(members, round_number)))
+    row = np.linalg.matrix_power(mixing, leader.iterations_for(graph))[sampled]
+    return {name: float(weight) for name, weight in zip(members, row, strict=True) if weight}
 
 
 def _weighted_mean(updates: list[tuple[Weights, float]]) -> Weights:
     coefficients = torch.tensor([coefficient for _, coefficient in updates])
+    normalised = coefficients / coefficients.sum()
+    models = [weights for weights, _ in updates]
     return Weights(
-        {
-            name: torch.tensordot(
-                coefficients / coefficients.sum(), torch.stack([each[name] for each, _ in updates]), 1
-            )
-            for name in updates[0][0]
-        }
+        {name: torch.tensordot(normalised, torch.stack([model[name] for model in models]), 1) for name in models[0]}
     )

@@ -50,10 +50,8 @@ class CacheCase(Struct, frozen=True, kw_only=True):
 
 def run(settings: ExperimentSettings, case: CacheCase | None = None) -> ExperimentOutcome:
     """Run the experiment. Tests override `case`."""
-    case, seeds = (
-        case or (CacheCase(rounds=(50,)) if settings.quick else CacheCase()),
-        settings.seed_range(full=1, quick=1),
-    )
+    case = case or (CacheCase(rounds=(50,)) if settings.quick else CacheCase())
+    seeds = settings.seed_range(full=1, quick=1)
     arms: dict[str, tuple[dict[str, Any], float]] = {"nothing is shared": (NON_IID_PARTITION, 0.0)}
     arms |= {
         f"{shared_fraction:.0%} shared": (NON_IID_PARTITION, shared_fraction)
@@ -93,9 +91,9 @@ def run(settings: ExperimentSettings, case: CacheCase | None = None) -> Experime
     )
     for arm, (_, shared_fraction) in arms.items():
         runs = runs_by_arm[arm]
-        accuracies[arm] = [fmean(_accuracy(each, round_number) for each in runs) for round_number in case.rounds]
+        accuracies[arm] = [fmean(_accuracy(run, round_number) for run in runs) for round_number in case.rounds]
         for round_number, accuracy in zip(case.rounds, accuracies[arm], strict=True):
-            values = [_accuracy(each, round_number) for each in runs]
+            values = [_accuracy(run, round_number) for run in runs]
             outcome.rows.append(
                 TableRow(
                     row=arm,
@@ -123,7 +121,7 @@ def run(settings: ExperimentSettings, case: CacheCase | None = None) -> Experime
                     f"round {round_number}: {arm} closes half of the gap to equal data", gained >= gap / 2, evidence
                 )
             )
-    lines = [PlotLine(arm, list(zip(map(float, case.rounds), each, strict=True))) for arm, each in accuracies.items()]
+    lines = [PlotLine(arm, list(zip(map(float, case.rounds), curve, strict=True))) for arm, curve in accuracies.items()]
     outcome.plots.append(Plot(name="accuracy", title="accuracy", x="round", y="accuracy", lines=lines))
     return outcome
 

@@ -68,15 +68,15 @@ class NoisyBackend(TorchBackend):
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         if op != "train":
             return super().run(op, task, inputs, params)
-        slot, classes = int(params["slot"]), self.models.spec.classes
-        labels, rng = self.rows.train(slot).y, torch.Generator().manual_seed(self.job.seed * NODES + slot)
-        true_labels, noisy_rows = (
-            labels.clone(),
-            torch.randperm(len(labels), generator=rng)[: round(NOISE_PER_SLOT * slot * len(labels))],
-        )
-        labels[noisy_rows] = (
-            true_labels[noisy_rows] + torch.randint(1, classes, noisy_rows.shape, generator=rng)
-        ) % classes
+        slot = int(params["slot"])
+        classes = self.models.spec.classes
+        labels = self.rows.train(slot).y
+        rng = torch.Generator().manual_seed(self.job.seed * NODES + slot)
+        true_labels = labels.clone()
+        noisy_count = round(NOISE_PER_SLOT * slot * len(labels))
+        noisy_rows = torch.randperm(len(labels), generator=rng)[:noisy_count]
+        label_shifts = torch.randint(1, classes, noisy_rows.shape, generator=rng)
+        labels[noisy_rows] = (true_labels[noisy_rows] + label_shifts) % classes
         result = super().run(op, task, inputs, params)
         labels.copy_(true_labels)
         return result
@@ -125,24 +125,25 @@ def shapley_by_retraining(rounds: int, seed: int) -> list[float]:
     @cache
     def utility(slots: frozenset[int]) -> float:
         model = backend.run("init", "", {}, {})[0]
-        for round_number in range(1, rounds + 1) if slots else ():
+        training_rounds = rounds if slots else 0  # the empty subset keeps the initial model
+        for round_number in range(1, training_rounds + 1):
             total: dict[str, Any] = {}
             for slot in sorted(slots):
                 update, metrics = backend.run(
                     "train", "", model, {"round": round_number, "slot": slot, "steps": StarSettings().nominal_steps}
                 )
-                total = backend.run("accumulate", "", {**total, "add": update["weights"]}, {"n": metrics["examples"]})[
-                    0
-                ]
-            model = backend.run("mean", "", total, {})[0]
-        return -backend.run("evaluate", "", model, {})[1]["loss"]
+                inputs = {**total, "add": update["weights"]}
+                total, _ = backend.run("accumulate", "", inputs, {"n": metrics["examples"]})
+            model, _ = backend.run("mean", "", total, {})
+        _, test_metrics = backend.run("evaluate", "", model, {})
+        return -test_metrics["loss"]
 
     return exact_shapley(utility, NODES)
 
 
 def rank_correlation(one: Sequence[float], other: Sequence[float]) -> float:
     """Return Spearman's rank correlation of values without ties."""
-    return correlation([sorted(one).index(each) for each in one], [sorted(other).index(each) for each in other])
+    return correlation([sorted(one).index(value) for value in one], [sorted(other).index(value) for value in other])
 
 
 def percent_shares(gains: Sequence[float]) -> list[float]:
@@ -153,25 +154,22 @@ def percent_shares(gains: Sequence[float]) -> list[float]:
 
 def free_rider_table(settings: ExperimentSettings, rounds: int, seeds: Sequence[int]) -> ResultTable:
     """Compare the last node's share of the gains with the others', for each data partition and each behaviour."""
+    partitions = PARTITIONS[-1:] if settings.quick else PARTITIONS
     cases = {
         (partition, last_node, rule): partial(reported_gains, rule, rounds, last_node=last_node, partition=partition)
-        for partition, last_node, rule in product(
-            PARTITIONS[-1:] if settings.quick else PARTITIONS, BACKENDS, (SAMPLED, LEAVE_ONE_OUT)
-        )
+        for partition, last_node, rule in product(partitions, BACKENDS, (SAMPLED, LEAVE_ONE_OUT))
     }
     rows = []
     for case, runs in settings.run_per_seed(cases, seeds, "free riders").items():
-        last_node_shares, others = (
-            [percent_shares(gains)[-1] for gains in runs],
-            [percent_shares(gains)[:-1] for gains in runs],
-        )
-        negative = f"{sum(share < 0 for each in others for share in each)} of {(NODES - 1) * len(runs)}"
+        last_node_shares = [percent_shares(gains)[-1] for gains in runs]
+        other_shares = [percent_shares(gains)[:-1] for gains in runs]
+        negative = f"{sum(share < 0 for shares in other_shares for share in shares)} of {(NODES - 1) * len(runs)}"
         rows.append(
             (
                 *case,
                 format_mean_interval(last_node_shares),
                 f"{sum(share > 0 for share in last_node_shares)} of {len(runs)}",
-                format_mean_interval([*map(fmean, others)]),
+                format_mean_interval([*map(fmean, other_shares)]),
                 negative,
             )
         )
@@ -180,8 +178,9 @@ def free_rider_table(settings: ExperimentSettings, rounds: int, seeds: Sequence[
 
 
 def run(settings: ExperimentSettings) -> ExperimentOutcome:
-    seeds, rounds = settings.seed_range(full=5, quick=1), 2 if settings.quick else 15
-    values = settings.run_per_seed(
+    seeds = settings.seed_range(full=5, quick=1)
+    rounds = 2 if settings.quick else 15
+    gains_by_rule = settings.run_per_seed(
         {rule: partial(reported_gains, rule, rounds) for rule in CONTRIBUTION_SECTIONS}
         | {RETRAINED: partial(shapley_by_retraining, rounds)},
         seeds,
@@ -189,7 +188,7 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
     findings = []
     for rule in (SAMPLED, LEAVE_ONE_OUT):
         for exact in (EXACT, RETRAINED):
-            correlations = list(map(rank_correlation, values[rule], values[exact]))
+            correlations = list(map(rank_correlation, gains_by_rule[rule], gains_by_rule[exact]))
             findings.append(
                 format_verdict(
                     f"{rule} has a rank correlation of 0.9 with {exact}",
@@ -197,7 +196,7 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
                     f"{format_mean_interval(correlations)}, least {min(correlations):.3f}",
                 )
             )
-        seeds_ranked_last = sum(each[-1] == min(each) for each in values[rule])
+        seeds_ranked_last = sum(gains[-1] == min(gains) for gains in gains_by_rule[rule])
         findings.append(
             format_verdict(
                 f"{rule} puts the noisiest node last",
@@ -208,10 +207,10 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
     return ExperimentOutcome(
         rows=[
             mean_row_with_interval(
-                f"{NOISE_PER_SLOT * slot:.0%} wrong labels", rule, [each[slot] for each in seed_gains]
+                f"{NOISE_PER_SLOT * slot:.0%} wrong labels", rule, [gains[slot] for gains in seed_gains]
             )
             for slot in range(NODES)
-            for rule, seed_gains in values.items()
+            for rule, seed_gains in gains_by_rule.items()
         ],
         tables=[free_rider_table(settings, rounds, seeds)],
         setting={"nodes": NODES, "rounds": rounds, "seeds": list(seeds)},

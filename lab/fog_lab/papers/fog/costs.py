@@ -69,10 +69,10 @@ class _RecordedTail(RadioTail):
 
     def joules_over_rounds(self, rounds: int, round_s: float) -> float:
         """Joules of promotions and tails of consecutive rounds, until the radio sleeps again."""
-        tail, last_end = RadioTail(self.radio), 0.0
-        for start, end in sorted(
-            (start + k * round_s, end + k * round_s) for k in range(rounds) for start, end in self.on_air
-        ):
+        tail = RadioTail(self.radio)
+        last_end = 0.0
+        transfers = [(start + k * round_s, end + k * round_s) for k in range(rounds) for start, end in self.on_air]
+        for start, end in sorted(transfers):
             tail.record_transfer(start, end)
             last_end = max(last_end, end)
         return tail.joules(last_end + self.radio.tail_s)
@@ -80,13 +80,13 @@ class _RecordedTail(RadioTail):
 
 def build_fleet(workload: Workload, point: GridPoint, rounds: int, seed: int = 0) -> FixedFleet:
     """Return the simulated fleet for the point's job. Edge nodes and cloud are wired."""
-    wiring, size = point.wiring, point.schedule.size
+    wiring = point.wiring
+    size = point.schedule.size
     spec = workload.spec(point.schedule, rounds, seed)
-    tasks = (
-        star_tasks(spec, workload.clusters * size)
-        if wiring.shape == "star"
-        else workload.tree_tasks(size, on_site=wiring.shape == "edge on site")
-    )
+    if wiring.shape == "star":
+        tasks = star_tasks(spec, workload.clusters * size)
+    else:
+        tasks = workload.tree_tasks(size, on_site=wiring.shape == "edge on site")
 
     def links(task: FixedTask) -> tuple[LinkModel, LinkModel | None]:
         """Return a node's link to other sites, and its separate link inside its site, if it has one."""
@@ -104,10 +104,13 @@ def simulate_round_cost(workload: Workload, point: GridPoint) -> RoundCost:
     fixed_fleet = build_fleet(workload, point, 1)
     devices = [node for name, node in fixed_fleet.nodes.items() if name.startswith("trainer")]
     tails = {
-        lane: _RecordedTail(lane.radio) for node in devices for lane in (node.port, node.port.local) if lane is not None
+        interface: _RecordedTail(interface.radio)
+        for node in devices
+        for interface in (node.port, node.port.local)
+        if interface is not None
     }
-    for lane, tail in tails.items():
-        lane.tail = tail
+    for interface, tail in tails.items():
+        interface.tail = tail
     run = fixed_fleet.run()
     seconds = run.history[0].closed_at
     one_round_j, two_rounds_j = (
@@ -119,7 +122,7 @@ def simulate_round_cost(workload: Workload, point: GridPoint) -> RoundCost:
         cloud_bytes=cloud,
         above_device_bytes=above_device,
         all_bytes=all_bytes,
-        work_j=sum(node.op_joules for node in devices) + sum(lane.transfer_j for lane in tails),
+        work_j=sum(node.op_joules for node in devices) + sum(interface.transfer_j for interface in tails),
         lone_tail_j=one_round_j,
         next_tail_j=two_rounds_j - one_round_j,
         idle_j=seconds * sum(node.board.idle_w for node in devices),

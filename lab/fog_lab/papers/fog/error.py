@@ -32,6 +32,7 @@ from fog_sim.exact_consensus import ExactBackend
 from fog_sim.links import PRESETS, WIRED
 
 FIXED_ITERATIONS: Final = (1, 2, 4, 8, 16, 32)
+QUICK_FIXED_ITERATIONS: Final = (1, 8)
 PARTITIONS: Final = ("dirichlet", "shards")
 ACCURACY_TOLERANCE: Final = 0.005
 """Accuracies that differ by less count as equal: two of the test images."""
@@ -55,7 +56,7 @@ class ErrorMeasuringBackend(ExactBackend):
             self._updates.setdefault(params["round"], {})[task] = metrics["examples"], _flatten(outputs["weights"])
         if op == "evaluate":
             updates = self._updates.pop(params["round"]).values()
-            exact = sum(n * weights for n, weights in updates) / sum(n for n, _ in updates)
+            exact = sum(examples * weights for examples, weights in updates) / sum(examples for examples, _ in updates)
             self.errors[params["round"]] = float((_flatten(inputs["weights"]) - exact).norm())
         return outputs, metrics
 
@@ -110,7 +111,8 @@ class RingFleet(Struct, frozen=True, kw_only=True):
         trainers = [
             FixedTask(f"trainer-{slot}", "trainer", slot, head, "thing", head) for slot, head in enumerate(head_of_slot)
         ]
-        tasks, links = [FixedTask("server", "server", tier="cloud", site="cloud"), *heads, *trainers], PRESETS["fog"]
+        tasks = [FixedTask("server", "server", tier="cloud", site="cloud"), *heads, *trainers]
+        links = PRESETS["fog"]
         fixed_fleet = FixedFleet(
             spec,
             tasks,
@@ -119,46 +121,44 @@ class RingFleet(Struct, frozen=True, kw_only=True):
             seed=seed,
         )
         result = fixed_fleet.run()
-        ratios = [
-            record.numbers[CONSENSUS_BOUND] / fixed_fleet.backend.errors[record.round] for record in result.history
-        ]
+        metrics_by_round = [(record.round, record.numbers) for record in result.history]
+        true_errors = fixed_fleet.backend.errors
         return ConsensusRun(
-            fmean(record.numbers["accuracy"] for record in result.history[-5:]),
-            result.sent["d2d"] / 1e6,
-            result.history[-1].closed_at,
-            ratios,
+            accuracy=fmean(metrics["accuracy"] for _, metrics in metrics_by_round[-5:]),
+            d2d_mb=result.sent["d2d"] / 1e6,
+            seconds=result.history[-1].closed_at,
+            ratios=[metrics[CONSENSUS_BOUND] / true_errors[number] for number, metrics in metrics_by_round],
         )
 
 
 def run(settings: ExperimentSettings) -> ExperimentOutcome:
     seeds = settings.seed_range(full=5, quick=1)
-    fleet, grid = (
-        (RingFleet(members=4, rounds=4), FIXED_ITERATIONS[:4:3]) if settings.quick else (RingFleet(), FIXED_ITERATIONS)
-    )
+    fleet = RingFleet(members=4, rounds=4) if settings.quick else RingFleet()
+    iteration_counts = QUICK_FIXED_ITERATIONS if settings.quick else FIXED_ITERATIONS
     cases: list[tuple[int | str, str, str]] = [
-        (iterations, partition, "sample") for partition in PARTITIONS for iterations in (*grid, "auto")
+        (iterations, partition, "sample") for partition in PARTITIONS for iterations in (*iteration_counts, "auto")
     ]
     runs = settings.run_per_seed(
         {case: partial(fleet.simulate, *case) for case in [*cases, (2, "shards", "diversity")]}, seeds
     )
-    ratios = sorted(ratio for seed_runs in runs.values() for each in seed_runs for ratio in each.ratios)
+    ratios = sorted(ratio for seed_runs in runs.values() for result in seed_runs for ratio in result.ratios)
     evidence = f"{len(ratios)} rounds; bound over error: least {ratios[0]:.2f}, median {ratios[len(ratios) // 2]:.2f}"
     findings = [format_verdict("the bound is never below the true error", ratios[0] >= 1.0, evidence)]
     for partition in PARTITIONS:
         findings += _verdicts(
             partition,
             runs["auto", partition, "sample"],
-            {iterations: runs[iterations, partition, "sample"] for iterations in grid},
+            {iterations: runs[iterations, partition, "sample"] for iterations in iteration_counts},
         )
     return ExperimentOutcome(
         rows=[
             mean_row_with_interval(
-                f"{partition}, turns {iterations}, {uplink}", name, [getattr(each, name) for each in seed_runs]
+                f"{partition}, turns {iterations}, {uplink}", name, [getattr(result, name) for result in seed_runs]
             )
             for (iterations, partition, uplink), seed_runs in runs.items()
             for name in ("accuracy", "d2d_mb", "seconds")
         ],
-        setting=asdict(fleet) | {"turns": list(grid), "seeds": list(seeds)},
+        setting=asdict(fleet) | {"turns": list(iteration_counts), "seeds": list(seeds)},
         assumptions=[
             (
                 "Accuracy is the mean of the last five rounds. "
@@ -176,7 +176,7 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
 
 
 def _verdicts(partition: str, auto: list[ConsensusRun], fixed: Mapping[int, list[ConsensusRun]]) -> Iterator[str]:
-    accuracy = {iterations: fmean(each.accuracy for each in seed_runs) for iterations, seed_runs in fixed.items()}
+    accuracy = {iterations: fmean(result.accuracy for result in seed_runs) for iterations, seed_runs in fixed.items()}
     best = max(accuracy, key=accuracy.__getitem__)
     fewest = min(iterations for iterations in fixed if accuracy[iterations] > accuracy[best] - ACCURACY_TOLERANCE)
     for description, iterations in (
@@ -184,10 +184,8 @@ def _verdicts(partition: str, auto: list[ConsensusRun], fixed: Mapping[int, list
         ("the smallest fixed number that is as accurate", fewest),
     ):
         pairs = list(zip(auto, fixed[iterations], strict=True))
-        gaps, byte_ratios = (
-            [ours.accuracy - other.accuracy for ours, other in pairs],
-            [ours.d2d_mb / other.d2d_mb for ours, other in pairs],
-        )
+        gaps = [auto_run.accuracy - fixed_run.accuracy for auto_run, fixed_run in pairs]
+        byte_ratios = [auto_run.d2d_mb / fixed_run.d2d_mb for auto_run, fixed_run in pairs]
         evidence = (
             f"{iterations} turns; difference in accuracy {format_mean_interval(gaps, 2)}, "
             f"ratio of bytes {format_mean_interval(byte_ratios, 2)}"

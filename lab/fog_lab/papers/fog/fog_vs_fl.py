@@ -39,6 +39,7 @@ from fog_lab.papers.fog.grid import (
     QUICK_WORKLOAD,
     ClusterSchedule,
     GridPoint,
+    LinkName,
     Wiring,
     Workload,
     grid_points,
@@ -77,12 +78,11 @@ class GridResults(Struct, frozen=True):
 
         The keys are those of TRAFFIC_HEADINGS and ENERGY_HEADINGS. The list is empty if either point missed the target.
         """
-        ours, theirs = (
-            [self.costs[each].totals(rounds) for rounds in self.rounds_to_target(each)] for each in (point, reference)
-        )
+        point_by_seed = [self.costs[point].totals(rounds) for rounds in self.rounds_to_target(point)]
+        reference_by_seed = [self.costs[reference].totals(rounds) for rounds in self.rounds_to_target(reference)]
         return [
             {f"{key}_saved": 1 - point_totals[key] / reference_totals[key] for key in point_totals}
-            for point_totals, reference_totals in zip(ours, theirs, strict=False)
+            for point_totals, reference_totals in zip(point_by_seed, reference_by_seed, strict=False)
         ]
 
     def mean_savings(self, point: GridPoint, reference: GridPoint | None = None) -> dict[str, float]:
@@ -115,9 +115,8 @@ def compare_with_stars(
 ) -> ExperimentOutcome:
     """Run these points of fog learning and their stars, and report each."""
     seeds = settings.seed_range(full=3, quick=1)
-    all_points = list(
-        dict.fromkeys([*points, *(star for point in points for star in (point.baseline, point.matched_star))])
-    )
+    stars = [star for point in points for star in (point.baseline, point.matched_star)]
+    all_points = list(dict.fromkeys([*points, *stars]))
     results = GridResults(
         workload.target,
         settings.run_per_seed(
@@ -153,7 +152,7 @@ def compare_with_stars(
 
 
 def _means(by_seed: Sequence[Mapping[str, float]]) -> dict[str, float]:
-    return {key: fmean(each[key] for each in by_seed) for key in by_seed[0]} if by_seed else {}
+    return {key: fmean(values[key] for values in by_seed) for key in by_seed[0]} if by_seed else {}
 
 
 def _group_by_wiring(points: Iterable[GridPoint]) -> dict[Wiring, list[GridPoint]]:
@@ -165,8 +164,11 @@ def _group_by_wiring(points: Iterable[GridPoint]) -> dict[Wiring, list[GridPoint
 
 def _rows(results: GridResults, point: GridPoint) -> list[TableRow]:
     """Return a point's rows for traffic and energy saved. The JSON of each row has all of the point's metrics."""
-    schedule, cost, savings = point.schedule, results.costs[point], results.savings_by_seed(point, point.baseline)
-    ours, theirs = (fmean(curve[-1] for curve in results.curves[each.schedule]) for each in (point, point.baseline))
+    schedule = point.schedule
+    cost = results.costs[point]
+    savings = results.savings_by_seed(point, point.baseline)
+    accuracy = fmean(curve[-1] for curve in results.curves[schedule])
+    baseline_accuracy = fmean(curve[-1] for curve in results.curves[point.baseline.schedule])
     extra_json = {
         "shape": point.wiring.shape,
         "link": point.wiring.link,
@@ -176,15 +178,16 @@ def _rows(results: GridResults, point: GridPoint) -> list[TableRow]:
         "rounds": results.rounds_to_target(point),
         "round_s": cost.seconds,
         "baseline_round_s": results.costs[point.baseline].seconds,
-        "accuracy_gap": theirs - ours,
+        "accuracy_gap": baseline_accuracy - accuracy,
         **_means(savings),
         "goal_met": meets_goal(_means(savings)),
         "totals": _means([cost.totals(rounds) for rounds in results.rounds_to_target(point)]),
         "against_matched_star": results.mean_savings(point, point.matched_star),
     }
-    rows, note = [], "" if savings else f"accuracy {results.target:g} not reached"
+    rows = []
+    note = "" if savings else f"accuracy {results.target:g} not reached"
     for key, paper in PAPER_SAVINGS.items():
-        mean, std = mean_std([each[key] for each in savings]) if savings else (None, None)
+        mean, std = mean_std([saved[key] for saved in savings]) if savings else (None, None)
         rows.append(
             TableRow(
                 row=str(point),
@@ -203,20 +206,16 @@ def _rows(results: GridResults, point: GridPoint) -> list[TableRow]:
 def _tables(results: GridResults, wiring: Wiring, points: Sequence[GridPoint]) -> list[ResultTable]:
     traffic, energy = [], []
     for point in points:
-        schedule, rounds, savings = (
-            point.schedule,
-            results.rounds_to_target(point),
-            results.savings_by_seed(point, point.baseline),
-        )
-        percent = dict.fromkeys(TRAFFIC_HEADINGS | ENERGY_HEADINGS, "-") | {
-            key: f"{100 * value:.1f}" for key, value in _means(savings).items()
-        }
+        schedule = point.schedule
+        rounds = results.rounds_to_target(point)
+        savings = results.savings_by_seed(point, point.baseline)
+        percent = dict.fromkeys(TRAFFIC_HEADINGS | ENERGY_HEADINGS, "-")
+        percent |= {key: f"{100 * value:.1f}" for key, value in _means(savings).items()}
         point_cells = [str(schedule.size), str(schedule.iterations or "-"), str(schedule.period)]
-        goal = (
-            f"{'met' if meets_goal(_means(savings)) else 'no'} {sum(map(meets_goal, savings))}/{len(savings)}"
-            if savings
-            else "no"
-        )
+        goal = "no"
+        if savings:
+            verdict = "met" if meets_goal(_means(savings)) else "no"
+            goal = f"{verdict} {sum(map(meets_goal, savings))}/{len(savings)}"
         time = [f"{fmean(rounds):.1f}" if rounds else "missed", f"{results.costs[point].seconds:.2f}"]
         traffic.append([*point_cells, *time, *(percent[key] for key in TRAFFIC_HEADINGS)])
         energy.append([*point_cells, *(percent[key] for key in ENERGY_HEADINGS), goal])
@@ -235,12 +234,10 @@ def _verdict(results: GridResults, wiring: Wiring, points: Sequence[GridPoint]) 
         f"{PAPER_SAVINGS['above_device_saved']:.0%} of the traffic above the devices and "
         f"{PAPER_SAVINGS['energy_saved']:.0%} of their energy with radio states"
     )
-    return format_verdict(
-        f"{wiring}: a point saves {goal}",
-        bool(points_meeting_goal),
-        f"{len(points_meeting_goal)} of {len(points)} points"
-        + (f": {'; '.join(points_meeting_goal)}" if points_meeting_goal else ""),
-    )
+    evidence = f"{len(points_meeting_goal)} of {len(points)} points"
+    if points_meeting_goal:
+        evidence += f": {'; '.join(points_meeting_goal)}"
+    return format_verdict(f"{wiring}: a point saves {goal}", bool(points_meeting_goal), evidence)
 
 
 def _describe_limits(results: GridResults, points: Sequence[GridPoint]) -> str:
@@ -248,12 +245,13 @@ def _describe_limits(results: GridResults, points: Sequence[GridPoint]) -> str:
     saved = [results.mean_savings(point) for point in points]
     savings_vs_matched = [results.mean_savings(point, point.matched_star) for point in points]
     by_model = ", ".join(
-        f"{name} {sum(meets_goal(each, key) for each in saved)}" for key, name in ENERGY_HEADINGS.items()
+        f"{name} {sum(meets_goal(point_savings, key) for point_savings in saved)}"
+        for key, name in ENERGY_HEADINGS.items()
     )
     time_ratios = [results.costs[point].seconds / results.costs[point.matched_star].seconds for point in points]
 
     def count_worse(savings: Sequence[Mapping[str, float]], key: str) -> int:
-        return sum(each[key] < 0 for each in savings if each)
+        return sum(point_savings[key] < 0 for point_savings in savings if point_savings)
 
     return (
         f"Where the advantage ends: points of {len(points)} that meet the goal, by energy model: {by_model}. Fog "
@@ -266,14 +264,13 @@ def _describe_limits(results: GridResults, points: Sequence[GridPoint]) -> str:
 
 
 def _plot(results: GridResults, points: Sequence[GridPoint]) -> Plot:
+    simplest_points = [point for point in points if point.schedule.iterations == 1 and point.schedule.period == 1]
     lines = [
         PlotLine(
             f"{wiring}: {ENERGY_HEADINGS[key]}",
             [(point.schedule.size, saved[key]) for point in group if (saved := results.mean_savings(point))],
         )
-        for wiring, group in _group_by_wiring(
-            point for point in points if point.schedule.iterations == point.schedule.period == 1
-        ).items()
+        for wiring, group in _group_by_wiring(simplest_points).items()
         for key in ("energy_per_byte_saved", "energy_saved")
     ]
     return Plot(
@@ -285,15 +282,18 @@ def _plot(results: GridResults, points: Sequence[GridPoint]) -> Plot:
     )
 
 
-def _assumptions() -> list[str]:
-    board = BOARDS["pi5"]
-    radios = "; ".join(
+def _describe_radio(name: LinkName, title: str) -> str:
+    radio = RADIOS[name]
+    return (
         f"{title}: {8e-6 * radio.send_bytes_s:g} Mbit/s up, {8e-6 * radio.receive_bytes_s:g} down, "
         f"{1e3 * LATENCY_S[name]:g} ms, {1e6 * radio.send_joules(1):.2f} uJ per byte sent, "
         f"{1e6 * radio.receive_joules(1):.2f} received, tail {radio.tail_s:g} s at {radio.tail_w:g} W"
-        for name, title in LINK_TITLES.items()
-        for radio in (RADIOS[name],)
     )
+
+
+def _assumptions() -> list[str]:
+    board = BOARDS["pi5"]
+    radios = "; ".join(_describe_radio(name, title) for name, title in LINK_TITLES.items())
     return [
         "Savings count against the baseline, fedavg over LTE with period 1 on as many devices, "
         "until the first round whose test accuracy reaches the target; -100 % is twice the cost. "

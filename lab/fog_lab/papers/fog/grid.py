@@ -47,9 +47,8 @@ class ClusterSchedule(Struct, frozen=True):
     """
 
     def __str__(self) -> str:
-        return (
-            f"size {self.size}, " + (f"turns {self.iterations}, " if self.iterations else "") + f"period {self.period}"
-        )
+        turns = f"turns {self.iterations}, " if self.iterations else ""
+        return f"size {self.size}, {turns}period {self.period}"
 
 
 class Wiring(Struct, frozen=True):
@@ -60,9 +59,9 @@ class Wiring(Struct, frozen=True):
     """The link inside a cluster or, in a star, from a device to the cloud."""
 
     def __str__(self) -> str:
-        return (
-            f"star over {LINK_TITLES[self.link]}" if self.shape == "star" else f"{LINK_TITLES[self.link]}, {self.shape}"
-        )
+        if self.shape == "star":
+            return f"star over {LINK_TITLES[self.link]}"
+        return f"{LINK_TITLES[self.link]}, {self.shape}"
 
 
 class GridPoint(Struct, frozen=True):
@@ -98,13 +97,14 @@ def grid_points(quick: bool) -> list[GridPoint]:
 
     With `quick`, there is one consensus iteration, and only the smallest clusters get periods above 1.
     """
-    schedules = [ClusterSchedule(*each) for each in product(CLUSTER_SIZES, CONSENSUS_ITERATIONS, PERIODS)]
-    chosen = [
-        each
-        for each in schedules
-        if not quick or (each.iterations == 1 and (each.period == 1 or each.size == CLUSTER_SIZES[0]))
-    ]
-    return [GridPoint(wiring, schedule) for wiring in TREE_WIRINGS for schedule in chosen]
+    schedules = [ClusterSchedule(*values) for values in product(CLUSTER_SIZES, CONSENSUS_ITERATIONS, PERIODS)]
+    if quick:
+        schedules = [
+            schedule
+            for schedule in schedules
+            if schedule.iterations == 1 and (schedule.period == 1 or schedule.size == CLUSTER_SIZES[0])
+        ]
+    return [GridPoint(wiring, schedule) for wiring in TREE_WIRINGS for schedule in schedules]
 
 
 class Workload(Struct, frozen=True, kw_only=True):

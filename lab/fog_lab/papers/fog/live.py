@@ -38,7 +38,8 @@ def report_live_runs(
             "nodes": {"select": {"tier": ["edge"]}},
         }
         statuses[method] = status = run_on_fleet(spec, devices, LIVE_WORKLOAD.clusters)
-        sent_bytes, rounds = status["bytes"], status["round"]
+        sent_bytes = status["bytes"]
+        rounds = status["round"]
         traffic = {
             "between layers": sent_bytes["up"] + sent_bytes["down"] + sent_bytes["cast"],
             "d2d": sent_bytes["d2d"],
@@ -52,12 +53,10 @@ def report_live_runs(
             *rows,
             TableRow(row=name, column=f"{method} accuracy", ours=status["metrics"]["accuracy"], unit="fraction"),
         ]
-    ours = {row.column: row.ours for row in outcome.rows if row.row == name and row.ours is not None}
+    measured = {row.column: row.ours for row in outcome.rows if row.row == name and row.ours is not None}
     extra_json = {"live": True, "cluster_size": CLUSTER_SIZE, "devices": devices}
-    saving, gap = (
-        1 - ours["fog between layers"] / ours["fedavg between layers"],
-        ours["fedavg accuracy"] - ours["fog accuracy"],
-    )
+    saving = 1 - measured["fog between layers"] / measured["fedavg between layers"]
+    gap = measured["fedavg accuracy"] - measured["fog accuracy"]
     outcome.rows.append(
         TableRow(
             row=name,

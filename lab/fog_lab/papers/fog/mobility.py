@@ -32,6 +32,7 @@ from fog_sim.links import PRESETS, CellModel, Fleet, MobilityModel
 from fog_sim.world import Simulation
 
 SPEEDS: Final = (0.0, 1.5, 5.0, 15.0)
+QUICK_SPEEDS: Final = (0.0, 15.0)
 STAR, FIXED_CLUSTERS, REFORMED_CLUSTERS = "star", "fixed clusters", "re-formed clusters"
 PLACEMENT: Final = {"objective": "bytes", "roles": {"server": {"tier": ["cloud"]}}}
 JOBS: Final[dict[str, dict[str, Any]]] = {
@@ -71,7 +72,8 @@ class MobileFleet(Struct, frozen=True, kw_only=True):
         # Collect the tree of every placement table (the assignment of roles to nodes) that the coordinator sends.
         world.nodes["cloud-1"].on_table = lambda table: trees.add(table.tree)
         world.start(600.0)
-        if (status := world.run(world.submit(spec), 1e5))["state"] != "finished":
+        status = world.run(world.submit(spec), 1e5)
+        if status["state"] != "finished":
             raise JobFailed(status["line"])
         history = status["history"]
         uplink = sum(
@@ -85,9 +87,8 @@ class MobileFleet(Struct, frozen=True, kw_only=True):
             len(trees) - 1,
         )
         # A round's "slots" counts the nodes whose updates went into it.
-        return dict(zip(METRICS, values, strict=True)) | {
-            "missing": sum(self.nodes - record["slots"] for record in history)
-        }
+        missing = sum(self.nodes - record["slots"] for record in history)
+        return dict(zip(METRICS, values, strict=True)) | {"missing": missing}
 
     def links(self, speed: float) -> Fleet:
         return replace(
@@ -101,9 +102,8 @@ def run_fault_campaign(count: int, seed: int) -> tuple[list[str], int]:
     Return the first violated invariant of each failing schedule, and the number of tree changes.
     """
     results = chaos.campaign(seed * count, count, scenarios=chaos.MOBILE)
-    return [f"{each.scenario} {each.seed}: {each.violations[0]}" for each in results if each.violations], sum(
-        each.new_trees for each in results
-    )
+    violations = [f"{result.scenario} {result.seed}: {result.violations[0]}" for result in results if result.violations]
+    return violations, sum(result.new_trees for result in results)
 
 
 TRACES: Final = {
@@ -117,23 +117,28 @@ def check_trace(rows: str, seed: int) -> str:
     """Run a short job on this trace and return what went wrong, or an empty string if every update was counted."""
     fleet = MobileFleet(nodes=rows.count("\n"), rounds=3, hidden=16)
     with TemporaryDirectory() as folder:
-        (trace := Path(folder, "trace.csv")).write_text(f"time_s,node,x_m,y_m\n{rows}", encoding="utf-8")
+        trace = Path(folder, "trace.csv")
+        trace.write_text(f"time_s,node,x_m,y_m\n{rows}", encoding="utf-8")
         try:
-            missing = fleet.simulate(
-                REFORMED_CLUSTERS,
-                replace(fleet.links(0.0), mobility=MobilityModel(range_m=100.0, trace=str(trace))),
-                seed,
-            )["missing"]
+            links = replace(fleet.links(0.0), mobility=MobilityModel(range_m=100.0, trace=str(trace)))
+            missing = fleet.simulate(REFORMED_CLUSTERS, links, seed)["missing"]
         except ConfigError as error:
             return str(error).replace(str(trace), trace.name)
     return f"{missing:g} updates are missing" if missing else ""
 
 
+def _is_expected(trace_name: str, problem: str) -> bool:
+    """A broken trace must be refused with an error that names its faulty line, and any other trace must run."""
+    if "broken" in trace_name:
+        return problem.startswith("trace.csv:2")
+    return not problem
+
+
 def run(settings: ExperimentSettings) -> ExperimentOutcome:
     seeds = settings.seed_range(full=5, quick=1)
-    fleet, speeds, count = (
-        (MobileFleet(nodes=6, rounds=8), SPEEDS[::3], 6) if settings.quick else (MobileFleet(), SPEEDS, 100)
-    )
+    fleet = MobileFleet(nodes=6, rounds=8) if settings.quick else MobileFleet()
+    speeds = QUICK_SPEEDS if settings.quick else SPEEDS
+    schedule_count = 6 if settings.quick else 100
     runs = settings.run_per_seed(
         {
             (speed, topology): partial(fleet.simulate, topology, fleet.links(speed))
@@ -143,23 +148,20 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
         seeds,
         "by speed",
     )
-    campaigns = settings.run_per_seed({"faults": partial(run_fault_campaign, count)}, seeds, "fault schedules")[
-        "faults"
-    ]
+    fault_cases = {"faults": partial(run_fault_campaign, schedule_count)}
+    campaigns = settings.run_per_seed(fault_cases, seeds, "fault schedules")["faults"]
     trace_problems = settings.run_per_seed(
         {name: partial(check_trace, rows) for name, rows in TRACES.items()}, seeds, "traces"
     )
-    violations, missing = (
-        [text for texts, _ in campaigns for text in texts],
-        sum(each["missing"] for seed_runs in runs.values() for each in seed_runs),
-    )
+    violations = [text for texts, _ in campaigns for text in texts]
+    missing = sum(metrics["missing"] for seed_runs in runs.values() for metrics in seed_runs)
     schedules = (
-        f"{len(violations)} of {count * len(seeds)} schedules with violations, "
+        f"{len(violations)} of {schedule_count * len(seeds)} schedules with violations, "
         f"{sum(trees for _, trees in campaigns)} new trees"
     )
 
     def metric_by_seed(speed: float, topology: str, metric: str) -> list[float]:
-        return [each[metric] for each in runs[speed, topology]]
+        return [metrics[metric] for metrics in runs[speed, topology]]
 
     return ExperimentOutcome(
         rows=[
@@ -178,7 +180,7 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
                     for topology in JOBS
                 ],
             )
-            for metric in METRICS[1:3]
+            for metric in ("seconds", "joules")
         ],
         setting=asdict(fleet) | {"speeds_m_s": list(speeds), "seeds": list(seeds)},
         assumptions=[
@@ -217,7 +219,7 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
             *(
                 format_verdict(
                     f"{name} gets a run or one sentence",
-                    all(text.startswith("trace.csv:2") if "broken" in name else not text for text in texts),
+                    all(_is_expected(name, text) for text in texts),
                     texts[0] or "it runs",
                 )
                 for name, texts in trace_problems.items()

@@ -7,7 +7,7 @@ should find those groups. Nothing is trained.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from itertools import combinations, product
 from random import Random
@@ -57,18 +57,19 @@ def cost_ratios(fleet_index: int, max_nodes: int, seed: int) -> tuple[float, flo
     `max_nodes` limits the size of the fleet, including the cloud.
     """
     rng = Random(f"trees/{seed}/{fleet_index}")
-    names, sites = (
-        [f"node-{index}" for index in range(3 + fleet_index % (max_nodes - 3))],
-        rng.choice([["home"], ["a", "b"], ["a", "b", "c"]]),
-    )
-    density, links = rng.choice([0.0, 0.3, 0.6]), {name: dict[str, Link]() for name in names}
+    names = [f"node-{index}" for index in range(3 + fleet_index % (max_nodes - 3))]
+    sites = rng.choice([["home"], ["a", "b"], ["a", "b", "c"]])
+    density = rng.choice([0.0, 0.3, 0.6])
+    links = {name: dict[str, Link]() for name in names}
     for one, other in combinations(names, 2):
         if rng.random() < density:
             links[one][other] = links[other][one] = Link(rng.uniform(0.001, 0.02), 10 ** rng.uniform(5.5, 7.5))
 
     def draw_facts(name: str) -> NodeFacts:
-        rate, byte_j = 10 ** rng.uniform(4.5, 7), rng.choice([LTE, WIFI]).end_to_end_j_per_byte / 2
-        site, flops = rng.choice(sites), 10 ** rng.uniform(9, 10)
+        rate = 10 ** rng.uniform(4.5, 7)
+        byte_j = rng.choice([LTE, WIFI]).end_to_end_j_per_byte / 2
+        site = rng.choice(sites)
+        flops = 10 ** rng.uniform(9, 10)
         return NodeFacts(
             tier="edge",
             site=site,
@@ -79,15 +80,11 @@ def cost_ratios(fleet_index: int, max_nodes: int, seed: int) -> tuple[float, flo
             links=links[name],
         )
 
-    costs = _tree_costs(
-        [CLOUD, *(NodeProfile(name, draw_facts(name)) for name in names)],
-        names[rng.randrange(2) :],
-        rng.choice([16, 128, 1024]),
-    )
-    roots, heads = (
-        [CLOUD.node, *(name for name in names if rng.random() < 0.3)],
-        [name for name in names if rng.random() < 0.8],
-    )
+    node_profiles = [CLOUD, *(NodeProfile(name, draw_facts(name)) for name in names)]
+    data_nodes = names[rng.randrange(2) :]
+    costs = _tree_costs(node_profiles, data_nodes, hidden=rng.choice([16, 128, 1024]))
+    roots = [CLOUD.node, *(name for name in names if rng.random() < 0.3)]
+    heads = [name for name in names if rng.random() < 0.8]
     rules = PlacementSection(objective=OBJECTIVES[fleet_index % len(OBJECTIVES)])
     search = TreeSearch(costs, rules, roots, heads)
 
@@ -96,8 +93,14 @@ def cost_ratios(fleet_index: int, max_nodes: int, seed: int) -> tuple[float, flo
             objective_value(costs.cost(tree)[0], rules) for tree in map(costs.pruned_tree, trees) if tree is not None
         )
 
-    choices = ([[""] if name == root else sorted({root, *heads} - {name}) for name in costs.profiles] for root in roots)
-    best = cheapest(dict(zip(costs.profiles, parents, strict=True)) for each in choices for parents in product(*each))
+    def all_trees() -> Iterator[dict[str, str]]:
+        """Yield every assignment of heads to the nodes. `cheapest` drops those that are no valid tree."""
+        for root in roots:
+            head_choices = [[""] if name == root else sorted({root, *heads} - {name}) for name in costs.profiles]
+            for chosen_heads in product(*head_choices):
+                yield dict(zip(costs.profiles, chosen_heads, strict=True))
+
+    best = cheapest(all_trees())
     return cheapest([search.best_tree()]) / best, cheapest(map(search.star, roots)) / best
 
 
@@ -117,7 +120,8 @@ def check_planted_groups(fleet_index: int, seed: int) -> tuple[bool, bool]:
     groups = {f"node-{index}": group for index, group in enumerate(planted)}
     links = {name: dict[str, Link]() for name in groups}
     for one, other in combinations(groups, 2):
-        if (same_group := groups[one] == groups[other]) or rng.random() < 0.1:
+        same_group = groups[one] == groups[other]
+        if same_group or rng.random() < 0.1:
             links[one][other] = links[other][one] = Link(0.004, rng.uniform(0.7, 1.3) * (2e7 if same_group else 2e5))
     lte = NodeFacts(
         tier="edge", site="home", rtt_s=0.08, bandwidth_bytes_s=LTE.send_bytes_s, byte_j=LTE.end_to_end_j_per_byte / 2
@@ -129,42 +133,41 @@ def check_planted_groups(fleet_index: int, seed: int) -> tuple[bool, bool]:
     for name, head in TreeSearch(costs, PlacementSection(objective="energy"), [CLOUD.node], groups).best_tree().items():
         if head:
             branch[name] = branch.get(head, name)
-    pairs, branches = len({(branch[name], group) for name, group in groups.items()}), len(set(branch.values()))
-    return pairs == branches, pairs == branches == len(set(planted))
+    branch_group_pairs = {(branch[name], group) for name, group in groups.items()}
+    branch_count = len(set(branch.values()))
+    is_unmixed = len(branch_group_pairs) == branch_count
+    return is_unmixed, is_unmixed and branch_count == len(set(planted))
 
 
 def planted_group_recovery(fleets: int, seed: int) -> list[float]:
     """Return the fraction of the fleets that pass each of the two checks of `check_planted_groups`."""
-    return [
-        fmean(column)
-        for column in zip(*(check_planted_groups(fleet_index, seed) for fleet_index in range(fleets)), strict=True)
-    ]
+    checks_by_fleet = [check_planted_groups(fleet_index, seed) for fleet_index in range(fleets)]
+    return [fmean(passed) for passed in zip(*checks_by_fleet, strict=True)]
 
 
 def run(settings: ExperimentSettings) -> ExperimentOutcome:
-    seeds, (fleets, max_nodes, planted) = (
-        settings.seed_range(full=5, quick=1),
-        (12, 5, 2) if settings.quick else (100, 7, 20),
-    )
-    ratios = settings.run_per_seed({"fleets": partial(cost_ratios_of_fleets, fleets, max_nodes)}, seeds, "brute force")[
-        "fleets"
-    ]
-    shares = settings.run_per_seed({"groups": partial(planted_group_recovery, planted)}, seeds, "planted groups")[
-        "groups"
-    ]
-    unmixed, recovered = ([each[column] for each in shares] for column in (0, 1))
-    worst = [max(ours for ours, _ in each) for each in ratios]
-    fleets_within_limit = sum(ours <= MAX_COST_RATIO for each in ratios for ours, _ in each)
+    seeds = settings.seed_range(full=5, quick=1)
+    fleets, max_nodes, planted = (12, 5, 2) if settings.quick else (100, 7, 20)
+    brute_force_cases = {"fleets": partial(cost_ratios_of_fleets, fleets, max_nodes)}
+    ratios = settings.run_per_seed(brute_force_cases, seeds, "brute force")["fleets"]
+    planted_cases = {"groups": partial(planted_group_recovery, planted)}
+    fractions = settings.run_per_seed(planted_cases, seeds, "planted groups")["groups"]
+    unmixed = [fraction for fraction, _ in fractions]
+    recovered = [fraction for _, fraction in fractions]
+    worst = [max(found for found, _ in seed_ratios) for seed_ratios in ratios]
+    fleets_within_limit = sum(found <= MAX_COST_RATIO for seed_ratios in ratios for found, _ in seed_ratios)
     return ExperimentOutcome(
         rows=[
             mean_row_with_interval("price over the best tree's", "worst fleet", worst),
             mean_row_with_interval(
-                "price over the best tree's", "mean", [fmean(ours for ours, _ in each) for each in ratios]
+                "price over the best tree's",
+                "mean",
+                [fmean(found for found, _ in seed_ratios) for seed_ratios in ratios],
             ),
             mean_row_with_interval(
                 "share of fleets within 10 %",
                 "best star",
-                [fmean(star <= MAX_COST_RATIO for _, star in each) for each in ratios],
+                [fmean(star <= MAX_COST_RATIO for _, star in seed_ratios) for seed_ratios in ratios],
             ),
             mean_row_with_interval("share of fleets", "planted groups found", recovered),
         ],

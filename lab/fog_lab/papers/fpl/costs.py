@@ -48,9 +48,9 @@ def full_model(setup: FiveSourceSetup) -> ModelSpec:
 def count_parameters(setup: FiveSourceSetup, arm: str) -> int:
     """Return the number of parameters on all nodes together."""
     spec, job = full_model(setup), setup.job(arm)
-    _, plan = resolve_method(job)
-    if isinstance(plan, JointSettings):
-        return joint_sizes(job, plan, spec, len(SOURCES)).parameters
+    _, method_settings = resolve_method(job)
+    if isinstance(method_settings, JointSettings):
+        return joint_sizes(job, method_settings, spec, len(SOURCES)).parameters
     return spec.parameters * (len(SOURCES) if "layers" in ARMS[arm] else 1)
 
 
@@ -60,14 +60,11 @@ def epoch_bytes(setup: FiveSourceSetup, arm: str, examples: int | None = None) -
     `examples` is the number of examples per source and epoch, and defaults to that of the setup.
     """
     spec, job = full_model(setup), setup.job(arm)
-    _, plan = resolve_method(job)
-    if isinstance(plan, JointSettings):
-        return (
-            2.0
-            * FLOAT_BYTES
-            * sum(joint_sizes(job, plan, spec, len(SOURCES)).features)
-            * (setup.steps * setup.batch if examples is None else examples)
-        )
+    _, method_settings = resolve_method(job)
+    if isinstance(method_settings, JointSettings):
+        features_per_example = sum(joint_sizes(job, method_settings, spec, len(SOURCES)).features)
+        example_count = setup.steps * setup.batch if examples is None else examples
+        return 2.0 * FLOAT_BYTES * features_per_example * example_count  # activations up, and their gradients down
     if "layers" not in ARMS[arm]:
         return 0.0
     round_traffic = fedavg.traffic_per_step(spec, len(SOURCES), 1, FLOAT_BYTES, ARMS[arm]["layers"])
@@ -135,36 +132,35 @@ class RepeatingBackend(ExactBackend):
         cache_key = op, task, "defer" in params  # "defer" postpones the optimiser step, and changes the outputs
         if cache_key not in self._results:
             outputs, metrics = super().run(op, task, inputs, {**params, "steps": 1} if "steps" in params else params)
-            copies = {
-                name: Weights({key: tensor.detach().clone() for key, tensor in value.items()})
-                if isinstance(value, Weights)
-                else value
-                for name, value in outputs.items()
-            }
+            copies = {name: _copy_if_weights(value) for name, value in outputs.items()}
             self._results[cache_key] = copies, metrics
         outputs, metrics = self._results[cache_key]
         self._op_count += 1
         for value in outputs.values():
-            floats = (
-                [tensor for tensor in value.values() if tensor.is_floating_point() and tensor.dim()]
-                if isinstance(value, Weights)
-                else []
-            )
+            if not isinstance(value, Weights):
+                continue
+            floats = [tensor for tensor in value.values() if tensor.is_floating_point() and tensor.dim()]
             if floats:
-                floats[0][(0,) * floats[0].dim()] = self._op_count
+                first_element = (0,) * floats[0].dim()
+                floats[0][first_element] = self._op_count
         return outputs, metrics
+
+
+def _copy_if_weights(value: Any) -> Any:
+    if isinstance(value, Weights):
+        return Weights({key: tensor.detach().clone() for key, tensor in value.items()})
+    return value
 
 
 def simulate_training_cost(setup: FiveSourceSetup, arm: str, seed: int) -> TrainingCost:
     """Estimate the one-off and per-epoch costs from the first two epochs. `seed` places the sources in the cell."""
     with progress_listener(lambda fraction: None):  # one simulation's progress would misstate that of all three
-        one_epoch_run, two_epoch_run, wired_run = (
-            _simulate_epochs(setup, arm, seed, 1),
-            _simulate_epochs(setup, arm, seed, 2),
-            _simulate_epochs(setup, arm, seed, 2, wired=True),
-        )
+        one_epoch_run = _simulate_epochs(setup, arm, seed, 1)
+        two_epoch_run = _simulate_epochs(setup, arm, seed, 2)
+        wired_run = _simulate_epochs(setup, arm, seed, 2, wired=True)
 
     def cost_of(run: FixedFleetResult, seconds: float, computing_s: float) -> SimulatedCost:
+        # `far` holds the traffic of each node's link to other sites, which for a source is its LTE link.
         sources = [traffic for name, traffic in run.far.items() if name.startswith(SOURCE_ROLES)]
         return SimulatedCost(
             seconds=seconds,
@@ -174,9 +170,10 @@ def simulate_training_cost(setup: FiveSourceSetup, arm: str, seed: int) -> Train
             radio_j=sum(traffic.transfer_j for traffic in sources),
         )
 
-    first_epoch, both_epochs = map(
-        cost_of, (one_epoch_run, two_epoch_run), _epoch_end_times(two_epoch_run), _epoch_end_times(wired_run)
-    )
+    first_end_s, second_end_s = _epoch_end_times(two_epoch_run)
+    wired_first_end_s, wired_second_end_s = _epoch_end_times(wired_run)
+    first_epoch = cost_of(one_epoch_run, first_end_s, wired_first_end_s)
+    both_epochs = cost_of(two_epoch_run, second_end_s, wired_second_end_s)
     epoch = both_epochs.add_scaled(-1, first_epoch)
     return TrainingCost(first_epoch.add_scaled(-1, epoch), epoch)
 
@@ -188,7 +185,8 @@ def _epoch_end_times(run: FixedFleetResult) -> tuple[float, float]:
 
 
 def _simulate_epochs(setup: FiveSourceSetup, arm: str, seed: int, rounds: int, wired: bool = False) -> FixedFleetResult:
-    spec, cell = setup.spec(arm, seed, rounds), Cell(CELL, seed)
+    spec = setup.spec(arm, seed, rounds)
+    cell = Cell(CELL, seed)
 
     def links(task: FixedTask) -> tuple[LinkModel | Terminal, None]:
         return (WIRED if wired or task.tier == "cloud" else cell.terminal(f"source-{task.slot}")), None

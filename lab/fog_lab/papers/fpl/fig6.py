@@ -116,8 +116,8 @@ def _report_accuracy(outcome: ExperimentOutcome, results: FiveSourceRuns) -> Non
         for definition in ACCURACY_DEFINITIONS
     ]
     outcome.findings += [
-        verdict_accuracy_above(f"accuracy: {a} > {b}", joint_accuracies[a], joint_accuracies[b])
-        for a, b in pairwise(joint_accuracies)
+        verdict_accuracy_above(f"accuracy: {better} > {worse}", joint_accuracies[better], joint_accuracies[worse])
+        for better, worse in pairwise(joint_accuracies)
     ]
     outcome.findings += [
         verdict_accuracy_above(
@@ -132,17 +132,17 @@ def _report_accuracy(outcome: ExperimentOutcome, results: FiveSourceRuns) -> Non
         )
         for arm in JOINT_ARMS
     ]
-    top, bottom = (fmean(joint_accuracies[arm]) for arm in ("FPL J→F2", "SL"))
+    fpl_accuracy = fmean(joint_accuracies["FPL J→F2"])
+    split_accuracy = fmean(joint_accuracies["SL"])
+
+    def agrees_with_paper(arm: str, definition: str) -> bool:
+        accuracy = fmean(per_source_accuracies[arm, definition])
+        if arm in AVERAGED_ARMS:
+            return accuracy < split_accuracy
+        return accuracy > fpl_accuracy
+
     matching_definitions = {
-        arm: [
-            definition
-            for definition in ACCURACY_DEFINITIONS
-            if (
-                fmean(per_source_accuracies[arm, definition]) < bottom
-                if arm in AVERAGED_ARMS
-                else fmean(per_source_accuracies[arm, definition]) > top
-            )
-        ]
+        arm: [definition for definition in ACCURACY_DEFINITIONS if agrees_with_paper(arm, definition)]
         for arm in PER_SOURCE_ARMS
     }
     summary = "; ".join(
@@ -171,15 +171,14 @@ def _report_parameters(outcome: ExperimentOutcome, setup: FiveSourceSetup) -> No
             cells,
         )
     )
-    for width_index, each in enumerate((setup, published)):
+    for width_index, width_setup in enumerate((setup, published)):
         for arm in JOINT_ARMS:
-            ratio = sizes[arm][width_index] / max(
-                size[width_index] for other, size in sizes.items() if other not in JOINT_ARMS
-            )
+            largest_other = max(size[width_index] for other, size in sizes.items() if other not in JOINT_ARMS)
+            ratio = sizes[arm][width_index] / largest_other
             evidence = f"{ratio:.2f} times the largest of the others"
             outcome.findings.append(
                 format_verdict(
-                    f"parameters: {arm} has more than the others, at most twice as many; {_format_width(each)}",
+                    f"parameters: {arm} has more than the others, at most twice as many; {_format_width(width_setup)}",
                     1 < ratio <= 2,
                     evidence,
                 )
@@ -191,14 +190,16 @@ def _format_width(setup: FiveSourceSetup) -> str:
 
 
 def _report_time_and_bytes(outcome: ExperimentOutcome, settings: ExperimentSettings, results: FiveSourceRuns) -> None:
-    setup, rows = results.setup, []
+    setup = results.setup
+    rows = []
     seconds: dict[str, list[float]] = {}
     total_bytes: dict[str, list[float]] = {}
     for arm, seed_costs in simulate_costs(settings, results, ARMS).items():
         totals = [
             cost.total_for_epochs(curve.epochs) for cost, curve in zip(seed_costs, results.curves[arm], strict=True)
         ]
-        seconds[arm], total_bytes[arm] = [cost.seconds for cost in totals], [cost.bytes for cost in totals]
+        seconds[arm] = [cost.seconds for cost in totals]
+        total_bytes[arm] = [cost.bytes for cost in totals]
         outcome.rows += [
             mean_row(arm, "training time", seconds[arm], "s, simulated"),
             mean_row(arm, "network overhead", total_bytes[arm], "B"),
@@ -240,13 +241,13 @@ def _report_time_and_bytes(outcome: ExperimentOutcome, settings: ExperimentSetti
 
 def _report_break_even(outcome: ExperimentOutcome, setup: FiveSourceSetup) -> None:
     rows = []
-    for each in (setup, replace(setup, **PUBLISHED_WIDTHS)):
+    for width_setup in (setup, replace(setup, **PUBLISHED_WIDTHS)):
         limits = {
-            (arm, joint_arm): break_even_examples(each, arm, joint_arm)
+            (arm, joint_arm): break_even_examples(width_setup, arm, joint_arm)
             for arm, joint_arm in product(AVERAGED_ARMS, JOINT_ARMS)
         }
         rows += [
-            [_format_width(each), arm, *(f"{limits[arm, joint_arm]:,.0f}" for joint_arm in JOINT_ARMS)]
+            [_format_width(width_setup), arm, *(f"{limits[arm, joint_arm]:,.0f}" for joint_arm in JOINT_ARMS)]
             for arm in AVERAGED_ARMS
         ]
         summary = ", ".join(
@@ -254,7 +255,7 @@ def _report_break_even(outcome: ExperimentOutcome, setup: FiveSourceSetup) -> No
         )
         outcome.findings.append(
             "FPL sends less per epoch than gFL, as in the paper, only with few examples per source and epoch: "
-            f"{summary}; {_format_width(each)}."
+            f"{summary}; {_format_width(width_setup)}."
         )
     columns = ("width", "against", *JOINT_ARMS)
     outcome.tables.append(
@@ -267,9 +268,8 @@ def _report_break_even(outcome: ExperimentOutcome, setup: FiveSourceSetup) -> No
 def _report_published_width(outcome: ExperimentOutcome, settings: ExperimentSettings, setup: FiveSourceSetup) -> None:
     """Time one epoch of the LEAF model on this machine."""
     published_setup = replace(setup, **PUBLISHED_WIDTHS)
-    for arm, cpu_s in settings.run_all(
-        {arm: partial(_epoch_cpu_s, published_setup, arm) for arm in ("FPL J→F2", "SL")}, _format_width(published_setup)
-    ).items():
+    timings = {arm: partial(_epoch_cpu_s, published_setup, arm) for arm in ("FPL J→F2", "SL")}
+    for arm, cpu_s in settings.run_all(timings, _format_width(published_setup)).items():
         outcome.rows.append(
             TableRow(
                 row=arm,

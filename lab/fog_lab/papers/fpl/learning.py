@@ -74,10 +74,10 @@ class FiveSourceSetup(Struct, frozen=True, kw_only=True):
     def spec(self, arm: str, seed: int, rounds: int = 1) -> dict[str, Any]:
         """Return the content of the job file. A round is an epoch."""
         method = ARMS[arm]
-        steps = "local_steps" if method["name"] == "fedavg" else "round_steps"
+        steps_key = "local_steps" if method["name"] == "fedavg" else "round_steps"
         return {
             "name": "views",
-            "method": {**method, steps: self.steps},
+            "method": {**method, steps_key: self.steps},
             "model": {"name": "leaf_cnn", "channels": list(self.channels), "hidden": self.hidden},
             "data": {
                 "name": self.data,
@@ -143,11 +143,10 @@ class JointModel:
     def __init__(self, backend: TorchBackend) -> None:
         self._backend = backend
         initial_branches = [backend.run("branch_init", "", {}, {"slot": slot})[0] for slot in SOURCES]
-        # The rows (examples) that all sources have in common.
-        self._rows = backend.run(
-            "align", "", {f"rows{slot}": each["rows"] for slot, each in enumerate(initial_branches)}, {}
-        )[0]["rows"]
-        self._branches = [{"weights": _to_channels_last(each["weights"])} for each in initial_branches]
+        rows_by_source = {f"rows{slot}": branch["rows"] for slot, branch in enumerate(initial_branches)}
+        # The rows (examples) that all sources have in common, with their labels.
+        self._rows = backend.run("align", "", rows_by_source, {})[0]["rows"]
+        self._branches = [{"weights": _to_channels_last(branch["weights"])} for branch in initial_branches]
         self._segment = backend.run("segment_init", "", {}, {"segment": 0})[0]
 
     def clone(self) -> JointModel:
@@ -163,14 +162,13 @@ class JointModel:
                 run("branch_forward", "", branch, {"slot": slot, "step": step})[0]
                 for slot, branch in enumerate(self._branches)
             ]
-            features = {f"features{slot}": each["features"] for slot, each in enumerate(forward)}
-            backward = run(
-                "segment_loss", "", {**self._segment, **features, "rows": self._rows}, {"segment": 0, "step": step}
-            )[0]
+            features = {f"features{slot}": outputs["features"] for slot, outputs in enumerate(forward)}
+            segment_inputs = {**self._segment, **features, "rows": self._rows}
+            backward, _ = run("segment_loss", "", segment_inputs, {"segment": 0, "step": step})
             self._segment = {name: backward[name] for name in ("weights", "opt")}
-            for slot, each in enumerate(forward):
-                refs = {**self._branches[slot], "graph": each["graph"], "gradient": backward[f"gradient{slot}"]}
-                self._branches[slot] = run("segment_step", "", refs, {"slot": slot})[0]
+            for slot, outputs in enumerate(forward):
+                inputs = {**self._branches[slot], "graph": outputs["graph"], "gradient": backward[f"gradient{slot}"]}
+                self._branches[slot] = run("segment_step", "", inputs, {"slot": slot})[0]
 
     def evaluate(self) -> ViewEvaluation:
         metrics = self.test_metrics(with_contributions=False)
@@ -178,10 +176,11 @@ class JointModel:
 
     def test_metrics(self, with_contributions: bool) -> Metrics:
         """Evaluate on the test set, optionally with metrics on how much each source contributes."""
-        parts = {f"branch{slot}": branch["weights"] for slot, branch in enumerate(self._branches)}
-        return self._backend.run(
-            "joint_rate", "", {"segment0": self._segment["weights"], **parts}, {"worth": int(with_contributions)}
-        )[1]
+        branch_weights = {f"branch{slot}": branch["weights"] for slot, branch in enumerate(self._branches)}
+        inputs = {"segment0": self._segment["weights"], **branch_weights}
+        # "joint_rate" evaluates the joint model, and "worth" asks it for the contributions.
+        _, metrics = self._backend.run("joint_rate", "", inputs, {"worth": int(with_contributions)})
+        return metrics
 
 
 class SeparateModels:
@@ -191,25 +190,27 @@ class SeparateModels:
     """
 
     def __init__(self, backend: TorchBackend) -> None:
-        self._backend, method = backend, backend.job.method
+        self._backend = backend
+        method = backend.job.method
         self._params = {"layers": ",".join(method["layers"]), "prox_mu": method["prox_mu"]}
         self._shared_weights = backend.run("init", "", {}, self._params)[0]["weights"]
         self._local_weights: list[Any] = [None] * len(SOURCES)
 
     def train(self, steps: range) -> None:
-        run, total = self._backend.run, None
+        run = self._backend.run
+        total = None
         for slot in SOURCES:
-            refs = {
-                "weights": self._shared_weights,
-                **({"own": self._local_weights[slot]} if self._local_weights[slot] else {}),
-            }
+            inputs = {"weights": self._shared_weights}
+            if self._local_weights[slot]:
+                inputs["own"] = self._local_weights[slot]
             trained, metrics = run(
-                "train", "", refs, {**self._params, "slot": slot, "first_step": steps.start, "steps": len(steps)}
+                "train", "", inputs, {**self._params, "slot": slot, "first_step": steps.start, "steps": len(steps)}
             )
             self._local_weights[slot] = trained["own"]
-            total = run("accumulate", "", {"sum": total, "add": trained["weights"]}, {"n": metrics["examples"]})[0][
-                "sum"
-            ]
+            accumulated, _ = run(
+                "accumulate", "", {"sum": total, "add": trained["weights"]}, {"n": metrics["examples"]}
+            )
+            total = accumulated["sum"]
         self._shared_weights = run("mean", "", {"sum": total}, {})[0]["weights"]
 
     def evaluate(self) -> ViewEvaluation:
@@ -249,7 +250,9 @@ def evaluate_per_source(backend: TorchBackend, models: Sequence[tuple[Any, ...]]
 
     `models` has a tuple for each source, whose sets of weights together make up its model.
     """
-    module, loss, source_accuracies = backend.models.module().eval(), 0.0, []
+    module = backend.models.module().eval()
+    loss = 0.0
+    source_accuracies = []
     probabilities: list[Tensor] = []
     for slot, weights in enumerate(models):
         backend.models.load(module, *weights)
@@ -293,10 +296,12 @@ def build_arm_model(setup: FiveSourceSetup, arm: str, seed: int) -> ArmModel:
 
 def train_with_early_stopping(setup: FiveSourceSetup, arm: str, seed: int) -> LearningCurve:
     """Train until the lowest validation loss is `patience` epochs past, or to the last epoch."""
-    model, evaluations = build_arm_model(setup, arm, seed), []
+    model = build_arm_model(setup, arm, seed)
+    evaluations = []
     for epoch in range(setup.epochs):
         model.train(range(epoch * setup.steps, (epoch + 1) * setup.steps))
         evaluations.append(model.evaluate())
-        if LearningCurve(tuple(evaluations)).epochs <= epoch + 1 - setup.patience:
+        best_epoch = LearningCurve(tuple(evaluations)).epochs
+        if best_epoch <= epoch + 1 - setup.patience:
             break
     return LearningCurve(tuple(evaluations))

@@ -39,10 +39,8 @@ def run(
     settings: ExperimentSettings, setup: FiveSourceSetup | None = None, phase_epochs: int | None = None
 ) -> ExperimentOutcome:
     """Run the experiment. Tests override `setup` and `phase_epochs`."""
-    setup, phase_epochs = (
-        setup or (QUICK_SETUP if settings.quick else FULL_SETUP),
-        phase_epochs or (QUICK_EPOCHS_PER_PHASE if settings.quick else EPOCHS_PER_PHASE),
-    )
+    setup = setup or (QUICK_SETUP if settings.quick else FULL_SETUP)
+    phase_epochs = phase_epochs or (QUICK_EPOCHS_PER_PHASE if settings.quick else EPOCHS_PER_PHASE)
     seeds = settings.seed_range(full=5, quick=1)
     outcome = ExperimentOutcome(
         setting={
@@ -63,9 +61,8 @@ def run(
         ],
         simulated=["Training is real: the ops of the job, one after another in one process; no message is sent."],
     )
-    for arm, pairs in settings.run_per_seed(
-        {arm: partial(_train_noisy_and_clean, setup, arm, phase_epochs) for arm in JOINT_ARMS}, seeds
-    ).items():
+    cases = {arm: partial(_train_noisy_and_clean, setup, arm, phase_epochs) for arm in JOINT_ARMS}
+    for arm, pairs in settings.run_per_seed(cases, seeds).items():
         _report_comparison(outcome, arm, phase_epochs, [noisy for noisy, _ in pairs], [clean for _, clean in pairs])
     return outcome
 
@@ -74,7 +71,8 @@ def _train_noisy_and_clean(
     setup: FiveSourceSetup, arm: str, phase_epochs: int, seed: int
 ) -> tuple[list[SourceContribution], list[SourceContribution]]:
     """Return the source's contribution after each epoch, once with noise in the second half and once without."""
-    slot, backend = seed % len(SOURCES), open_arm_backend(setup, arm, seed)
+    slot = seed % len(SOURCES)
+    backend = open_arm_backend(setup, arm, seed)
     model = JointModel(backend)
     noisy = [_train_epoch(setup, model, epoch, slot) for epoch in range(phase_epochs)]
     report_progress(1 / 3)
@@ -99,7 +97,7 @@ def _report_comparison(
     clean: list[list[SourceContribution]],
 ) -> None:
     """Add the results, verdicts and plot of one arm. `noisy` and `clean` are indexed by seed and then by epoch."""
-    states = {
+    contributions_by_stage = {
         BEFORE_NOISE: [run[phase_epochs - 1] for run in clean],
         WITH_NOISE: [run[-1] for run in noisy],
         WITHOUT_NOISE: [run[-1] for run in clean],
@@ -110,10 +108,12 @@ def _report_comparison(
         ("accuracy", "accuracy"),
     ):
         outcome.rows += [
-            mean_row(arm, f"{column}, {state}", [getattr(each, field) for each in contributions], "fraction")
-            for state, contributions in states.items()
+            mean_row(arm, f"{column}, {stage}", [getattr(measured, field) for measured in contributions], "fraction")
+            for stage, contributions in contributions_by_stage.items()
         ]
-    shares = {state: [each.share for each in contributions] for state, contributions in states.items()}
+    shares = {
+        stage: [measured.share for measured in contributions] for stage, contributions in contributions_by_stage.items()
+    }
     outcome.findings += [
         verdict_above(
             f"{arm}: the share falls once the source is noise",
@@ -135,7 +135,7 @@ def _report_comparison(
     ]
     outcome.plots.append(
         Plot(
-            name=arm[-2:].lower(),
+            name=arm[-2:].lower(),  # the layer after the junction: "f1" or "f2"
             title=f"{arm}: share of the source that turns to noise",
             x="epoch",
             y="share",

@@ -93,6 +93,8 @@ def loss_lines(results: FiveSourceRuns) -> list[PlotLine]:
     """Return each method's mean validation loss (from a curve's `ratings`), for the epochs that all seeds reached."""
     lines = []
     for arm, curves in results.curves.items():
-        losses = zip(*([evaluation.loss for evaluation in curve.ratings] for curve in curves), strict=False)
-        lines.append(PlotLine(arm, [(float(epoch), fmean(each)) for epoch, each in enumerate(losses, 1)]))
+        losses_by_epoch = zip(*([evaluation.loss for evaluation in curve.ratings] for curve in curves), strict=False)
+        lines.append(
+            PlotLine(arm, [(float(epoch), fmean(seed_losses)) for epoch, seed_losses in enumerate(losses_by_epoch, 1)])
+        )
     return lines

@@ -44,19 +44,24 @@ def run(settings: ExperimentSettings, setup: FiveSourceSetup | None = None) -> E
         "The paper trains on other amounts of data: compare the column `to SL`.",
     ]
     costs = {
-        arm: [cost.total_for_epochs(curve.epochs) for cost, curve in zip(each, results.curves[arm], strict=True)]
-        for arm, each in simulate_costs(settings, results, PAPER).items()
+        arm: [cost.total_for_epochs(curve.epochs) for cost, curve in zip(seed_costs, results.curves[arm], strict=True)]
+        for arm, seed_costs in simulate_costs(settings, results, PAPER).items()
     }
-    joules = {arm: [each.joules for each in trainings] for arm, trainings in costs.items()}
+    joules = {arm: [training.joules for training in trainings] for arm, trainings in costs.items()}
     split_learning_j = mean_std(joules["SL"])[0]
+    split_learning_kwh, _ = PAPER["SL"]
     for arm, (kwh, grams) in PAPER.items():
         mean, std = mean_std(joules[arm])
-        radio_j = mean_std([each.radio_j for each in costs[arm]])[0]
+        radio_j = mean_std([training.radio_j for training in costs[arm]])[0]
         grams_per_joule = GRAMS_PER_KWH / JOULES_PER_KWH
         outcome.rows += [
             mean_row(arm, "energy", joules[arm], "J", kwh * JOULES_PER_KWH, note=f"radio {radio_j / mean:.0%}"),
             TableRow(
-                row=arm, column="energy to SL", paper=kwh / PAPER["SL"][0], ours=mean / split_learning_j, unit="ratio"
+                row=arm,
+                column="energy to SL",
+                paper=kwh / split_learning_kwh,
+                ours=mean / split_learning_j,
+                unit="ratio",
             ),
             TableRow(
                 row=arm,
