@@ -1,1 +1,4 @@
-"""What foglearn costs, measured side by side with the least that could do the same. `python -m bench`, from the repository's root."""
+"""Benchmarks that measure what foglearn costs, mostly beside a minimal program that does the same work.
+
+Run `python -m bench` from the root of the repository.
+"""

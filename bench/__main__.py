@@ -1,6 +1,9 @@
-"""All figures, side by side in one run: a table here, bench/results/latest.json for machines.
+"""Runs the main benchmarks, and prints each result beside the bound that it should meet.
 
-python -m bench [--rounds N] [--only rounds|sealing|fleet|workers|averaging|codecs|split|simulation|observability|movement|serving|cut|marl|learner|large|huge|privacy|ui]
+    python -m bench [--rounds N] [--only PART]
+
+Each benchmark module returns its results by name. A result is a dict whose `value` is compared with the bound, and
+whose other keys are details. `--help` lists the parts. A run without `--only` also writes bench/results/latest.json.
 """
 
 from __future__ import annotations
@@ -52,6 +55,11 @@ BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
     **privacy.BOUNDS,
     **web_page.BOUNDS,
 }
+"""Maps a result's name to (comparison, bound, description). A result with an empty comparison has no bound.
+
+In the descriptions, the "bare paho loop" sends a round's bytes with the MQTT client paho alone, "1 M" is the number of
+the model's parameters, and `fcddt` is a method of split learning.
+"""
 
 
 def main() -> int:
@@ -156,7 +164,7 @@ def _measure_split() -> dict[str, Any]:
 
     try:
         return split.measure()
-    except ConfigError as error:  # no MNIST here: not measured is not a figure
+    except ConfigError as error:  # MNIST is missing, so these results are left out
         sys.stderr.write(f"split_ratio not measured: {error}\n")
         return {}
 

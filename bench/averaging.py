@@ -1,4 +1,8 @@
-"""Averaging throughput: the op `accumulate`, with its check of the update, against one numpy float32 add of the same bytes."""
+"""Measures how fast the server averages updates, relative to one NumPy float32 addition of the same size.
+
+It times the op (a tensor computation that is requested by name) `accumulate`, which checks an update and adds it to a
+running sum. The op and the addition run alternately on one thread, and the medians of their times are compared.
+"""
 
 from __future__ import annotations
 
@@ -18,17 +22,17 @@ from fog_learning.training.backends.numpy import PlainBackend
 from fog_learning.validation.job_reader import job_from
 
 SIZES: Final = (1_000_000, 4_000_000, 16_000_000)
-"""Parameters: the model of the round bench, and up to 64 MB."""
+"""The numbers of parameters, from that of the model in bench/rounds.py up to 64 MB of weights."""
 REPEATS: Final = 30
 
 
 def measure() -> dict[str, Any]:
-    """value: bytes per second of `accumulate` / of `a += b`, float32, one thread each, for the size at which it is worst.
+    """Return the throughput of `accumulate` over that of `a += b` as `value`, for the size at which it is lowest.
 
-    Medians of interleaved runs, in seconds of the thread's own processor time: both are one thread's work, and what other processes
-    take of the machine meanwhile would otherwise count for the longer one only.
+    Times are the thread's CPU time. With wall time, other processes would disturb the longer operation more.
     """
-    one_thread = child_environment(OPENBLAS_NUM_THREADS="1")  # as in a worker; numpy reads it when it is imported
+    # Workers use one thread too. NumPy reads the setting when it is imported, hence the new process.
+    one_thread = child_environment(OPENBLAS_NUM_THREADS="1")
     return dict(json.loads(subprocess.check_output([sys.executable, __file__], env=one_thread)))
 
 
@@ -52,6 +56,7 @@ def _throughput_ratio(parameters: int) -> dict[str, float]:
     rng = np.random.default_rng(0)
     a, b = (rng.standard_normal(parameters, dtype=np.float32) for _ in range(2))
     update = Arrays({"w": rng.standard_normal(parameters, dtype=np.float32)})
+    # The op's input "add" is the update, "like" is the model that it must match, and "n" is its number of examples.
     total = backend.run("accumulate", "bench", {"add": update}, {"n": 100})[0]["sum"]
     template = Arrays({"w": np.zeros(parameters, np.float32)})
     accumulate_times, add_times = [], []

@@ -1,4 +1,9 @@
-"""Costs of the codecs: the length of positions against their entropy, the CPU of encoding and decoding a million values, and its share of a round."""
+"""Measures the costs of the codecs that compress model updates.
+
+- Size: the bits in which a sparse codec stores the positions of its values (by Rice coding), relative to their entropy.
+- Speed: the CPU time to encode and decode a million values, and for quantisation its ratio to a NumPy copy.
+- Share of a round: the CPU time of the codecs in the simulator, over that of a round on a fleet of real processes.
+"""
 
 from __future__ import annotations
 
@@ -36,9 +41,11 @@ BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
     "codec_share_bare": ("at most", 0.1, "the same with one step on one example"),
 }
 SHAPES: Final = ((963, 64), (963,), (963, 963), (963,), (10, 963), (10,))
-"""The model of the round bench."""
+"""The shapes of the tensors of the model in bench/rounds.py."""
 FRACTIONS: Final = (0.001, 0.0025, 0.01, 0.05, 0.1)
+"""The fractions of values that a sparse codec keeps."""
 OTHER_CODECS: Final = ("float16", "quantize 4 stochastic", "ternary 0.01", "sign", "lowrank 4", "tcs 0.011")
+"""Codecs with their parameters. `tcs` is time-correlated sparsification (Ozfatura et al. 2021)."""
 REPEATS: Final = 25
 LIVE_ROUND_CODECS: Final = ({"quantize": 4}, {"topk": 0.01}, {"ternary": 0.01})
 TRAINING_JOB: Final = {**JOB, "method": {"name": "fedavg", "local_steps": 20}, "train": {"batch_size": 32, "lr": 0.05}}
@@ -71,7 +78,11 @@ def measure() -> dict[str, dict[str, Any]]:
 
 
 def _codec_cpu_shares(job: dict[str, Any]) -> dict[str, float]:
-    """With each codec both ways. A round's CPU is that of all processes of a live fleet; `ops_ms` has all ops of compression, codecs included."""
+    """Return the codecs' share of a round's CPU time, for each of LIVE_ROUND_CODECS used in both directions.
+
+    A round's CPU time is that of all processes of a live fleet. The details named `*_ops_ms` cover all ops (named
+    tensor computations) of compression, including the codecs that they call.
+    """
     shares, parts = {}, {}
     for codec in LIVE_ROUND_CODECS:
         name, spec = next(iter(codec)), {**job, "compression": {"up": codec}}
@@ -85,9 +96,10 @@ def _codec_cpu_shares(job: dict[str, Any]) -> dict[str, float]:
 
 
 def _round_cpu_seconds(spec: dict[str, Any]) -> tuple[float, float]:
-    """CPU seconds of the codecs and of the ops of compression, on all nodes together.
+    """Return the CPU seconds per round of the codecs and of the compression ops, summed over all nodes.
 
-    The simulator runs the same ops in one thread. Call this in a process of its own, whose functions it replaces by timed ones.
+    The simulator runs the same ops as a live fleet, but in one thread. Call this in a separate process, because it
+    replaces the product's functions by timed ones for good.
     """
     from fog_learning.compression.descriptor import OPS
     from fog_sim.costs import torch_backend
@@ -112,6 +124,7 @@ def _round_cpu_seconds(spec: dict[str, Any]) -> tuple[float, float]:
     ):
         for module, name in (each.split(":") for each in names):
             setattr(import_module(module), name, partial(timed, getattr(import_module(module), name), part))
+    # The first job pays for imports. The difference between the other two leaves out the start of a job.
     _, short, long = map(job_seconds, (WARMUP_ROUNDS, WARMUP_ROUNDS, WARMUP_ROUNDS + TIMED_ROUNDS))
     codecs_s, ops_s = (long - short) / TIMED_ROUNDS
     return float(codecs_s), float(ops_s)
@@ -132,7 +145,7 @@ def _ms_per_million_values(values: Array, scheme: Scheme) -> float:
 
 
 def _codec_and_copy_seconds(values: Array, scheme: Scheme) -> tuple[float, float]:
-    """Medians of interleaved runs: encoding and decoding, and a copy into memory that is already there."""
+    """Return the median seconds of encoding plus decoding, and of a copy into allocated memory, run alternately."""
     target, reference = np.empty_like(values), values[::-1].copy()
     pairs = [
         (

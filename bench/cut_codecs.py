@@ -1,4 +1,15 @@
-"""Accuracy and bytes of the codecs at a cut, on MNIST: `python -m bench.cut_codecs [fcddt] [fpl] [serve]`. Each part takes some minutes."""
+"""Measures accuracy and bytes on MNIST for each codec that can compress the activations of a split model.
+
+    python -m bench.cut_codecs [fcddt] [fpl] [serve]
+
+A model is a sequence of named blocks (c1, c2, f1 …), and a cut is the place where it is split between two nodes. Each
+part runs in the simulator with three seeds, and takes some minutes.
+
+- `fcddt` trains by Fog Computing-based Decomposed Deep Training (Qian and Barzegaran 2021), a form of split learning.
+- `fpl` trains by Flexible Parallel Learning (Malandrino and Chiasserini 2021). Two nodes see different versions of each
+  image, and a junction layer joins their activations.
+- `serve` trains an uncut model, and applies the codec only during inference.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +43,7 @@ CODECS: Final[tuple[CutCodec, ...]] = (
 )
 SEEDS: Final = (1, 2, 3)
 ROUNDS: Final = 10
-"""Of 20 steps."""
+"""Each round has 20 steps."""
 SERVED_CUTS: Final = ("c1", "c2")
 JOBS: Final[dict[str, dict[str, Any]]] = {
     "fcddt": {"method": {"name": "fcddt", "cut": "c1"}, "data": {"name": "mnist"}},
@@ -45,7 +56,7 @@ SMALL_CNN: Final = {"name": "cnn", "channels": [8, 16], "hidden": 64}
 
 
 def measure_training(method: str, codec: CutCodec, seed: int) -> tuple[float, float]:
-    """The test accuracy, and the bytes of a step's tensors."""
+    """Return the test accuracy, and the bytes of the tensors that are sent in one training step."""
     simulation = Simulation(2, PRESETS["lan"], torch_backend, seed=seed)
     train = {"rounds": ROUNDS, "batch_size": 32, "optimizer": "adam", "lr": 0.002}
     job = {
@@ -66,7 +77,10 @@ def measure_training(method: str, codec: CutCodec, seed: int) -> tuple[float, fl
 
 
 def measure_serving(seed: int) -> Iterator[tuple[str, tuple[float, float]]]:
-    """By cut and codec, for a model that was trained uncut: the test accuracy, and the bytes of a row."""
+    """Yield (title, (test accuracy, bytes sent per example)) for each cut and codec.
+
+    The model is trained uncut, and exported as one ONNX file per block.
+    """
     files, dataset = (
         ExitSetup(data="mnist", model=SMALL_CNN, nodes=2, rounds=5).train_and_export(seed),
         load_dataset("mnist", {}, os.environ),

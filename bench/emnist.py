@@ -1,8 +1,9 @@
-"""Compression, server momentum and distillation on EMNIST ByClass, in the set-ups that `fogctl paper run` uses for MNIST.
+"""Measures compression, server momentum and distillation on EMNIST ByClass, in the simulator.
 
-FOGLEARN_DATA=DIR python -m bench.emnist [--data NAME] [--only CASE ...] [--seeds K]
+    FOGLEARN_DATA=DIR python -m bench.emnist [--data NAME] [--only CASE ...] [--seeds K]
 
-DIR/NAME holds the idx files. Each run prints one line of JSON.
+The jobs are those that `fogctl paper run` uses for MNIST. DIR/NAME holds the data set's idx files. Each run prints one
+line of JSON with its accuracy and the bytes that it sent.
 """
 
 from __future__ import annotations
@@ -19,9 +20,13 @@ from fog_lab.papers.compression.runs import DENSE, CodecPair, CompressionSetup
 
 MODEL: Final = {"name": "mlp", "hidden": [128], "input_shape": [1, 28, 28], "classes": 62}
 SPLITS: Final[dict[str, dict[str, Any]]] = {"iid": {"kind": "iid"}, "dirichlet": {"kind": "dirichlet", "alpha": 0.3}}
+"""The ways in which the training data is partitioned among the nodes."""
 TARGETS: Final = (0.65, 0.70, 0.74)
+"""The test accuracies at which rounds and bytes are reported."""
 TERNARY: Final = CodecPair("ternary 0.01")
+"""Keeps the largest 1 % of the values, as their signs and one magnitude."""
 PUBLIC_ROWS: Final = 5000
+"""The number of examples in the public data set that all nodes share in `dsfl`."""
 DISTILL_CASES: Final[dict[str, dict[str, Any]]] = {
     "alone": {"method": {"name": "distill", "gamma": 0.0}},
     "fd": {"method": {"name": "distill"}},
@@ -29,6 +34,11 @@ DISTILL_CASES: Final[dict[str, dict[str, Any]]] = {
     "fedavg": {"method": {"name": "fedavg"}},
     "ternary": {"method": {"name": "fedavg"}, "compression": TERNARY.job_section()},
 }
+"""`gamma` is the weight of the distillation loss, so with 0 each node trains alone.
+
+`fd` is federated distillation (Jeong et al. 2018), and `dsfl` is distillation-based semi-supervised federated learning
+(Itahara et al. 2021). The two FedAvg cases are baselines.
+"""
 
 
 class PartitionedCompressionSetup(CompressionSetup, frozen=True, kw_only=True):
@@ -56,7 +66,10 @@ class PartitionedDistillSetup(DistillationSetup, frozen=True, kw_only=True):
 
 
 def run_compression_case(codecs: CodecPair, keys: dict[str, Any], data: str, seed: int) -> dict[str, Any]:
-    """Train until the last of TARGETS; return the rounds and the payload through a trainer's link up to each target that was reached."""
+    """Train until the highest of TARGETS, and return the rounds and payload up to each target that was reached.
+
+    The payload is what passed through one trainer's link. `keys` are fields of PartitionedCompressionSetup.
+    """
     curve = PartitionedCompressionSetup(data=data, model=MODEL, rounds=100, **keys).simulate(codecs, TARGETS[-1], seed)
     rounds = {target: round_number for target in TARGETS if (round_number := curve.rounds_to_accuracy(target))}
     payload = {
@@ -66,7 +79,7 @@ def run_compression_case(codecs: CodecPair, keys: dict[str, Any], data: str, see
 
 
 def run_distill_case(keys: dict[str, Any], split: str, data: str, seed: int) -> dict[str, Any]:
-    """Train for all rounds; return the last accuracy and the payload of all nodes in a round."""
+    """Train for all rounds, and return the final accuracy and the payload of all nodes per round."""
     setup = PartitionedDistillSetup(data=data, model=MODEL, every=40)
     result = setup.simulate(keys, split, seed)
     return {

@@ -1,8 +1,12 @@
-"""Bytes, time and accuracy of each precision, for examples that a simulated fleet has trained. Run it on an idle machine.
+"""Measures the size, speed and accuracy of a model's ONNX export in each precision. Run it on an idle machine.
 
     python -m bench.exports [NAME ...]
 
-Exit code 1: float32 differs from torch by more than 1e-4 on the test rows, or data is missing: `mnist-cnn` needs its own in FOGLEARN_DATA.
+A simulated fleet trains each example job. Every export then runs on the test data in onnxruntime, and its outputs are
+compared with those of the torch model.
+
+The exit code is 1 if the float32 export differs from torch by more than 1e-4, or if data is missing. The example
+`mnist-cnn` needs MNIST in the folder FOGLEARN_DATA.
 """
 
 from __future__ import annotations
@@ -51,7 +55,7 @@ COLUMNS: Final = (
 
 
 def measure(example: str) -> bool:
-    """Print the rows of an example; whether float32 is within the bar."""
+    """Print one table row per precision, and return whether the float32 export is within MAX_DIFFERENCE of torch."""
     job, simulation = load_job(EXAMPLES / f"{example}.yaml"), Simulation(4, PRESETS["lan"], torch_backend, seed=1)
     dataset, store = load_dataset(job.data.name, {}, os.environ), simulation.coordinator.files
     simulation.run(simulation.submit(job_spec(job)), 36_000.0)

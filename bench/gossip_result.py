@@ -1,8 +1,12 @@
-"""The accuracy of each peer's last model and of the result of `gossip`, on a ring whose nodes have two label shards each.
+"""Compares the final model of a `gossip` job with the last models of its peers.
 
     python -m bench.gossip_result --seeds 0 1 2
 
-Prints one JSON line a run. `distance` is the largest difference between the result and the peers' weighted mean, as numpy computes it.
+In `gossip`, peers average their models with their neighbours, without a server. Here they form a ring in one process,
+and each has two shards of the data sorted by label.
+
+Each run prints one line of JSON. `peers` and `result` are test accuracies. `distance` is the largest difference between
+a weight of the final model and the peers' weighted mean, as NumPy computes it.
 """
 
 from __future__ import annotations
@@ -23,13 +27,13 @@ from fog_sim.local import run_local
 
 
 class RecordingBackend(TorchBackend):
-    """Keeps the newest model of each peer."""
+    """A backend (which runs tensor computations, or ops, by name) that keeps each peer's newest model in `last`."""
 
     last: dict[str, Any]
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         outputs, metrics = super().run(op, task, inputs, params)
-        if op == "settle":
+        if op == "settle":  # gives the peer's model after a round's averaging
             self.last[task] = self.decode(self.encode(outputs["weights"]))
         return outputs, metrics
 

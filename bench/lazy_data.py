@@ -1,6 +1,10 @@
-"""`python -m bench.lazy_data`: the anonymous memory that large data sets add to a live trainer, beside small ones of the same kind.
+"""Measures how much more memory a trainer needs for a large data set than for a small one of the same kind.
 
-It writes 5 GB into the temporary folder.
+    python -m bench.lazy_data
+
+Trainers should read large data sets on demand. This trains on a folder of photos and on a NumPy file, each on a fleet
+of real processes, and samples the trainer's anonymous memory, which excludes mapped files. It writes 5 GB into the
+temporary folder.
 """
 
 from __future__ import annotations
@@ -25,13 +29,14 @@ from foglearn.submission import submit
 
 
 def make_jpeg(width: int, height: int) -> bytes:
-    """A JPEG with about as many bytes per pixel as a camera's."""
+    """Return a JPEG with about as many bytes per pixel as a camera's."""
     grain = np.random.default_rng(0).integers(64, 192, (height // 4, width // 4, 3), np.uint8)
     Image.fromarray(grain).resize((width, height)).save(file := io.BytesIO(), "JPEG", quality=80)
     return file.getvalue()
 
 
 def write_photos(folder: Path, count: int, width: int, height: int) -> None:
+    """Write two classes, landscape and portrait. The photos of a class are hard links to one file."""
     for label, size in enumerate(((width, height), (height, width))):
         (class_folder := folder / str(label)).mkdir(parents=True)
         (first := class_folder / "first.jpg").write_bytes(make_jpeg(*size))
@@ -49,7 +54,7 @@ def write_array(folder: Path, rows: int) -> None:
 
 
 def peak_mb(folder: Path, model: dict[str, Any]) -> float:
-    """Of the trainer's RssAnon, read every 5 ms."""
+    """Train on the data set in `folder`, and return the peak of the trainer's RssAnon in MB, sampled every 5 ms."""
     data = {"name": "set", "local": True}
     job = {
         "name": "large",

@@ -1,9 +1,13 @@
-"""Bytes until `gossip` or `fog` reaches an accuracy on MNIST, with and without compression, in the simulator.
+"""Measures the bytes until `gossip` or `fog` reaches an accuracy on MNIST, with and without compression.
 
     python -m bench.lean_clusters fog --seeds 0 1 2 --up none '{ternary: 0.01}'
 
-Prints one JSON line a run. A first job finds the round that reaches the target; the bytes are those of all nodes in a second job, which ends
-with that round and evaluates only its result. Under `gossip` the first job's accuracy is one peer's, and the second's that of the peers' mean.
+In the method `gossip`, peers average with their neighbours. In `fog`, updates are averaged up a tree of clusters, here
+from devices (the tier `thing`) through edge nodes. `--up` is the codec of the updates.
+
+Each run simulates two jobs and prints one line of JSON. The first job finds the round that reaches the target. The
+second ends with that round and evaluates only its final model, and the bytes of all its nodes are reported. With
+`gossip`, the first job's accuracy is that of one peer, and the second's that of the peers' mean.
 """
 
 from __future__ import annotations
@@ -24,8 +28,11 @@ METHODS: Final = {
     "gossip": {"consensus": {"graph": "ring", "turns": 1}, "sketch_every": 1000},
     "fog": {"mode": "vertical"},
 }
+"""`turns` counts the exchanges with neighbours in a round. `sketch_every` is the number of rounds between measurements
+of the distance between peers. In the mode `vertical`, each node sends its update directly to its parent.
+"""
 SLOW_FLEET: Final = Fleet(link=LAN, node=NodeModel(op_overhead_s=2.0))
-"""Rounds are long beside the seconds that a report takes."""
+"""Slow nodes make a round last long compared with the seconds until the coordinator learns its accuracy."""
 
 
 def measure(method: str, up: Any, partition: str, target: float, seed: int, rounds: int) -> dict[str, Any]:

@@ -1,6 +1,8 @@
-"""What a Learner's round costs beside an epoch of the plain script: examples/photos, on the same rows and at the same time.
+"""Measures the CPU overhead of training through a Learner, the class in which users wrap their own training code.
 
-Both train and evaluate once per round, with one thread. CPU time is read from outside, between the ends of two rounds.
+examples/photos has the same training twice: as a plain PyTorch script, and as a Learner. Both run at the same time on
+the same photos, with one thread each, and train and evaluate once per round or epoch. The Learner runs in a child
+process of the node's worker. The CPU time of each process is read from outside, at the ends of rounds.
 """
 
 from __future__ import annotations
@@ -38,14 +40,14 @@ TRAIN_ROWS: Final = 1000
 TEST_ROWS: Final = 250
 WARMUP_ROUNDS: Final = 2
 ROUNDS: Final = 20
-"""Rounds that are measured, after those of the warm-up."""
+"""The number of rounds that are measured, after the warm-up."""
 EPOCHS: Final = 10_000
-"""Neither side reaches its end, so each has the other beside it all the time."""
+"""So many that neither side finishes, and each competes with the other for the whole measurement."""
 TIMEOUT_S: Final = 600.0
 
 
 def measure() -> dict[str, dict[str, Any]]:
-    """The figure of BARS, with its parts in CPU seconds per round."""
+    """Return the result that BOUNDS names. Its details are in CPU seconds per round."""
     with tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder:
         photos = Path(folder, "photos")
         runpy.run_path(str(PROJECT / "sample.py"))["write_photos"](photos, train=TRAIN_ROWS, test=TEST_ROWS)
@@ -85,10 +87,12 @@ def measure() -> dict[str, dict[str, Any]]:
 
 
 def _cpu_seconds(pids: Iterable[int]) -> float:
+    """Return the user and system time of these processes, including that of their ended children."""
     return sum(sum(psutil.Process(pid).cpu_times()[:4]) for pid in pids)
 
 
 def _wait_for_epoch(script: subprocess.Popen[bytes]) -> None:
+    """Wait for the line that the script prints after each epoch."""
     assert script.stdout is not None
     if not script.stdout.readline():
         raise SystemExit("bench: the plain script has ended")

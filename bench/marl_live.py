@@ -1,9 +1,13 @@
-"""A team on a fleet of real processes, against the simulator: equal returns, its pace, and faults.
+"""Checks multi-agent reinforcement learning on a fleet of real processes: its returns, its speed and its recovery.
 
     python -m bench.marl_live [--job examples/marl-uav.yaml] [--set KEY=VALUE]
 
-Runs `fogctl sim` and `fogctl demo` on the job, then the job once more while an agent is killed and the node of mixer and world is drained.
-Ends with 1 if a bar is missed.
+The job trains a team. Its tasks are the learning agents (`agent-0` …), each on its own node, and on the cloud node the
+world, which runs the environment, and the mixer, which combines the agents' values into the team's loss.
+
+The job runs three times: live (`fogctl demo`), simulated (`fogctl sim`), and live with faults. In the last run, an
+agent's node is killed and the cloud node is drained, which moves its tasks elsewhere. All runs must give the same
+returns and networks. The exit code is 1 if a check fails.
 """
 
 from __future__ import annotations
@@ -34,7 +38,12 @@ _Status = dict[str, Any]
 
 
 def wait_for_status(client: Client, job: str, description: str, condition: Callable[[_Status], bool]) -> _Status:
-    """The first status that has reached something. JobFailed if the job ends before, TimedOut."""
+    """Poll the job, and return the first status that meets the condition.
+
+    Raises:
+        JobFailed: The job ended first.
+        TimedOut: The condition was not met within TIMEOUT_S.
+    """
     deadline = time.monotonic() + TIMEOUT_S
     while not condition(status := client.request("job.status", job=job)):
         if status["state"] in ENDED_STATES:
@@ -46,19 +55,22 @@ def wait_for_status(client: Client, job: str, description: str, condition: Calla
 
 
 def nodes_by_task(status: _Status) -> dict[str, str]:
-    """Task -> node, of the live tasks."""
+    """Return the node of each task that is running."""
     return {task["task"]: task["node"] for task in status["tasks"] if task["live"]}
 
 
 def wait_two_rounds(client: Client, job: str, status: _Status) -> _Status:
-    """The status two rounds after this one."""
+    """Wait until the job is two rounds further than in `status`, and return the new status."""
     return wait_for_status(
         client, job, f"round {status['round'] + 2}", lambda newer: newer["round"] >= status["round"] + 2
     )
 
 
 def inject_faults(fleet: LocalFleet, client: Client, job: str) -> _Status:
-    """Kill an agent and start it again, then drain the node of mixer and world. Returns the status after further rounds. Errors as `wait_for_status`."""
+    """Kill and restart the node of the first learning agent, then drain the node of mixer and world.
+
+    Return the job's status two rounds later. Raise the errors of `wait_for_status`.
+    """
     node = nodes_by_task(wait_for_status(client, job, "round 3", lambda status: status["round"] >= 3))["agent-0"]
     fleet.kill(node)
     wait_for_status(client, job, "the agent is missed", lambda status: "agent-0" not in nodes_by_task(status))
@@ -79,7 +91,7 @@ def inject_faults(fleet: LocalFleet, client: Client, job: str) -> _Status:
 
 
 def _fogctl(*arguments: str) -> tuple[_Status, float]:
-    """(the data of a command, seconds from its start to its end)"""
+    """Run a fogctl command, and return the data of its JSON output and its duration in seconds."""
     started_at, command = (
         time.monotonic(),
         [sys.executable, "-c", "from fogctl.app import main; raise SystemExit(main())", *arguments, "--json"],
@@ -102,7 +114,7 @@ def _run_with_faults(spec: dict[str, Any]) -> _Status:
 
 
 def _returns_and_digests(run: _Status) -> tuple[list[float], list[str]]:
-    """(the return of each round, the digest of each agent's network)"""
+    """Return the episode return of each round, and the digest of each agent's network."""
     return [record["return"] for record in run["history"]], [model["digest"] for model in run.get("own_models", ())]
 
 

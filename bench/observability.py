@@ -1,8 +1,13 @@
-"""What it costs to be seen, and whether what is shown is true: time of a scrape, overhead of metrics and energy, bytes against the broker's.
+"""Measures what metrics cost, and whether the byte counters are right.
 
     python -m bench.observability [scrape] [overhead] [bytes] [idle]
 
-Every function returns {"value": …, and its parts}, as the other figures of the bench do.
+- `scrape`: the time to fetch the coordinator's Prometheus page for 1 000 made-up nodes.
+- `overhead`: how much metrics and energy metering slow down a round, on two live fleets that run alternately.
+- `bytes`: the difference between foglearn's byte counters and those of the MQTT broker, mosquitto.
+- `idle`: how much an idle coordinator writes to its disk while it is scraped.
+
+Each measurement returns a dict whose `value` is compared with BOUNDS, and whose other keys are details.
 """
 
 from __future__ import annotations
@@ -59,7 +64,10 @@ JOB: Final[dict[str, Any]] = {
 
 
 def scrape(nodes: int = 1000, times: int = 15) -> dict[str, Any]:
-    """Seconds from the request to the last byte of /metrics, over loopback, nothing cached. 20 series of each node."""
+    """Return the seconds from a request for /metrics to its last byte, over loopback and with an empty cache.
+
+    Each node has 20 time series.
+    """
     core = Core("bench")
     core.on_connected(1.0)
     gauges = {name: 0.123456789 for name in NODE_GAUGES}
@@ -91,7 +99,7 @@ def scrape(nodes: int = 1000, times: int = 15) -> dict[str, Any]:
     for repeat in range(times):
         report(3.0 + repeat / 100)
         core.persist_counters()
-        pages = MetricsPages(answer_scrape).serve("127.0.0.1", 0)  # each with its own empty cache
+        pages = MetricsPages(answer_scrape).serve("127.0.0.1", 0)  # a new server has an empty cache
         try:
             started_at = time.perf_counter()
             with urllib.request.urlopen(f"http://127.0.0.1:{pages.port}/metrics") as answer:
@@ -113,32 +121,34 @@ def scrape(nodes: int = 1000, times: int = 15) -> dict[str, Any]:
 # -- overhead ------------------------------------------------------------------------------
 
 MAX_HALF_WIDTH: Final = 0.02
+"""The confidence interval of the overhead is narrow enough when it is at most twice this wide."""
 TIME_BUDGET_S: Final = 420.0
-"""More comparisons than the least are made until then."""
+"""Comparisons beyond the minimum number are only started within this time."""
 SLICE_S: Final = 1.0
+"""The length of a short time slice, in which one of the two jobs runs and the other is paused."""
 COMPARISONS_PER_PAIR: Final = 10
-"""Comparisons that one pair of jobs gives."""
+"""The number of comparisons after which a new pair of jobs is started."""
 MIN_PAUSE_S: Final = 0.5
-"""A round that took longer was stopped in the middle. A round takes about 0.02 s, a pause at least SLICE_S."""
+"""A round that took longer than this was paused. A round takes about 0.02 s, and a pause at least SLICE_S."""
 MAX_DISCARDED_PAIRS: Final = 3
-"""Pairs of jobs that may be unusable."""
+"""The number of pairs of jobs that may be unusable before the measurement gives up."""
 
 TimeSlice = tuple[str, float]
-"""Which of the two jobs runs, and for how many seconds."""
+"""Which job runs ("on" or "off", for its metrics), and for how many seconds."""
 
 
 class TimeSlicedFleet:
-    """A fleet whose job runs only when it has its turn: else its workers are stopped (SIGSTOP)."""
+    """A fleet whose job runs only during its time slices. In between, its workers are paused with SIGSTOP."""
 
     def __init__(self, fleet: LocalFleet, client: Client, url: str, scrape_every_s: float) -> None:
-        """url: read while it runs."""
+        """`url` is the metrics page to scrape while the job runs, or empty for none."""
         self._fleet, self._client, self._url, self._scrape_every_s = fleet, client, url, scrape_every_s
         self._job, self._workers = "", list[int]()
         self._since_scrape_s = 0.0
-        """For how long it has run since the pages were read."""
+        """How long the job has run since the last scrape."""
 
     def start(self, name: str) -> None:
-        """A job that has no end of its own, stopped once its first rounds (imports, caches) are done."""
+        """Submit a practically endless job, and pause it after its first rounds, which pay for imports and caches."""
         self._job = self._client.request("job.submit", spec={**JOB, "name": name})["job"]
         _wait_for_status(self._client, self._job, lambda status: status["round"] >= 5)
         self._workers = [pid for node in (CLOUD_NODE, *self._fleet.agents) for pid in self._fleet.workers_of(node)]
@@ -156,7 +166,7 @@ class TimeSlicedFleet:
         self._signal(signal.SIGSTOP)
 
     def finish(self) -> list[list[float]]:
-        """Ends the job. Seconds of the rounds of each turn, but for the first two and the one that was stopped."""
+        """Cancel the job, and return the durations of its rounds, grouped as by `split_into_slices`."""
         self._signal(signal.SIGCONT)
         self._client.request("job.cancel", job=self._job)
         _wait_for_status(self._client, self._job, lambda status: status["state"] == CANCELLED)
@@ -169,16 +179,21 @@ class TimeSlicedFleet:
 
 
 def overhead(min_comparisons: int = 50, backend: str = "torch", scrape_every_s: float = 5.0) -> dict[str, Any]:
-    """The same job on two fleets, second by second in turn: what energy and metrics add to the mean time of a round.
+    """Measure how much metrics and energy metering add to the mean time of a round.
 
-    on: energy meter, gauges, counters of workers, and a reader of /metrics after every five seconds in which its job runs (three times as
-    often as the shipped Prometheus). off: agents with `metrics: off` and a coordinator without pages: nothing is sampled, workers neither measure nor
-    report counters and gauges; what stays is that bytes are counted by plane, and the transfer's own tallies. Both jobs live at the same
-    time; whose turn it is not has its workers stopped, so that a machine whose speed changes within seconds changes both alike. A comparison
-    is one of them for SLICE_S, the other for twice that, the first again; who is in the middle changes, and after BLOCKS of them the jobs do.
-    A worker that is woken has reports to make up for, so `on` makes more of them per round than it would. At least `min_comparisons` comparisons
-    (the processes of a job have some luck of their own: five pairs), and more until the interval is NARROW wide to each side or TIME_BUDGET_S are over.
-    value: upper end of the 95 % interval of the median over comparisons of log(on / off) (0.01 = one per cent slower).
+    The same job runs on two fleets. The fleet "on" has an energy meter, gauges and worker counters, and is scraped
+    after every five seconds of running, three times as often as by the shipped Prometheus configuration. The fleet
+    "off" samples and serves no metrics. It only keeps the byte counts and the transfer protocol's own counters.
+
+    The jobs run alternately in short time slices, so that changes in the machine's speed affect both alike. One
+    comparison is three slices: one job for SLICE_S, the other for twice that, and the first again. A resumed worker
+    catches up on its reports, so "on" sends more of them per round than it normally would.
+
+    Some sets of processes happen to be faster than others, so new jobs are started after COMPARISONS_PER_PAIR
+    comparisons. After `min_comparisons`, the measurement goes on until the confidence interval is narrow or
+    TIME_BUDGET_S has passed.
+
+    `value` is the upper end of the 95 % confidence interval of the median slowdown, where 0.01 means 1 % slower.
     """
     with ExitStack() as stack:
         fleets: dict[str, TimeSlicedFleet] = {}
@@ -198,7 +213,7 @@ def overhead(min_comparisons: int = 50, backend: str = "torch", scrape_every_s: 
             for side, sliced_fleet in fleets.items():
                 sliced_fleet.start(f"{name}-{side}")
             plan = slice_schedule(COMPARISONS_PER_PAIR)
-            time.sleep(1.5 * MIN_PAUSE_S)  # the pause before the first turn
+            time.sleep(1.5 * MIN_PAUSE_S)  # a pause marks the start of the first slice
             for side, seconds in plan:
                 fleets[side].run_slice(seconds)
             slice_rounds = {side: iter(sliced_fleet.finish()) for side, sliced_fleet in fleets.items()}
@@ -208,11 +223,11 @@ def overhead(min_comparisons: int = 50, backend: str = "torch", scrape_every_s: 
 
 
 Comparison = dict[str, list[float]]
-"""Seconds of the rounds of one comparison, by `on` and `off`."""
+"""The durations of the rounds in one comparison, under the keys "on" and "off"."""
 
 
 def slice_schedule(comparisons: int) -> list[TimeSlice]:
-    """off for a turn, on for two, off for one; the next comparison the other way round: they always alternate."""
+    """Return three slices per comparison: off, on, off, then on, off, on, and so on. The middle one is twice as long."""
     schedule: list[TimeSlice] = []
     for number in range(comparisons):
         outer, inner = ("on", "off") if number % 2 else ("off", "on")
@@ -221,7 +236,11 @@ def slice_schedule(comparisons: int) -> list[TimeSlice]:
 
 
 def split_into_slices(seconds: list[float]) -> list[list[float]]:
-    """seconds: of all rounds, one after another -> those of each turn. What was before the first pause is no turn."""
+    """Group the durations of a job's consecutive rounds by the time slice in which they ran.
+
+    A paused round marks the start of a slice. It is left out, as are the next two rounds and all before the first
+    pause.
+    """
     slices: list[list[float]] = []
     for duration_s in seconds:
         if duration_s > MIN_PAUSE_S:
@@ -232,7 +251,10 @@ def split_into_slices(seconds: list[float]) -> list[list[float]]:
 
 
 def group_comparisons(slice_rounds: list[tuple[str, list[float]]]) -> list[Comparison]:
-    """Three turns are a comparison. None at all if a turn has no rounds: then some other round took as long as a pause, or a fleet stood still."""
+    """Make a comparison of every three slices, each given as ("on" or "off", the durations of its rounds).
+
+    Return none at all if a slice has no rounds. Then a slow round was taken for a pause, or a fleet stood still.
+    """
     if not all(rounds for _, rounds in slice_rounds):
         return []
     return [
@@ -244,7 +266,10 @@ def group_comparisons(slice_rounds: list[tuple[str, list[float]]]) -> list[Compa
 def estimate_overhead(
     run_pair: Callable[[str], list[Comparison]], min_comparisons: int, clock: Callable[[], float] = time.monotonic
 ) -> dict[str, Any]:
-    """race: name of a pair of jobs -> their comparisons, none if they are unusable."""
+    """Run pairs of jobs until there are enough comparisons, and return the result that `overhead` describes.
+
+    `run_pair` takes a name for the pair and returns its comparisons, or none if they are unusable.
+    """
     changes: list[float] = []
     seconds: dict[str, list[float]] = {"on": [], "off": []}
     deadline, pair_count, discarded = clock() + TIME_BUDGET_S, 0, 0
@@ -283,7 +308,10 @@ def is_interval_narrow(changes: list[float]) -> bool:
 
 
 def median_interval(values: list[float]) -> tuple[float, float]:
-    """At least 95 % interval of the median, whatever the distribution: order statistics by the binomial law. At least 6 values."""
+    """Return a distribution-free confidence interval of at least 95 % for the median of six or more values.
+
+    Its ends are order statistics, whose ranks follow from the binomial distribution.
+    """
     n, ordered = len(values), sorted(values)
     below, k = 0.0, 0
     while below + math.comb(n, k) / 2**n <= 0.025:
@@ -314,9 +342,9 @@ SYS_TOPICS: Final = {"received": "$SYS/broker/publish/bytes/received", "sent": "
 
 
 def byte_counters(rounds: int = 20, backend: str = "torch") -> dict[str, Any]:
-    """Our counters of a job on a fleet, and mosquitto's, read one interval of its after the end. What nodes send, the broker receives.
+    """Run a job, and compare foglearn's byte counters with those that mosquitto publishes under $SYS.
 
-    value: the larger of both relative differences.
+    What the nodes send, the broker receives, and vice versa. `value` is the larger of the two relative differences.
     """
     with tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder:
         lines = f"sys_interval {SYS_INTERVAL_S}"
@@ -346,22 +374,24 @@ def byte_counters(rounds: int = 20, backend: str = "torch") -> dict[str, Any]:
 
 
 def _scraped_byte_counts(url: str) -> dict[str, float]:
-    """Payload that coordinator, agents and workers sent and received, of all planes."""
+    """Return the payload bytes that coordinator, agents and workers have sent and received in total."""
     with urllib.request.urlopen(url, timeout=30) as answer:
         text = answer.read().decode()
     names = ("fog_job_bytes_total{", "fog_node_bytes_total{", "fog_coordinator_bytes_total{")
     total = {"sent": 0.0, "received": 0.0}
     for line in text.splitlines():
         for direction in total:
-            if (
-                line.startswith(names) and f'direction="{direction}"' in line and 'plane="data"' not in line
-            ):  # the jobs' own, by node
+            # A node's bytes with plane="data" are those of its jobs, which the jobs' series already count.
+            if line.startswith(names) and f'direction="{direction}"' in line and 'plane="data"' not in line:
                 total[direction] += float(line.rpartition(" ")[2])
     return total
 
 
 def _wait_until_stable(read_counts: Callable[[], dict[str, float]], timeout_s: float = 20.0) -> dict[str, float]:
-    """The figures once they rest: the workers' last reports come after the last round. At rest only heartbeats go on, which are small."""
+    """Return the counts once they have almost stopped changing.
+
+    The workers' last reports arrive after the last round. From then on there are only heartbeats, which are small.
+    """
     before, deadline = read_counts(), time.monotonic() + timeout_s
     while time.monotonic() < deadline:
         time.sleep(2.5)
@@ -373,7 +403,7 @@ def _wait_until_stable(read_counts: Callable[[], dict[str, float]], timeout_s: f
 
 
 def _broker_byte_counts(fleet: LocalFleet) -> dict[str, float]:
-    """mosquitto's own counters at the first moment, after an interval of its, when they are published again."""
+    """Return mosquitto's byte counters, after waiting for it to publish them anew."""
     events: list[BusEvent] = []
     ready = threading.Event()
 
@@ -387,7 +417,7 @@ def _broker_byte_counts(fleet: LocalFleet) -> dict[str, float]:
     bus.start()
     try:
         ready.wait(10)
-        time.sleep(SYS_INTERVAL_S * 1.5)  # what comes at once is retained, of the interval before
+        time.sleep(SYS_INTERVAL_S * 1.5)  # the first values are retained ones from the previous interval
     finally:
         bus.close()
     last = {event.topic: float(event.payload) for event in events if isinstance(event, Received)}
@@ -398,7 +428,7 @@ def _broker_byte_counts(fleet: LocalFleet) -> dict[str, float]:
 
 
 def idle_writes(seconds: int = 120, scrape_s: int = 15) -> dict[str, Any]:
-    """GB a day that the coordinator writes while no job runs. The temporary folder must be on a disk."""
+    """Return the GB per day that the coordinator writes while no job runs. The temporary folder must be on a disk."""
     with tempfile.TemporaryDirectory() as folder, LocalFleet(Path(folder), 3, backend="standin") as fleet:
         time.sleep(scrape_s)  # the nodes announce themselves
         coordinator = psutil.Process(fleet.processes["coordinator"].pid)
@@ -417,10 +447,11 @@ MEASUREMENTS: Final[dict[str, tuple[str, Callable[[], dict[str, Any]]]]] = {
     "bytes": ("byte_error", byte_counters),
     "idle": ("idle_written_gb", idle_writes),
 }
+"""Maps a name on the command line to (the result's name in BOUNDS, the function that measures it)."""
 
 
 def measure() -> dict[str, dict[str, Any]]:
-    """All figures, under the names of BARS."""
+    """Return all results that BOUNDS names."""
     return {name: measurement() for name, measurement in MEASUREMENTS.values()}
 
 

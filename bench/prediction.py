@@ -1,10 +1,12 @@
-"""The predicted time of a training step beside the measured one, for the examples on the demo's fleet. Run it on an idle machine.
+"""Compares the planner's predicted time of a training step with the measured one. Run it on an idle machine.
 
     python -m bench.prediction [--runs N] [NAME ...]
 
-Each run gets a new fleet, as `fogctl demo --job FILE` does; a row is the run with the median error.
-Exit code 1: an example is off by more than 30 % without being dominated by
-messaging, or did not run. `mnist-cnn` and `sensors` need their data in FOGLEARN_DATA; `gate` gets random rows of its shapes.
+Each run of an example job gets a new fleet of real processes, as with `fogctl demo --job FILE`. The table shows the run
+with the median error. A step is "dominated by messaging" if the fixed costs of messages are over half of its predicted
+time. The exit code is 1 if an example did not run, or if it is not so dominated and is off by more than 30 %.
+
+The examples `mnist-cnn` and `sensors` need their data in the folder FOGLEARN_DATA. The example `gate` gets random data.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ from foglearn.job_polling import require_finished
 EXAMPLES: Final = Path(__file__).parents[1] / "examples"
 MAX_RELATIVE_ERROR: Final = 0.3
 CUSTOM_DATA_SHAPES: Final = {"pictures": (1, 32, 32), "readings": (6,)}
-"""Data set that an example expects of its user -> shape of a row."""
+"""The shape of one input in each data set that an example expects its user to supply."""
 COLUMNS: Final = (
     "example",
     "predicted, ms",
@@ -45,12 +47,15 @@ COLUMNS: Final = (
     "errors of all runs",
 )
 OPEN_DATA_TIMEOUT_S: Final = 30.0
-"""Longest wait for the agents to open their data sets, which keeps the cores busy after their start."""
+"""The longest wait for the agents to open their data sets, which keeps the cores busy after they start."""
 MISSED: Final = "MISSED"
 
 
 def measure(spec: dict[str, Any], data: str) -> PlanReport | None:
-    """Run a job on the demo's fleet. data: folder of the data sets, '' without one. FogError if it does not finish."""
+    """Run a job on a new local fleet, and return its predicted and measured costs.
+
+    `data` is the folder of the data sets, or empty if there is none. Raise FogError if the job does not finish.
+    """
     agents = spec["nodes"]["count"] or 4
     with tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder:
         name = spec["data"]["name"]
@@ -69,7 +74,10 @@ def measure(spec: dict[str, Any], data: str) -> PlanReport | None:
 
 
 def verdict_cells(plan: PlanReport | None) -> tuple[str, ...]:
-    """The cells from the prediction to the verdict. The error of a job that is dominated by messaging is shown here, too."""
+    """Return the table's cells from the prediction to the verdict.
+
+    They include the error even for a job that is dominated by messaging.
+    """
     if plan is None or plan.measured is None or plan.error is None:
         return "-", "-", "-", "-", "no prediction is made"
     step = plan.predicted
@@ -90,7 +98,7 @@ def verdict_cells(plan: PlanReport | None) -> tuple[str, ...]:
 
 
 def _random_data(folder: Path) -> dict[str, str]:
-    """Data set -> its file, with 1 000 rows for training and 200 for tests."""
+    """Write each custom data set with 1 000 training and 200 test examples, and return the files by name."""
     rng, ids = np.random.default_rng(0), np.arange(1200)
     for name, shape in CUSTOM_DATA_SHAPES.items():
         x, y = rng.normal(size=(len(ids), *shape)).astype(np.float32), ids % 4

@@ -1,6 +1,11 @@
-"""`python -m bench.pretrained FOLDER`: a head on DINOv2 over three live nodes, beside a logistic regression that sees all features.
+"""Measures federated training of a classification head on a frozen, pretrained DINOv2 model.
 
-FOLDER has CIFAR-10 as *train*.npz and *test*.npz. The model is downloaded.
+    python -m bench.pretrained FOLDER
+
+Three live nodes train on CIFAR-10 images, stored as JPEGs of various sizes. The baseline is a logistic regression on
+the features of all nodes together. The result has both accuracies, and the bytes and times of the rounds.
+
+FOLDER holds CIFAR-10 as *train*.npz and *test*.npz. The model is downloaded.
 """
 
 from __future__ import annotations
@@ -61,6 +66,10 @@ def measure(source: Path, folder: Path) -> dict[str, float]:
         status, history = job.status(), job.history()
 
     def features(node: str, slot: int) -> tuple[np.ndarray, np.ndarray]:
+        """Return the features and labels of a slot (one node's numbered part of the training data).
+
+        The server has the slot -1, which gives the test data.
+        """
         rows = TorchBackend(
             job_from(status.spec), {}, 3, paths, feature_cache=folder / "fleet" / node / "features.sqlite"
         ).rows

@@ -1,9 +1,12 @@
-"""The reference for a round: the same bytes over the same broker with bare paho, and nothing else.
+"""The baseline for the time of a federated round: the same bytes over the same broker, with the MQTT client paho alone.
 
-Fixed form, so that figures stay comparable: float32 parameters, QoS 1, chunks of 256 KiB behind a header of 8 bytes, one cast
-down and one reply up per node, one process per node. No hash, no fsync, no averaging, no repair.
+In each round, this process broadcasts the weights and every node, a process of its own, sends them back. There is no
+hashing, fsync, averaging or retransmission. The format is fixed so that results stay comparable: float32 parameters,
+QoS 1, and chunks of 256 KiB after a header of 8 bytes.
 
-    python -m bench.rawloop PORT NODE BYTES CA    (a node; the bench starts them)
+`measure` starts each node as:
+
+    python -m bench.rawloop PORT NODE BYTES CA
 """
 
 from __future__ import annotations
@@ -26,7 +29,11 @@ HEADER: Final = struct.Struct("<II")  # round, chunk
 
 
 def cpu_seconds(pids: Iterable[int]) -> float:
-    """User and system time of these processes so far, by Linux's clock of a process (clock_getcpuclockid): /proc counts in steps of 10 ms."""
+    """Return the user and system time of these processes so far.
+
+    This reads Linux's CPU clock of each process, because /proc only counts in steps of 10 ms.
+    """
+    # The clock id is the one that clock_getcpuclockid(pid) returns.
     return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)
 
 
@@ -35,7 +42,7 @@ def _chunk_count(size: int) -> int:
 
 
 def _client(port: int, name: str, topic: str, ca: str) -> tuple[mqtt.Client, queue.SimpleQueue[tuple[str, bytes]]]:
-    """A connected client and its inbox, subscribed."""
+    """Return a connected and subscribed client, and the queue of the (topic, payload) pairs that it receives."""
     inbox: queue.SimpleQueue[tuple[str, bytes]] = queue.SimpleQueue()
     ready: queue.SimpleQueue[None] = queue.SimpleQueue()
     client = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, client_id=name, protocol=mqtt.MQTTv5)
@@ -58,13 +65,14 @@ def _publish(client: mqtt.Client, topic: str, round_number: int, vector: memoryv
 
 
 def _store_chunk(buffer: bytearray, payload: bytes) -> int:
-    """Put the chunk in its place; the round it belongs to."""
+    """Copy the chunk to its place in the buffer, and return its round number."""
     round_number, chunk = HEADER.unpack_from(payload)
     buffer[chunk * CHUNK_BYTES : chunk * CHUNK_BYTES + len(payload) - HEADER.size] = memoryview(payload)[HEADER.size :]
     return int(round_number)
 
 
 def run_node(port: int, name: str, size: int, ca: str) -> None:
+    """Send back each complete broadcast, until an empty message arrives."""
     client, inbox = _client(port, name, "raw/down", ca)
     buffer, received_chunks, chunks = bytearray(size), 0, _chunk_count(size)
     client.publish("raw/up/hello", name, qos=1)
@@ -89,9 +97,11 @@ def measure(
     extra_pids: Iterable[int] = (),
     ca: str = "",
 ) -> dict[str, Any]:
-    """Seconds per round: {seconds (of each), median_s, min_s, max_s, cpu_s, rounds, nodes}. beside: further processes whose CPU counts.
+    """Run the loop, and return the wall seconds of its rounds with their statistics, and the CPU seconds per round.
 
-    ca: file of the CA of a broker with TLS.
+    Args:
+        extra_pids: Further processes whose CPU time counts, such as the broker.
+        ca: The CA certificate file of a broker with TLS, or empty for plain text.
     """
     size = 4 * parameters
     client, inbox = _client(port, "raw-root", "raw/up/+", ca)

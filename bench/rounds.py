@@ -1,7 +1,11 @@
-"""A real fleet on this machine: bytes and memory of its rounds. Their time is measured in `roundtime`.
+"""Measures the network bytes and the memory of FedAvg rounds, on a fleet of real processes on this machine.
 
-FedAvg with one optimiser step of one example is the nearest a job comes to a round without learning; hashing, the durable Saves and
-evaluation-free averaging are all in it.
+The bytes that the broker receives are compared with the ideal bytes, those of the tensors alone. Memory is measured for
+the daemon that runs on each node, and for the worker process that it starts for a job. Workers are normally forked from
+a spawner, a process that has imported torch once. bench/roundtime.py measures the time of the same rounds.
+
+The job makes one optimiser step on one example per round, which is as close as it can get to a round without learning.
+Hashing, checkpoints on disk and averaging are all included, and evaluation is not.
 """
 
 from __future__ import annotations
@@ -26,7 +30,7 @@ NODES: Final = 4
 ROUNDS: Final = 40
 WARMUP_ROUNDS: Final = 5
 SETTLE_S: Final = 10.0
-"""A new daemon has measured its link by then."""
+"""The time within which a new daemon has finished measuring its link."""
 
 JOB: Final[dict[str, Any]] = {
     "name": "bench",
@@ -39,7 +43,7 @@ JOB: Final[dict[str, Any]] = {
 
 
 def measure(rounds: int = ROUNDS) -> dict[str, dict[str, Any]]:
-    """{wire_ratio, daemon_rss_mb, daemon_tls_rss_mb, worker_rss_mb}, each with `value` and its parts."""
+    """Return the results by name, each as a dict with its `value` and further details."""
     with (
         tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder,
         LocalFleet(Path(folder), NODES, broker="mosquitto", broker_lines="sys_interval 1") as fleet,
@@ -51,6 +55,7 @@ def measure(rounds: int = ROUNDS) -> dict[str, dict[str, Any]]:
         wire_bytes = meter.read()
         worker, status = run(fleet, client, {**JOB, "train": {**JOB["train"], "rounds": rounds}})
         wire_bytes = meter.read() - wire_bytes
+    # Payload bytes by route: towards the cloud, away from it, broadcast, and device to device.
     planes = {plane: status["bytes"][plane] for plane in ("up", "down", "cast", "d2d")}
     ideal = status["bytes"]["ideal"]
     return {
@@ -68,8 +73,11 @@ def measure(rounds: int = ROUNDS) -> dict[str, dict[str, Any]]:
 
 
 class BrokerByteMeter:
-    """All bytes that the broker has received, by mosquitto's own count: every packet whole, with its topic and headers, control
-    messages, acknowledgements and what the bench itself asks included. A cast is received once, as it is in the ideal bytes."""
+    """Reads mosquitto's own count of all bytes that it has received.
+
+    That covers full packets with topics and headers, control messages, acknowledgements, and this benchmark's requests.
+    A broadcast counts once, as it does in the ideal bytes.
+    """
 
     def __init__(self, broker: BrokerConfig) -> None:
         self._events: queue.SimpleQueue[BusEvent] = queue.SimpleQueue()
@@ -84,7 +92,7 @@ class BrokerByteMeter:
         self._bus.close()
 
     def read(self) -> int:
-        """As of now: of the counts that come from now on, the first may have been taken before."""
+        """Return a count that was taken after this call began. That is the second to arrive, as the first may be older."""
         while not self._events.empty():
             self._events.get()
         counts: list[int] = []
@@ -96,7 +104,7 @@ class BrokerByteMeter:
 
 
 def daemon_memory_with_tls() -> dict[str, Any]:
-    """Memory of idle daemons on the files of `fogctl broker init`."""
+    """Return the memory of idle daemons that use TLS and certificates, as `fogctl broker init` configures them."""
     with (
         tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder,
         TlsFleet(Path(folder), NODES) as fleet,
@@ -108,7 +116,7 @@ def daemon_memory_with_tls() -> dict[str, Any]:
 
 
 def _unshared_worker_mb() -> float:
-    """RSS in MB of a worker that its own daemon started, as on a real node: it shares no pages with another."""
+    """Return the RSS in MB of a worker that its daemon started without a spawner, as on a real node."""
     with (
         tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder,
         LocalFleet(Path(folder), 1, broker="mosquitto", agent_options={"spawner": ""}) as fleet,
@@ -132,7 +140,11 @@ def run(
     timeout_s: float = 300.0,
     measure_memory: Callable[[], dict[str, Any]] | None = None,
 ) -> tuple[dict[str, Any], dict[str, Any]]:
-    """(memory of the workers while the job ran, its last status). look: how to find it, if not as children of the spawner."""
+    """Run a job to its end, and return the memory of its workers and its final status.
+
+    After the warm-up, `measure_memory` is called at each poll until it returns something. By default, the children of
+    the spawner are measured.
+    """
     job = client.request("job.submit", spec=spec)["job"]
     memory: dict[str, Any] = {}
     deadline = time.monotonic() + timeout_s
@@ -149,7 +161,7 @@ def run(
 
 
 def _wait_for_stable_bytes(client: Client, job: str, status: dict[str, Any]) -> dict[str, Any]:
-    """The status once its byte counters rest: the last heartbeats come after the last round."""
+    """Return the status once its byte counters stop changing. The last heartbeats arrive after the last round."""
     for _ in range(20):
         time.sleep(0.5)
         later = client.request("job.status", job=job)
@@ -160,7 +172,7 @@ def _wait_for_stable_bytes(client: Client, job: str, status: dict[str, Any]) -> 
 
 
 def _daemon_memory(fleet: LocalFleet) -> dict[str, Any]:
-    """Of idle daemons. MB of 10^6 bytes, the median of the agents on data nodes."""
+    """Return the RSS of the idle daemons in MB (10^6 bytes). `value` is the median over the nodes that hold data."""
     rss = [psutil.Process(fleet.processes[node].pid).memory_info().rss / 1e6 for node in fleet.agents]
     return {
         "value": statistics.median(rss),
@@ -170,7 +182,7 @@ def _daemon_memory(fleet: LocalFleet) -> dict[str, Any]:
 
 
 def _worker_memory(fleet: LocalFleet) -> dict[str, Any]:
-    """rss counts the pages that forked workers share in each of them, pss divides them."""
+    """Return the memory of the forked workers in MB. RSS counts shared pages in each, and PSS divides them up."""
     spawner = psutil.Process(fleet.processes["spawner"].pid)
     memory_infos = [child.memory_full_info() for child in spawner.children(recursive=True)]
     rss, pss = [info.rss / 1e6 for info in memory_infos], [info.pss / 1e6 for info in memory_infos]

@@ -1,7 +1,10 @@
-"""Wall and CPU seconds of a round of a real fleet, interleaved with the raw loop on the same broker.
+"""Measures the wall and CPU time of a FedAvg round on real processes, relative to a bare exchange of the same bytes.
 
-One job runs throughout, and its workers are frozen while the raw loop has its turn. The CPU of a side is that of all its processes and of the
-broker. Saves go to the folder for temporary files, which must be on a disk.
+The baseline is the raw loop of bench/rawloop.py, which uses the same broker. One job runs throughout, and the two sides
+are sampled alternately. The job's workers are frozen while the raw loop runs. The CPU time of a side is that of all its
+processes and of the broker.
+
+Checkpoints go to the folder for temporary files, which must be on a disk.
 """
 
 from __future__ import annotations
@@ -26,17 +29,20 @@ from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 
 REPEATS: Final = 5
 MIN_SAMPLE_S: Final = 1.0
-"""Least time of a turn of the fleet."""
+"""The minimum duration of one sample of the job's rounds."""
 TIMEOUT_S: Final = 120.0
 
 
 class RoundSize(NamedTuple):
-    """parameters: of the raw loop; the model, with two hidden layers of this width, has up to 1 % more. raw_rounds: in a turn."""
+    """The size of a round, for the job and for the raw loop."""
 
     nodes: int
     parameters: int
+    """The number of values that the raw loop sends. The job's model has up to 1 % more."""
     width: int
+    """The width of the model's two hidden layers."""
     raw_rounds: int
+    """The number of rounds in one sample of the raw loop."""
 
 
 LARGE: Final = RoundSize(NODES, rawloop.PARAMETERS, 963, 20)
@@ -44,14 +50,14 @@ SMALL: Final = RoundSize(2, 100_000, 281, 100)
 
 
 class RoundTiming(NamedTuple):
-    """Of one round: the median of the wall seconds, the mean of the CPU seconds by kind of process."""
+    """The time of one round: the median wall seconds, and the mean CPU seconds by kind of process."""
 
     wall_s: float
     cpu_s: dict[str, float]
 
 
 class RunningJob:
-    """A job without an end on a fleet."""
+    """A practically endless job on a local fleet, whose rounds can be timed and whose workers can be frozen."""
 
     def __init__(self, fleet: LocalFleet, client: Client, spec: dict[str, Any], warmup: int) -> None:
         assert fleet.broker is not None
@@ -67,7 +73,7 @@ class RunningJob:
         }
 
     def measure_rounds(self, skip: int = 3, rounds: int = 10) -> RoundTiming:
-        """At least so many rounds, after `skip` that do not count."""
+        """Skip `skip` rounds, and then time at least `rounds` rounds."""
         first = self._wait_for_round(self._last_checkpoint_round() + skip)
         started_at, before = time.perf_counter(), self._cpu_seconds()
         time.sleep(MIN_SAMPLE_S)
@@ -111,7 +117,7 @@ class RunningJob:
         return {kind: rawloop.cpu_seconds(pids) for kind, pids in self.pids.items()}
 
     def _last_checkpoint_round(self) -> int:
-        """The server's newest round by its disk: asking the coordinator would add to the CPU that is measured."""
+        """Return the server's newest round, read from its disk. Asking the coordinator would add to the CPU time."""
         return max(
             (int(path.stem) for path in (self._fleet.folder / CLOUD_NODE / "jobs" / self._job).glob("saves/*/*.save")),
             default=0,
@@ -125,7 +131,7 @@ class RunningJob:
         )
 
     def _round_end_times(self, first: int, last: int) -> list[float]:
-        """Job times at which these rounds were closed."""
+        """Return when the rounds from `first` to `last` ended, in seconds on the job's clock."""
         ends: list[float] = []
         for _ in self._poll_until_timeout():
             ends += [
@@ -162,7 +168,7 @@ def running_job(
 
 
 def compare(job: RunningJob, size: RoundSize, repeats: int = REPEATS) -> tuple[dict[str, float], dict[str, float]]:
-    """The ratios by wall and by CPU, each with `value` (the median of the turns) and its parts."""
+    """Return the ratios of job to raw loop for wall time and for CPU time. `value` is the median of the samples."""
     pairs = [(job.measure_rounds(), job.measure_raw_loop(size)) for _ in range(repeats)]
     wall = _ratio([(ours.wall_s, raw.wall_s) for ours, raw in pairs])
     cpu = _ratio([(sum(ours.cpu_s.values()), raw.cpu_s["all"]) for ours, raw in pairs])

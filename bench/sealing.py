@@ -1,7 +1,11 @@
-"""The costs of TLS and sealing: the round of `roundtime` on four fleets that take turns, and the memory of a worker that serves.
+"""Measures the costs of TLS and of sealing, which is the end-to-end encryption of a job's messages.
 
-`secure_ratio` holds both rounds against one bare loop in plain text, so that all of TLS counts. `secure_raw_ratio` holds the round with TLS
-against a bare loop with TLS, so that only what foglearn adds counts.
+The FedAvg job of bench/roundtime.py runs alternately on four live fleets: plain, with TLS, with sealing, and with both
+("secure"). Each fleet's round time is divided by that of the plain one. The memory of a worker that serves a model is
+measured on the same four kinds of fleet.
+
+`secure_ratio` includes the full cost of TLS. `secure_raw_ratio` divides it by the slowdown that TLS causes in the raw
+(or bare) loop, which sends the same bytes with an MQTT client alone. So it shows only what foglearn adds.
 """
 
 from __future__ import annotations
@@ -38,7 +42,7 @@ REQUESTS: Final = 1500
 
 
 class UnsealedTlsFleet(TlsFleet):
-    """Its files say `insecure: true`, so that no job is sealed."""
+    """A fleet with TLS whose configuration says `insecure: true`, so that no job is sealed."""
 
     def _broker_section(self, *site: str) -> dict[str, Any]:
         return super()._broker_section(*site) | {"insecure": True}
@@ -62,7 +66,7 @@ def measure() -> dict[str, dict[str, Any]]:
 
 
 def measure_rounds() -> dict[str, dict[str, Any]]:
-    """Each `value` is the median of the turns; `cpu` is the same by the CPU of all processes."""
+    """Return the ratios of round times. `value` is the median over the samples, and `cpu` the same for CPU time."""
     from bench.rounds import JOB, NODES
     from bench.roundtime import running_job
 
@@ -98,7 +102,10 @@ def measure_rounds() -> dict[str, dict[str, Any]]:
 
 @contextmanager
 def _raw_loops() -> Iterator[Callable[[bool], float]]:
-    """With TLS or not -> wall seconds of a round of the bare loop, on a broker of its own: the fleet's has no topics for it."""
+    """Yield a function that returns the wall seconds of a round of the raw loop, with TLS if its argument is true.
+
+    The loop gets a separate broker, because the access list of a fleet's broker does not allow its topics.
+    """
     from bench import rawloop
 
     with bare_broker() as (broker, port, ca):
@@ -109,7 +116,10 @@ def _raw_loops() -> Iterator[Callable[[bool], float]]:
 
 @contextmanager
 def bare_broker() -> Iterator[tuple[Broker, int, str]]:
-    """A broker, its port with TLS, and the file of its CA. Its queues have no limit, because the bare loop repairs no loss."""
+    """Start a broker, and yield it with its TLS port and its CA certificate file.
+
+    Its queues are unlimited, because the raw loop does not retransmit lost messages.
+    """
     with tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder:
         files, port = Identities(Path(folder), "bench").issue("broker", "broker", [HOST]), free_port()
         lines = (
@@ -146,6 +156,7 @@ def measure_memory() -> dict[str, dict[str, Any]]:
 
 
 def _serving_mb(fleet_class: Callable[..., LocalFleet]) -> float:
+    """Return the memory in MB of a worker that has answered REQUESTS inference requests."""
     from bench.serving.served import IMAGES, SHAPE, ServedModel, memory_mb
     from fog_learning.serving.inference.messages import InferTensor
     from foglearn.inference import InferenceClient

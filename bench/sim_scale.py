@@ -1,10 +1,13 @@
-"""CPU time and memory of the simulator as its fleet grows, each size in a fresh process.
+"""Measures the CPU time and memory of the simulator as the simulated fleet grows, each size in a fresh process.
 
     python -m bench.sim_scale [--nodes 100 1000 10000] [--rounds 5] [--backend torch standin]
 
-FedAvg of a small model. Every node has the same work at every size: 5 steps on 14 rows of digits, which is the share of one of 100 nodes; larger
-fleets get the rows repeatedly. The time includes the start of the fleet and of the job. A fleet of two runs before, so that it includes no imports.
-Short runs are repeated, and the one with the median time counts.
+The job is FedAvg with a small model. Every node has the same work at every size: 5 steps on 14 examples of the data set
+`digits`. That is the share of one of 100 nodes, so larger fleets repeat examples. The backend `standin` replaces the
+model by a single number, which leaves the cost of the simulator alone.
+
+The time includes starting the fleet and the job. It excludes imports, because a fleet of two nodes runs first. Short
+runs are repeated, and the one with the median time counts.
 """
 
 from __future__ import annotations
@@ -34,7 +37,7 @@ SIZES: Final = (100, 1000, 10_000)
 ROUNDS: Final = 5
 ROWS: Final = 14
 REPEATS: Final = {100: 9, 1000: 3}
-"""Runs of fleets up to so many nodes."""
+"""Maps a number of nodes to the number of runs for fleets up to that size. Larger fleets run once."""
 BACKENDS: Final[dict[str, OpenBackend]] = {"torch": torch_backend, "standin": partial(standin_backend, size=1)}
 FLEET: Final = Fleet(link=LinkModel(up_bytes_s=3e6, down_bytes_s=4e6, latency_s=0.004), spread=0.3)
 CHUNK_BYTES: Final = 256 * 1024
@@ -50,7 +53,7 @@ BOUNDS: Final = {
 
 
 def measure() -> dict[str, dict[str, Any]]:
-    """The figures of BARS, each with `value` and its parts."""
+    """Return the results that BOUNDS names, each as a dict with its `value` and further details."""
     runs = {nodes: median_run(nodes, ROUNDS, "torch") for nodes in SIZES}
     standin_run = in_fresh_process(1000, ROUNDS, "standin")
     times = {f"at_{nodes}": run["node_round_ms"] for nodes, run in runs.items()}
@@ -77,7 +80,7 @@ def median_run(nodes: int, rounds: int, backend: str) -> dict[str, float]:
 
 
 def in_fresh_process(nodes: int, rounds: int, backend: str) -> dict[str, float]:
-    # a spawned child would inherit the peak memory of this process
+    # With "spawn" instead of "forkserver", the child would inherit the peak memory of this process.
     with (
         tempfile.TemporaryDirectory() as folder,
         ProcessPoolExecutor(1, multiprocessing.get_context("forkserver")) as pool,
@@ -87,7 +90,7 @@ def in_fresh_process(nodes: int, rounds: int, backend: str) -> dict[str, float]:
 
 
 def write_rows(folder: Path, nodes: int) -> None:
-    """The data set `digits` with ROWS training rows for each node."""
+    """Write a copy of the data set `digits` that has ROWS training examples for each node."""
     digits = load_digits()
     rows = np.arange(ROWS * nodes) % len(digits.train_y)
     (folder / "digits").mkdir()

@@ -1,8 +1,11 @@
-"""The simulator against a real fleet.
+"""Measures how well the simulator predicts a fleet of real processes.
 
-The demo's job runs live, three times. With the first and the last run the models of nodes and links are calibrated: seconds of ops, of
-Saves, of the way to the broker, and what is left. Then it runs in virtual time and is compared with the one in between: weights must be the same bit for bit, bytes per
-plane the same but for acknowledgements (whether two share a frame is a matter of microseconds), round times alike.
+The job of examples/digits.yaml runs live three times. The first run calibrates the simulator's models of nodes and
+links, from the times of ops (named tensor computations), of checkpoints and of a round trip to the broker. A constant
+overhead per op is then fitted to the round times of the first and the last run.
+
+The simulated job must predict the round time of the middle run, and give the same weights bit for bit. Its bytes must
+equal those of the first run, except for acknowledgements: whether two of them share a message depends on microseconds.
 """
 
 from __future__ import annotations
@@ -32,13 +35,11 @@ ROUNDS: Final = 60
 WARMUP_ROUNDS: Final = 10
 TIMEOUT_S: Final = 600.0
 PLANES: Final = ("up", "down", "d2d", "cast")
+"""The routes by which bytes are counted: towards the cloud, away from it, device to device, and broadcast."""
 
 
 def compare_with_live(rounds: int = ROUNDS) -> dict[str, dict[str, Any]]:
-    """sim_bytes: bytes that differ / bytes of the live run, over all planes. sim_round: |median simulated round / median live round - 1|.
-
-    The fleet runs the job three times: the models are calibrated with the first and the last run, and must foretell the one in between.
-    """
+    """Return the simulator's relative errors in bytes (`sim_bytes`) and in the median round time (`sim_round`)."""
     spec = read_job_spec(DIGITS)
     spec["train"] = {**spec["train"], "rounds": rounds}
     ((first, seconds, checkpoint_seconds), (middle, _, _), (last, _, _)), rtt_s = _run_live(spec)
@@ -46,9 +47,8 @@ def compare_with_live(rounds: int = ROUNDS) -> dict[str, dict[str, Any]]:
     calibrating_s = statistics.fmean([_round_s(first), _round_s(last)])
     model = with_overhead(spec, model, calibrating_s)
     simulated = _run_simulated(spec, model)
-    byte_differences = {
-        plane: simulated["bytes"][plane] - first["bytes"][plane] for plane in PLANES
-    }  # of the one that has the same name: it is in each letter
+    # Only the first live job has the same name as the simulated one, and the name is part of the bytes that are sent.
+    byte_differences = {plane: simulated["bytes"][plane] - first["bytes"][plane] for plane in PLANES}
     simulated_s, live_s = (_round_s(status) for status in (simulated, middle))
     return {
         "sim_bytes": {
@@ -80,8 +80,11 @@ def _run_simulated(spec: dict[str, Any], model: Fleet) -> dict[str, Any]:
 
 
 def with_overhead(spec: dict[str, Any], model: Fleet, round_s: float) -> Fleet:
-    """The seconds beside ops, Saves and links (codecs, threads, a machine that all nodes share), as a constant of each op, so that a
-    round takes round_s: it grows with that constant in a straight line."""
+    """Return the fleet model with a constant overhead per op, chosen so that a round takes `round_s`.
+
+    The overhead stands for all that is not modelled, such as codecs, threads, and nodes that share one machine. The
+    round time is linear in it, so two simulations determine it.
+    """
 
     def model_with(overhead_s: float) -> Fleet:
         return replace(
@@ -97,11 +100,11 @@ def with_overhead(spec: dict[str, Any], model: Fleet, round_s: float) -> Fleet:
 
 
 Run = tuple[dict[str, Any], dict[str, float], dict[str, float]]
-"""(last status, seconds of ops by family over all nodes, seconds of a Save by node)"""
+"""A live run: its final status, the seconds of all nodes' ops by family, and the seconds of a checkpoint by node."""
 
 
 def _run_live(spec: dict[str, Any]) -> tuple[list[Run], float]:
-    """(three runs, round trip over the broker)."""
+    """Return three runs of the job, and the seconds of a round trip through the broker."""
     with (
         tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder,
         LocalFleet(Path(folder), NODES, broker="mosquitto") as fleet,
@@ -129,7 +132,7 @@ def _run(fleet: LocalFleet, client: Client, spec: dict[str, Any]) -> Run:
 
 
 def _round_trip(client: Client, times: int = 50) -> float:
-    """Median seconds from publishing a message to having it back."""
+    """Return the median seconds from publishing a message to receiving it back."""
     durations = []
     for _ in range(times):
         started_at = time.monotonic()
@@ -139,6 +142,7 @@ def _round_trip(client: Client, times: int = 50) -> float:
 
 
 def _op_seconds(fleet: LocalFleet, job: str) -> dict[str, float]:
+    """Return the job's total seconds in each family of ops, such as "train", from the coordinator's metrics page."""
     with urllib.request.urlopen(fleet.metrics_url, timeout=10) as page:
         lines = page.read().decode().splitlines()
     seconds_by_family = {}
@@ -152,7 +156,10 @@ def _op_seconds(fleet: LocalFleet, job: str) -> dict[str, float]:
 def calibrate_fleet(
     spec: dict[str, Any], rounds: int, seconds: dict[str, float], checkpoint_seconds: dict[str, float], rtt_s: float
 ) -> Fleet:
-    """Nodes and links as this machine's in that run: speed from the seconds that ops and Saves took, latency from the broker."""
+    """Return models of nodes and links that match a live run on this machine.
+
+    `seconds` is the total time of each family of ops, and `checkpoint_seconds` the mean time of a checkpoint by node.
+    """
     job = job_from(spec, "digits")
     costs = _costs(job)
     train_flops = rounds * NODES * costs.flops("train", {"steps": job.method["local_steps"]})
@@ -181,7 +188,7 @@ def _costs(job: JobFile) -> OpCosts:
 
 
 def _checkpoint_seconds(client: Client, node: str, job: str) -> float | None:
-    """Mean seconds of a durable Save there, copies for others included; None while there was none."""
+    """Return the node's mean seconds to write a checkpoint, including replicas for others, or None before the first."""
     for worker in client.request("node.show", node=node)["workers"]:
         if worker["job"] == job and worker["counters"].get("saves"):
             return float(worker["counters"]["save_seconds"] / worker["counters"]["saves"])
@@ -189,5 +196,6 @@ def _checkpoint_seconds(client: Client, node: str, job: str) -> float | None:
 
 
 def _round_s(status: dict[str, Any]) -> float:
+    """Return the median duration of the rounds after the warm-up."""
     ends = [record["wall_s"] for record in status["history"]]
     return float(statistics.median([later - earlier for earlier, later in itertools.pairwise(ends)][WARMUP_ROUNDS:]))

@@ -1,9 +1,12 @@
-"""A real fleet with one node behind a link of 100 kB/s: its time from call to answer beside the others'. Run it on an idle machine.
+"""Measures how much longer a node behind a 100 kB/s link takes to answer than the others. Run it on an idle machine.
 
     python -m bench.slow_link [--steps N] [--rounds N] [--up CODEC ...]
 
-Both times are taken at the broker, outside the job: from the server's call to the last frame of the node's update. So they hold the node's link
-both ways, its computation and its Save. Exit code 1: under `auto` the slow node takes more than 1.3 times as long as the others.
+A FedAvg job runs on a fleet of real processes, once for each codec of the updates. With `auto`, the server chooses the
+codecs. A listener at the broker takes the time from the server's call, the message that opens a round, to the last
+chunk of the node's update. That covers the link in both directions, the training and the node's checkpoint.
+
+The exit code is 1 if, with `auto`, the slow node takes more than 1.3 times as long as the others.
 """
 
 from __future__ import annotations
@@ -32,18 +35,21 @@ NODES: Final = 4
 RATE_BYTES_S: Final = 100_000.0
 MAX_SLOWDOWN: Final = 1.3
 WARMUP_ROUNDS: Final = 5
-"""Rounds that do not count."""
+"""The number of initial rounds that do not count."""
 
 
 class ResponseTimer:
-    """Notes the calls and the updates that pass the broker."""
+    """Records, by (node, round), when the server's call and the end of the node's update pass the broker.
+
+    A message travels as an offer, which holds its body, followed by chunks of its tensors.
+    """
 
     def __init__(self, nodes: list[str]) -> None:
         self.nodes = nodes
         self.called_at: dict[tuple[str, int], float] = {}
         self.answered_at: dict[tuple[str, int], float] = {}
         self.round_by_sender: dict[str, int] = {}
-        """Node -> the round of its last update, to which its chunks belong."""
+        """The round of each node's latest update, to which its following chunks belong."""
 
     def __call__(self, event: BusEvent) -> None:
         if not isinstance(event, Received) or not (route := topics.parse(event.topic)).kind.startswith(topics.BULK):
@@ -53,6 +59,7 @@ class ResponseTimer:
             if route.target == CLOUD_NODE and route.sender in self.round_by_sender:
                 self.answered_at[route.sender, self.round_by_sender[route.sender]] = now
         elif isinstance(offer := frames.decode(event.payload, len(event.payload)), frames.Offer) and offer.body:
+            # "C" and "U" are the compressed forms of the call ("Round") and of the update.
             match msgspec.msgpack.decode(offer.body):
                 case {"type": "C", "n": round_number} | {"type": "Round", "number": round_number}:
                     for node in self.nodes if route.plane == "cast" else [route.target]:
@@ -62,7 +69,7 @@ class ResponseTimer:
                     self.answered_at.setdefault((route.sender, round_number), now)
 
     def seconds(self, nodes: list[str]) -> float:
-        """The median over these nodes and the rounds that count."""
+        """Return the median response time of these nodes, over the rounds after the warm-up."""
         return median(
             at - self.called_at[key]
             for key, at in self.answered_at.items()
@@ -71,7 +78,11 @@ class ResponseTimer:
 
 
 def measure(up: Any, steps: int, rounds: int, slow_node: str) -> tuple[float, float, float, str]:
-    """(seconds of the slow node, of the others, of a round, the server's note). up: the job's `compression.up`."""
+    """Run the job with `up` as the codec of its updates.
+
+    Return the response time of the slow node, that of the others, the seconds of a round, and the last note that the
+    server showed in the job's status.
+    """
     spec = {
         "name": "slow-link",
         "method": {"name": "fedavg", "local_steps": steps},

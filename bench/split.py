@@ -1,6 +1,11 @@
-"""Decomposed training, live, interleaved with one process that trains the uncut model on the union batch. Needs MNIST in $FOGLEARN_DATA/mnist.
+"""Measures the speed of split learning on real processes, relative to one process that trains the uncut model.
 
-The workers are frozen while a reference has its turn. The fleet's CPU is that of all its processes and of the broker.
+The method is `fcddt`, Fog Computing-based Decomposed Deep Training (Qian and Barzegaran 2021). Each node computes the
+first layers on its own batch, and one node computes the rest. The reference (bench/unsplit.py) trains on a batch as
+large as those of all nodes together.
+
+The two sides are sampled alternately, and the fleet's workers are frozen while the reference runs. The fleet's CPU time
+is that of all its processes and of the broker. MNIST must be in $FOGLEARN_DATA/mnist.
 """
 
 from __future__ import annotations
@@ -35,7 +40,7 @@ JOB: Final[dict[str, Any]] = {
 
 
 def measure() -> dict[str, dict[str, float]]:
-    """{split_ratio, split_cpu_ratio, split_one_node}, each with `value` (the median of the turns) and its parts. DataError without MNIST."""
+    """Return the results by name. Each `value` is a median over the samples. Raise DataError without MNIST."""
     (wall, cpu), (one_node_wall, one_cpu) = compare(NODES), compare(1)
     return {
         "split_ratio": wall,
@@ -45,7 +50,11 @@ def measure() -> dict[str, dict[str, float]]:
 
 
 def compare(nodes: int, repeats: int = REPEATS) -> tuple[dict[str, float], dict[str, float]]:
-    """The ratios of steps/s and of CPU a step. The reference has the number of threads with which it is fastest in that turn."""
+    """Return the ratios of the fleet to the reference, for steps per second and for CPU time per step.
+
+    For `value`, the reference has the number of threads that is fastest in each sample. `to_one_thread` compares with
+    one thread, and `to_tuned` with a reference that has a worker's optimisations.
+    """
     ours, plain, tuned = [], [], []
     spawn = get_context("spawn")
     with (
@@ -80,7 +89,7 @@ def compare(nodes: int, repeats: int = REPEATS) -> tuple[dict[str, float], dict[
 
 
 def _measure_unsplit(process: Executor, nodes: int, tuned: bool) -> list[StepTime]:
-    """With one thread, and with one for each core."""
+    """Time the reference with one thread, and then with one thread per core."""
     return [
         process.submit(unsplit.measure, nodes * BATCH, threads, tuned).result()
         for threads in sorted({1, len(os.sched_getaffinity(0))})
@@ -89,7 +98,10 @@ def _measure_unsplit(process: Executor, nodes: int, tuned: bool) -> list[StepTim
 
 @contextmanager
 def _only_mnist() -> Iterator[None]:
-    """An agent that starts opens every set in $FOGLEARN_DATA, which would keep the cores busy during the first turns."""
+    """Point $FOGLEARN_DATA at a folder that holds only MNIST.
+
+    A starting agent opens every data set there, which would keep the cores busy during the first samples.
+    """
     load_dataset("mnist", {}, os.environ)
     with TemporaryDirectory(prefix="foglearn-bench-") as folder:
         Path(folder, "mnist").symlink_to(Path(os.environ["FOGLEARN_DATA"], "mnist").expanduser().resolve())

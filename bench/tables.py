@@ -1,8 +1,10 @@
-"""Time and memory of `load_dataset` for large CSV files, against the reader of an earlier commit in turns.
+"""Measures the time and memory that `load_dataset` needs for large CSV files, and compares with an earlier commit.
 
-python -m bench.tables [--mb 100 300 1000] [--turns 3] [--against COMMIT]
+    python -m bench.tables [--mb 100 300 1000] [--turns 3] [--against COMMIT]
 
-Each reading has a fresh process, whose import of pyarrow counts. The first size is also read by the earlier commit.
+Each file is read `--turns` times, always in a fresh process, and the import of pyarrow counts. The file of the first
+size is read alternately by this checkout and the earlier one, which must give the same data. Finally, a file above the
+size limit must be refused.
 """
 
 from __future__ import annotations
@@ -41,10 +43,11 @@ for part in () if isinstance(read, DataError) else (read.train_x, read.train_y, 
     digest.update(numpy.ascontiguousarray(part))
 print(json.dumps(found | {"code": data.__file__, "digest": digest.hexdigest(), "error": str(read) if isinstance(read, DataError) else ""}))
 """
+"""Reads one file and prints its measurements as JSON. It must also run under the earlier commit."""
 
 
 def write_table(file: Path, mb: float) -> None:
-    """Sensor readings with two to four decimals, and one of three words as the label."""
+    """Write a CSV file of about `mb` MB: sensor values with two to four decimals, and one of three words as label."""
     rng = random.Random(0)
     rows = (
         ",".join(f"{rng.gauss(0, 10 ** (index % 4)):.{2 + index % 3}f}" for index in range(FEATURES))
@@ -59,7 +62,7 @@ def write_table(file: Path, mb: float) -> None:
 
 
 def read(file: Path, checkout: Path) -> dict[str, Any]:
-    """The figures of one reading by the code of a checkout."""
+    """Read the file once with the code in `checkout`, and return what READ_SCRIPT measured."""
     path = os.pathsep.join(str(checkout / area) for area in ("common", "learning"))
     result: dict[str, Any] = json.loads(
         subprocess.check_output([sys.executable, "-c", READ_SCRIPT, file], env=os.environ | {"PYTHONPATH": path})
@@ -70,7 +73,7 @@ def read(file: Path, checkout: Path) -> dict[str, Any]:
 
 
 def print_line(line: str) -> None:
-    """Show a line at once."""
+    """Print a line without buffering."""
     sys.stdout.write(line + "\n")
     sys.stdout.flush()
 

@@ -1,4 +1,8 @@
-"""Value decomposition as one would write it for one process: ordinary modules, one loss, torch's fused Adam, the replay in tensors."""
+"""The baseline of bench/teams.py: multi-agent reinforcement learning as one would write it for a single process.
+
+It implements value decomposition networks (VDN; Sunehag et al. 2018), in which the team's Q-value is the sum of the
+agents' Q-values. It uses ordinary modules, one loss, torch's fused Adam, and a replay buffer in tensors.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,13 @@ from fog_learning.research.marl.plan import team_plan
 
 
 def train(job: JobFile) -> tuple[int, float]:
-    """The episodes and updates of a job of vdn whose episodes all have the same length. Returns (updates, the last rated return)."""
+    """Do the episodes and updates of a VDN job whose episodes all have the same length.
+
+    Each round first learns from the replay buffer. It then plays a batch of episodes, of which the first ones explore
+    and are stored, and the others are greedy and only evaluate.
+
+    Return the number of updates, and the mean return of the last round's evaluation episodes.
+    """
     plan, batch_size, rounds = team_plan(job), job.train.batch_size, job.train.rounds
     environment, rng = open_environment(plan.environment, plan.agents), np.random.default_rng(job.seed)
     spaces, exploring_episodes = environment.spaces, plan.episodes

@@ -1,6 +1,10 @@
-"""The job of examples/marl-uav.yaml in `local` mode and in the simulator, in turns with a plain loop of the same work. CPU seconds of one thread.
+"""Measures foglearn's CPU overhead in multi-agent reinforcement learning, relative to a plain PyTorch loop.
 
-Each turn is a whole run, with its setup. The simulator's nodes are wired; it still carries every frame.
+The job of examples/marl-uav.yaml trains three agents with value decomposition networks (VDN; Sunehag et al. 2018). It
+runs alternately in the plain loop of bench/team_loop.py, in local mode (all tasks in one process, without a network),
+and in the simulator. The simulated nodes have wired links, and every message is still simulated.
+
+Each sample is a complete run on one thread, including its setup.
 """
 
 from __future__ import annotations
@@ -24,7 +28,10 @@ EXAMPLE: Final = Path(__file__).parents[1] / "examples" / "marl-uav.yaml"
 
 
 def measure(rounds: int = 11, repeats: int = 7) -> dict[str, dict[str, float]]:
-    """Each with `value`, the median of the turns' ratios, and the milliseconds of an update with its share of the episodes."""
+    """Return the results that BOUNDS names, each with the median of the samples' ratios as `value`.
+
+    `ms` is a run's CPU time divided by its number of updates, so it includes a share of the episodes.
+    """
     import torch
 
     from bench import team_loop

@@ -1,4 +1,7 @@
-"""The reference of split training: one process of plain torch trains the uncut `cnn` on the union batch."""
+"""The baseline of bench/split.py: one process of plain torch that trains the uncut built-in `cnn` on MNIST.
+
+It times optimiser steps on one fixed batch, which is as large as the batches of all nodes in split learning together.
+"""
 
 from __future__ import annotations
 
@@ -22,14 +25,18 @@ STEPS: Final = 8
 
 
 class StepTime(NamedTuple):
-    """Mean seconds of a step."""
+    """The mean wall and CPU seconds of a training step."""
 
     wall_s: float
     cpu_s: float
 
 
 def measure(rows: int, threads: int, tuned: bool) -> StepTime:
-    """tuned: with a worker's memory format, order of layers and heap; the last stays for the life of the process. DataError without MNIST."""
+    """Time training steps on a batch of `rows` examples. Raise DataError without MNIST.
+
+    `tuned` applies the optimisations of foglearn's workers: the channels-last format, pooling before ReLU, and a heap
+    that keeps freed memory. The heap setting lasts for the life of the process.
+    """
     torch.set_num_threads(threads)
     x, y = _batch(rows)
     module = build_module(resolve_model({"name": "cnn"}, tuple(x.shape[1:]), 10))

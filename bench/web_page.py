@@ -1,4 +1,9 @@
-"""The web page in Chromium, on a live coordinator with 1 000 stand-in agents that run one job of more than 5 000 rounds."""
+"""Measures how fast the web page of `fogctl ui` is drawn for a large fleet, and how much it loads the coordinator.
+
+Chromium opens the page on a live coordinator with 1 000 stand-in agents, which report made-up progress and train
+nothing. They run one job of more than 5 000 rounds. The benchmark times the fleet's page and the job's page, and then
+counts the requests that reach the coordinator with no, one and ten open tabs.
+"""
 
 from __future__ import annotations
 
@@ -35,13 +40,17 @@ BOUNDS: Final = {
     "ui_tabs_ratio": ("at most", 1.0, "requests to the coordinator with ten tabs on that job / with one"),
 }
 FLEET_DRAWN: Final = f"() => document.querySelectorAll('.squares a').length > {NODES}"
+"""JavaScript that is true once the page shows a square for every node."""
 JOB_DRAWN: Final = (
     "() => document.querySelector('.tree a') && document.querySelector('figure "
     f"div')?.ariaLabel?.match(/[0-9]+/)[0] >= {ROUNDS}"
 )
+"""JavaScript that is true once the page shows the job's tree of nodes, and a chart of at least ROUNDS rounds."""
 
 
 class CountingPool(ClientPool):
+    """The web server's connections to the coordinator, which here record the time of each request."""
+
     def __init__(self, live: LiveFleet) -> None:
         super().__init__(live.fleet.client)
         self.asked_at: list[float] = []
@@ -64,7 +73,9 @@ def measure() -> dict[str, Any]:
     ):
         live.seconds_until(live.all_online)
         for agent in live.swarm.agents:
-            agent.initial_rounds, agent.counted_slots = ROUNDS, b"\xfe".ljust(NODES // 8, b"\xff")  # one straggler
+            agent.initial_rounds = ROUNDS
+            # A bitmap of the nodes whose updates count in each round. One is missing, as a straggler.
+            agent.counted_slots = b"\xfe".ljust(NODES // 8, b"\xff")
         pool.ask(SubmitJob(job_file("fedavg", train={"rounds": 2 * ROUNDS})))
         live.seconds_until(lambda: bool(pool.ask(ReadJob(JOB, ROUNDS - 1)).history))
         with sync_playwright() as playwright:
@@ -75,7 +86,7 @@ def measure() -> dict[str, Any]:
             context.add_init_script(f"sessionStorage.token = '{server.access.token}'")
 
             def time_until_drawn(path: str, condition: str, url: str = ui_url) -> float:
-                """Open a tab, and leave it open."""
+                """Open a tab and leave it open. Return the seconds until the first paint after `condition` holds."""
                 page = context.new_page()
                 page.goto(f"{url}/#/{path}")
                 page.wait_for_function(condition, timeout=1000 * TIMEOUT_S)
@@ -90,9 +101,10 @@ def measure() -> dict[str, Any]:
                 )
 
             def measure_page_loads(path: str, condition: str, *command: str) -> dict[str, float]:
+                """Time LOADS loads of a page, and for comparison the fogctl `command` that shows the same."""
                 times = []
                 for _ in range(LOADS):
-                    time.sleep(POLL_PERIOD_S)  # no answer is left to share
+                    time.sleep(POLL_PERIOD_S)  # lets the web server's cached answers expire
                     times.append(time_until_drawn(path, condition))
                     context.pages[-1].close()
                 return {"value": max(times), "median": median(times), "fogctl_s": live.fogctl_s(*command)}
@@ -112,7 +124,10 @@ def measure() -> dict[str, Any]:
 
 @contextmanager
 def _fogctl_ui(live: LiveFleet, token: str) -> Iterator[str]:
-    """The URL of a real `fogctl ui`, for the timings. The server that counts requests shares its interpreter with all stand-in agents."""
+    """Start `fogctl ui` as a separate process, and yield its URL.
+
+    The timings need it, because the server that counts requests shares its interpreter with all stand-in agents.
+    """
     (file := live.fleet.folder / "token").write_text(token)
     options = [
         "--port=0",
@@ -132,7 +147,7 @@ def _fogctl_ui(live: LiveFleet, token: str) -> Iterator[str]:
 
 
 def _measure_load(live: LiveFleet, pool: CountingPool) -> tuple[int, float]:
-    """(requests, CPU seconds of the coordinator) over a whole number of the server's periods."""
+    """Return the requests to the coordinator and its CPU seconds, over a whole number of the web server's polls."""
     process, started_at = (
         psutil.Process(live.fleet.processes["coordinator"].pid),
         (time.monotonic() // POLL_PERIOD_S + 3) * POLL_PERIOD_S,

@@ -1,4 +1,8 @@
-"""What a listener at the broker can read of heartbeats that travel as deltas."""
+"""Restores compressed heartbeats, for benchmarks and tests that inspect the messages at the broker.
+
+An agent sends some heartbeats to the coordinator in full, as keyframes, and the others as deltas against the last
+keyframe. A search of the raw payloads would miss what the deltas contain.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +15,13 @@ from fog_common.wire.control.messages import Heartbeat, HeartbeatDelta
 
 
 class Wiretap:
+    """Remembers the last keyframe on each topic."""
+
     def __init__(self) -> None:
         self._keyframes: dict[str, bytes] = {}
 
     def expand(self, topic: str, payload: bytes) -> bytes:
-        """Return the payload, or the full heartbeat that it stands for. Call this for all messages, in their order."""
+        """Return the payload, or the full heartbeat if it is a delta. Call this for all messages, in order."""
         if topic.endswith("/ctl") and "/cloud/coordinator/" in topic:
             with suppress(WireError):
                 message = messages.decode(payload)

@@ -1,7 +1,10 @@
-"""What a worker costs: processor time from the start of its process until it is ready, and the memory of a server that only averages.
+"""Measures the start-up time of a worker, the process that runs a job on a node, and the memory of a FedAvg server.
 
-The job is that of bench/rounds.py. In the cold fleet each agent starts its own worker, as on real machines; in the warm one a spawner forks
-those that need torch.
+Each worker logs the CPU time that it needed to get ready. Trainers import torch, while the server only averages and is
+"light". Its memory is sampled from /proc while the job of bench/rounds.py runs.
+
+The job runs on two fleets. In the cold one, each agent starts its worker from scratch, as on real machines. In the warm
+one, the workers that need torch are forked from a spawner, a process that has already imported it.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ TIMEOUT_S: Final = 300.0
 
 
 def measure() -> dict[str, dict[str, Any]]:
-    """The figures of BARS, each with `value` and its parts."""
+    """Return the results that BOUNDS names, each as a dict with its `value` and further details."""
     cold, warm = _run({"spawner": ""}), _run({})
     light = [cold["light_s"], warm["light_s"]]
     return {
@@ -47,7 +50,11 @@ def measure() -> dict[str, dict[str, Any]]:
 
 
 def _run(options: dict[str, Any]) -> dict[str, Any]:
-    """One job on a new fleet. options: of its agents."""
+    """Run the job on a new fleet whose agents have these options.
+
+    Return samples of the server's peak and current RSS in MB (`VmHWM`, `VmRSS`), the seconds until the first round
+    ended (`first_s`), and the start-up CPU seconds of the server (`light_s`) and of each trainer (`torch_s`).
+    """
     with (
         tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder,
         LocalFleet(Path(folder), NODES, broker="mosquitto", log_level="INFO", agent_options=options) as fleet,
@@ -63,7 +70,7 @@ def _run(options: dict[str, Any]) -> dict[str, Any]:
             if status["history"]:
                 metrics.setdefault("first_s", time.monotonic() - started_at)
                 for pid in fleet.workers_of(CLOUD_NODE):
-                    with contextlib.suppress(OSError):  # it has just ended
+                    with contextlib.suppress(OSError):  # the worker has just exited
                         for name, kib in re.findall(r"(VmHWM|VmRSS):\s+(\d+)", Path(f"/proc/{pid}/status").read_text()):
                             metrics[name].append(int(kib) * 1024 / 1e6)
             time.sleep(0.1)

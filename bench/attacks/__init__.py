@@ -1,1 +1,4 @@
-"""Attacks on a fleet: recorded frames, changed and sent by those who have a right to the broker, but not to what they say."""
+"""Tests that a local fleet survives forged messages from clients that have valid credentials for its broker.
+
+The messages are recorded from honest nodes, changed, and sent again.
+"""

@@ -1,10 +1,15 @@
-"""Mutated messages for minutes, from an outsider and from a member: against the pure parts in virtual time, and against a live fleet.
+"""Fuzzes a simulated fleet and a live local one with mutated messages, and reports any harm.
 
-    python -m bench.attacks [--minutes 10] [--seed N] [--only simulated,outsider,member] [--jobs fedavg,fog-vertical,fog-d2d]
+    python -m bench.attacks [--minutes 10] [--seed N] [--only simulated,outsider,member] [--jobs JOB,...]
 
-Nothing but wire errors may come of it: no process ends, none grows beyond a bound, the job goes on with the weights that follow from its
-history, the member's own slot aside. Each volley has a seed, which is printed with what it broke. In virtual time the seed repeats all of it;
-on the live fleet it repeats the changes, but not the recorded messages. Ends with 1 if anything broke.
+Messages are recorded from an honest job, mutated, and published with the credentials of a member (a node of that job)
+or of an outsider (a node that has no part in it). Receivers may reject them, but nothing else may happen. No process
+may end or grow beyond a bound, and the job must go on with the weights that follow from its history. Only the member's
+own contribution to the job is exempt.
+
+Each batch of messages (a "volley" in the output) has a seed, which is printed with the harm that it did. In the
+simulator the seed reproduces everything. On a live fleet it reproduces the mutations, but not the recorded messages.
+The exit code is 1 if there was any harm.
 """
 
 from __future__ import annotations
@@ -33,16 +38,16 @@ from fog_common.errors import WireError
 from fog_common.wire import topics
 
 MESSAGES_PER_BATCH: Final = 200
-"""Messages between two looks at the fleet."""
+"""The number of messages between two checks of the fleet."""
 SHORT_TIMEOUT_OPTIONS: Final = {"agent_options": {"drain_s": 3.0}, "coordinator_options": {"finish_s": 2.0}}
-"""A member that held itself up is gone after this time."""
+"""Short timeouts, so that a member that has blocked itself with its forgeries is soon gone when it is stopped."""
 ATTACKERS: Final = {"outsider": OUTSIDER, "member": MEMBER}
-"""Of live fleets, with the node whose credentials they use."""
+"""Maps each kind of attack on a live fleet to the node whose credentials it uses."""
 ATTACK_KINDS: Final = ("simulated", *ATTACKERS)
 
 
 def fuzz_simulated(first_seed: int, seconds: float) -> Iterator[str]:
-    """One run after another in virtual time."""
+    """Run simulated attacks with consecutive seeds for this long, and yield a line for each harm."""
     seed, deadline = first_seed, time.monotonic() + seconds
     while time.monotonic() < deadline:
         yield from (f"simulated, seed {seed}: {text}" for text in run_attacked(seed, run_clean(seed)))
@@ -52,8 +57,12 @@ def fuzz_simulated(first_seed: int, seconds: float) -> Iterator[str]:
 
 
 def fuzz_live(folder: Path, job: str, first_seed: int, seconds: float, attackers: tuple[str, ...]) -> Iterator[str]:
-    """Volleys at a live fleet with one honest job, a new one after harm. attackers: nodes whose credentials are used, one after another;
-    seconds: for each, from the first volley."""
+    """Attack a live fleet that runs one honest job, and yield each harm. After harm, a new fleet is started.
+
+    Args:
+        attackers: The nodes whose credentials are used, one after another.
+        seconds: The time for each attacker, without that for starting fleets and recording messages.
+    """
     seed = first_seed
     with contextlib.ExitStack() as stack:
         harness: AttackHarness | None = None
@@ -77,7 +86,7 @@ def fuzz_live(folder: Path, job: str, first_seed: int, seconds: float, attackers
 def send_batches(
     harness: AttackHarness, corpus: Corpus, attacker_node: str, seed: int, deadline: float
 ) -> tuple[int, str]:
-    """One volley after another until that time or until there is harm; returns the next seed and the harm."""
+    """Send batches until the deadline or the first harm. Return the next seed, and the harm or an empty string."""
     harm = ""
     with contextlib.ExitStack() as stack:
         attacker = stack.enter_context(harness.attacker(attacker_node))
@@ -94,7 +103,7 @@ def send_batches(
                             rng, rewrite_sender(attacker_node, recorded_message.payload, own_frame, sequence)
                         ),
                     )
-            if not attacker.connected:  # the broker throws out who sends too much: he comes again
+            if not attacker.connected:  # the broker disconnects a client that sends too much
                 attacker = stack.enter_context(harness.attacker(attacker_node))
             harm = harness.find_harm() if attacker_node == OUTSIDER else "\n".join(harness.find_process_harm((MEMBER,)))
             seed += 1
@@ -102,9 +111,12 @@ def send_batches(
 
 
 def check_after_attack(harness: AttackHarness, attacker_node: str, is_last_attacker: bool) -> str:
-    """Harm that shows when the attacker is gone: the job goes on without a member, and behind the last attacker it finishes."""
+    """Return the harm that shows once the attacker has stopped, or an empty string.
+
+    The job must go on without a member that attacked, and must be able to finish after the last attacker.
+    """
     harm = ""
-    if attacker_node == MEMBER:  # it could have held up its own slot by saying nothing at all
+    if attacker_node == MEMBER:  # a member can always withhold its own updates, so that is no harm
         harness.fleet.kill(MEMBER, signal.SIGTERM, 30.0)
         harm = harness.find_harm(ignored_node=MEMBER)
     if is_last_attacker and not harm and harness.finish()["state"] != "finished":
@@ -113,7 +125,10 @@ def check_after_attack(harness: AttackHarness, attacker_node: str, is_last_attac
 
 
 def record_corpus(harness: AttackHarness, attacker_node: str) -> Corpus:
-    """What honest nodes said on topics that others may use too. Without the member's own frames: with those it changes its own slot's updates."""
+    """Return the messages that honest nodes have sent on kinds of topics that the attacker may use too.
+
+    The attacker's own messages are left out, because replaying them would change its node's genuine updates.
+    """
     excluded_senders = {attacker_node, OUTSIDER}
 
     def is_usable(received: CapturedMessage) -> bool:
@@ -135,7 +150,11 @@ def record_corpus(harness: AttackHarness, attacker_node: str) -> Corpus:
 def run_campaign(
     folder: Path, seconds: float, seed: int, kinds: tuple[str, ...] = ATTACK_KINDS, jobs: tuple[str, ...] = tuple(JOBS)
 ) -> list[str]:
-    """All that broke. The kinds share the time, and the jobs that of the live ones. seconds: without the starts of fleets."""
+    """Run the attacks, and print and return all harm that they did.
+
+    The kinds of attack share `seconds` equally, and the jobs share the time of each live kind. Starting a fleet does
+    not count.
+    """
     seconds_per_kind, attackers = seconds / len(kinds), tuple(node for kind, node in ATTACKERS.items() if kind in kinds)
     runs = [fuzz_simulated(seed, seconds_per_kind)] if "simulated" in kinds else []
     runs += [fuzz_live(folder, job, seed, seconds_per_kind / len(jobs), attackers) for job in jobs if attackers]

@@ -1,4 +1,8 @@
-"""A member of a compressed job whose updates are broken or made up, in virtual time. The server must refuse or count each, and go on."""
+"""Simulates a job with compressed ("coded") updates in which one trainer corrupts or invents its updates.
+
+The server must either refuse or count each of them, and go on. The job must finish with every honest update in every
+round, and with finite weights, which must also stay small if the aggregation clips updates.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +23,7 @@ from fog_sim.costs import OpCosts, nominal_costs
 from fog_sim.world import Simulation
 
 HOSTILE_TASK: Final = "trainer-0"
+"""The trainer that forges. It has slot 0, which is the number of its part of the training data."""
 COMPRESSION_SECTIONS: Final = (
     *(
         {"up": up}
@@ -26,26 +31,32 @@ COMPRESSION_SECTIONS: Final = (
     ),
     {"up": {"tcs": 0.2}, "down": "union"},
 )
+"""The job's `compression` settings, with codecs for the updates (`up`) and for the server's model (`down`)."""
 ROUNDS: Final = 6
 TIMEOUT_S: Final = 120.0
 
 
 class ForgingBackend(VectorOracle):
+    """Runs the real codecs on a tiny test model, but replaces the compressed updates of HOSTILE_TASK by forgeries.
+
+    An op is a tensor computation that is requested by name. The op `code_update` compresses a trainer's update.
+    """
+
     def __init__(self, seed: int, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size)
         self._rng = random.Random(f"coded-{seed}")
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         if task == HOSTILE_TASK and op == "code_update":
-            inputs = {
-                name: value for name, value in inputs.items() if not name.startswith("back")
-            }  # its own forgeries would stop it
+            # The inputs "back0" … are its earlier updates, for error feedback. As forgeries, they would fail the op.
+            inputs = {name: value for name, value in inputs.items() if not name.startswith("back")}
         outputs, metrics = super().run(op, task, inputs, params)
         if task == HOSTILE_TASK and op == "code_update":
             outputs["coded"] = self._forge_update(outputs["coded"])
         return outputs, metrics
 
     def _forge_update(self, honest_update: Arrays) -> Arrays:
+        """Return a full model, an uncompressed update, one with NaN buffers, a truncated one, or mostly a corrupt one."""
         rng, zeros = self._rng, 0 * self.form.flatten(self.form.template)
         match rng.randrange(10):
             case 0:
@@ -66,7 +77,7 @@ class ForgingBackend(VectorOracle):
 
 
 def run_with_forged_updates(seed: int) -> list[str]:
-    """The harm of one member's forged updates, as sentences. The seed chooses codec, rule and forgeries."""
+    """Run the job, and return a sentence for each harm. The seed chooses codec, aggregation rule and forgeries."""
     section = COMPRESSION_SECTIONS[seed % len(COMPRESSION_SECTIONS)]
     rule = "clipped" if seed // len(COMPRESSION_SECTIONS) % 2 and section["up"] != "sign" else "mean"
 

@@ -1,4 +1,7 @@
-"""Recorded messages by kind, so that rare ones are drawn as often as those of every round."""
+"""Holds the recorded MQTT messages that the fuzzer mutates.
+
+They are grouped by kind, so that rare kinds are drawn as often as those that occur in every round.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +23,8 @@ class RecordedMessage(NamedTuple):
 
 
 class Corpus:
+    """Recorded messages, grouped by their topic's plane (its route, such as up or broadcast) and by their type."""
+
     def __init__(self, messages: Iterable[tuple[str, bytes]]) -> None:
         by_kind: dict[Any, list[RecordedMessage]] = defaultdict(list)
         for topic, payload in messages:
@@ -31,7 +36,12 @@ class Corpus:
 
 
 def _message_kind(payload: bytes) -> tuple[str, ...]:
-    """Tag of the message, and of what is in a letter; a chunk has none, and neither has the claim of a seat."""
+    """Return the type tags of a payload.
+
+    A frame of the transfer protocol has a tag. If it is an offer, which announces a message, the type of that message
+    follows. A chunk of tensor data has no tags, and a control message has its type. Anything that is not a msgpack
+    container is a "seat", with which a process claims to be its user's only connection.
+    """
     if payload[:1] == bytes([frames.CHUNK_MAGIC]) or not payload:
         return ()
     if payload[0] != frames.MESSAGE_MAGIC:
@@ -42,7 +52,7 @@ def _message_kind(payload: bytes) -> tuple[str, ...]:
 
 
 def topic_with_sender(topic: str, sender: str) -> str:
-    """The topic on which somebody else may say the same: the broker holds everybody to his own name."""
+    """Return the topic with another sender. The broker lets a client publish only under its own name."""
     parts = topic.split("/")
     parts[4 if topics.parse(topic).plane in ("node", "ctl") else 6] = sender
     return "/".join(parts)

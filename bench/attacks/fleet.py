@@ -1,4 +1,8 @@
-"""A LocalFleet behind a broker as `fogctl broker init` sets it up: passwords, access list, and credentials for nodes that attack."""
+"""A local fleet of real processes for attack tests, whose broker has passwords and an access list.
+
+The configuration is what `fogctl broker init` writes for users. The fleet also knows every node's password, so that a
+test can connect as an attacker with valid credentials.
+"""
 
 from __future__ import annotations
 
@@ -25,16 +29,16 @@ from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 from foglearn.settings import Settings, load_settings
 
 MEMBER: Final = "na"
-"""A node that takes part in the jobs; its credentials are stolen."""
+"""A node that takes part in the jobs, and whose credentials the attacker has stolen."""
 HONEST_NODES: Final = ("nb", "nc")
 OUTSIDER: Final = "nd"
-"""A node whose credentials are good, and that has no part in a job: no agent of it runs."""
+"""A node with valid credentials that has no part in any job. No agent runs for it."""
 WATCHER_USER: Final = "watcher"
-"""A user of the tests alone: it may read every topic, to record frames and to see what leaks."""
+"""A user that exists only in tests. It may read every topic, to record messages and to detect leaks."""
 SPARE_CLOUD_NODE: Final = "cloud-2"
-"""A second node that may take over the server."""
+"""A second cloud node, which can take over the job's server."""
 _TREE: Final = {"parents": {MEMBER: HONEST_NODES[0]}}
-"""An honest member heads the cluster of both; the third one is under the server."""
+"""An honest node leads a cluster of itself and MEMBER. The third node reports directly to the server."""
 JOBS: Final[dict[str, dict[str, Any]]] = {
     "fedavg": {"method": {"name": "fedavg"}},
     "fog-vertical": {"method": {"name": "fog", "mode": "vertical"}, "topology": _TREE},
@@ -43,23 +47,31 @@ JOBS: Final[dict[str, dict[str, Any]]] = {
         "topology": _TREE,
     },
 }
-"""Sections of the job files of honest jobs, by name. A consensus that lost a link needs many turns until the stand-in's numbers are exact."""
+"""The sections of the honest jobs' files, by name.
+
+The method `fog` averages in a tree of clusters. In the mode `vertical`, nodes send their updates to the cluster's
+leader. In `d2d` (device to device), they reach a consensus among themselves. Its target error `shrink` is tiny because
+the checks expect exact means, even from a consensus that has lost a link.
+"""
 
 
 class GuardedFleet(LocalFleet):
-    """Agents na, nb, nc and two of the cloud, all with the configuration that `fogctl broker init` wrote for them."""
+    """A fleet with the agents na, nb and nc and one or two cloud agents, configured by `fogctl broker init`.
+
+    The default backend, `standin`, computes on integers instead of tensors, so that weights can be checked exactly.
+    """
 
     def __init__(self, folder: Path, *, backend: str = "standin", spare: bool = False, **options: Any) -> None:
-        """spare: start SPARE as well."""
+        """With `spare`, SPARE_CLOUD_NODE is started as well."""
         super().__init__(folder, 0, broker="mosquitto", backend=backend, log_level="INFO", **options)
         self.agents = [MEMBER, *HONEST_NODES, *([SPARE_CLOUD_NODE] if spare else [])]
-        self._config_folder = tempfile.TemporaryDirectory(
-            prefix="foglearn-lan-"
-        )  # not in `folder`, which may be closed to mosquitto's own user
+        # This is outside `folder`, which mosquitto's system user may not be allowed to read.
+        self._config_folder = tempfile.TemporaryDirectory(prefix="foglearn-lan-")
         os.chmod(self._config_folder.name, 0o755)
         self.lan = Path(self._config_folder.name) / "lan"
+        """The folder into which `fogctl broker init` writes."""
         self.passwords: dict[str, str] = {}
-        """Of every user that can attack."""
+        """The password of every user as whom a test can connect."""
 
     def close(self) -> None:
         super().close()
@@ -68,7 +80,7 @@ class GuardedFleet(LocalFleet):
     # -- how it is started ---------------------------------------------------------------------
 
     def _start_broker(self, kind: str, port: int = 0) -> Broker:
-        """The broker with the very configuration that `fogctl broker init` writes."""
+        """Start mosquitto with exactly the configuration that `fogctl broker init` writes."""
         port = port or free_port()
         if not self.lan.exists():
             self._run_broker_init(port)
@@ -102,7 +114,7 @@ class GuardedFleet(LocalFleet):
         }
 
     def _generated_config(self, name: str) -> dict[str, Any]:
-        """What `fogctl broker init` wrote for that machine."""
+        """Return the configuration that `fogctl broker init` wrote for a node or the coordinator."""
         file = self.lan / (f"{name}.yaml" if name == "coordinator" else f"agent-{name}.yaml")
         return dict(yaml.safe_load(file.read_text()))
 
@@ -113,29 +125,29 @@ class GuardedFleet(LocalFleet):
     def _settings(self) -> Settings:
         return load_settings(str(self.lan / "fogctl-operator.yaml"))
 
-    # -- who is there --------------------------------------------------------------------------
+    # -- inspection ----------------------------------------------------------------------------
 
     def login(self, user: str, client_id: str = "", *filters: str, persistent_session: bool = False) -> RawMqttClient:
-        """A further connection with the user's own password. absent: as of Someone."""
+        """Open another connection with the user's password. The other arguments are those of RawMqttClient."""
         return RawMqttClient(self.broker_config, user, self.passwords[user], client_id, filters, persistent_session)
 
     def watcher(self) -> RawMqttClient:
-        """Hears everything on the broker."""
+        """Return a client that receives all messages of the fleet."""
         return self.login(WATCHER_USER, "", f"fog/v1/{self.fleet}/#")
 
     def pids_by_node(self) -> dict[str, tuple[int, ...]]:
-        """Process ids of every daemon and its workers, by node: the same before and after an attack that ended none."""
+        """Return the process ids of every daemon and its workers. They change if an attack ends a process."""
         return {
             name: (process.pid, *(self.workers_of(name) if name != "coordinator" else ()))
             for name, process in self.processes.items()
         }
 
     def exited_daemons(self) -> list[str]:
-        """Names of daemons that ended by themselves."""
+        """Return the names of the daemons that have exited by themselves."""
         return [name for name, process in self.processes.items() if process.poll() is not None]
 
     def memory(self) -> dict[str, float]:
-        """Resident MB of every daemon, worker (`nb worker`) and the broker."""
+        """Return the resident MB of the broker, of every daemon, and of each node's workers (as in `nb worker`)."""
         assert self.broker is not None
         pids = {name: [process.pid] for name, process in self.processes.items()} | {"broker": [self.broker.pid]}
         pids |= {
@@ -144,8 +156,10 @@ class GuardedFleet(LocalFleet):
         return {name: sum(map(_resident_mb, process_pids)) for name, process_pids in pids.items()}
 
     def forced_disconnects(self, log_offset: int = 0) -> list[str]:
-        """Lines of the broker's log, behind that number of characters, about connections that it ended because of what they sent, or lost to
-        another one with the same id; of nodes and coordinator, not of attackers."""
+        """Return the lines of the broker's log, from character `log_offset` on, about honest clients that it dropped.
+
+        The broker drops a client for what it has sent, or because another has connected with the same id.
+        """
         disconnect_pattern = re.compile(
             r"malformed|protocol error|already connected|disconnecting client|exceeded|Bad socket", re.IGNORECASE
         )
@@ -156,7 +170,10 @@ class GuardedFleet(LocalFleet):
         ]
 
     def job(self, **options: Any) -> dict[str, Any]:
-        """A job of the three members, of small rounds: quorum 1, no deadline, so that its weights follow from its number of rounds."""
+        """Return a job with small rounds for the three nodes.
+
+        Each round waits for all updates without a deadline, so the weights follow from the number of rounds.
+        """
         spec: Mapping[str, Any] = {
             "name": "honest",
             "model": {"name": "mlp", "hidden": [8]},

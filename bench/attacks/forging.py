@@ -1,7 +1,12 @@
-"""Recorded frames and control messages, taken apart without their types, changed in any field, and put together again with a right crc.
+"""Takes recorded messages apart into plain values, and reassembles them with changed fields and a valid CRC.
 
-The types of the product check what they decode, and partly what they encode; whoever attacks does not use them. Only the order of the fields
-is read from them, so that a changed layout needs no change here.
+Control messages, between agents and the coordinator, are plain msgpack. A job's messages travel as frames of the
+transfer protocol. An offer holds a message's body and announces its blobs (such as weights), which follow as chunks.
+Probes and acks manage the delivery. A frame names its sender's incarnation, which rises with each restart, and the
+view, which rises whenever the job's tasks are placed anew.
+
+The product's structs validate their values, which an attacker would not. So only the order of their fields is read from
+them, and a change of the layout needs no change here.
 """
 
 from __future__ import annotations
@@ -18,12 +23,12 @@ FRAME_TYPES: Final = {"offer": frames.Offer, "probe": frames.StateProbe, "ack": 
 
 
 def wrap_in_frame(content: bytes) -> bytes:
-    """A message frame around msgpack."""
+    """Put a frame header with a valid CRC in front of msgpack content."""
     return bytes((frames.MESSAGE_MAGIC, frames.VERSION, 0, 0)) + zlib.crc32(content).to_bytes(4, "little") + content
 
 
 class Frame:
-    """One message frame: its fields by name, as plain values."""
+    """An offer, probe or ack, with its fields by name as plain values."""
 
     def __init__(self, tag: str, fields: dict[str, Any]) -> None:
         self.tag, self.fields = tag, fields
@@ -38,11 +43,14 @@ class Frame:
 
     @property
     def body(self) -> dict[str, Any]:
-        """The message in a letter."""
+        """The decoded message in an offer."""
         return dict(msgspec.msgpack.decode(self.fields["body"]))
 
     def with_fields(self, **fields: Any) -> Frame:
-        """A copy with these fields in place of the recorded ones. A `body` that is no bytes is packed. KeyError for a field that there is not."""
+        """Return a copy with these fields replaced, or raise KeyError for an unknown one.
+
+        A `body` that is not bytes is encoded as msgpack.
+        """
         if unknown := fields.keys() - self.fields.keys():
             raise KeyError(f"{self.tag} has no field {unknown}; it has {', '.join(self.fields)}")
         if not isinstance(fields.get("body", b""), bytes):
@@ -50,7 +58,7 @@ class Frame:
         return Frame(self.tag, {**self.fields, **fields})
 
     def as_tag(self, tag: str, **fields: Any) -> Frame:
-        """Another kind of frame of the same sender and view."""
+        """Return a frame of another type, with the same incarnation and view."""
         return Frame(tag, {"incarnation": self.fields["incarnation"], "view": self.fields["view"], **fields})
 
     def bytes(self) -> bytes:
@@ -61,11 +69,13 @@ class Frame:
 
 
 def rewrite_sender(node: str, payload: bytes, own_frame: Frame | None, sequence: int) -> bytes:
-    """What another node said as `node` would say it about itself, so that more than its sender has to be looked at.
+    """Rewrite another node's payload as if `node` had sent it, so that it passes the receiver's check of the sender.
 
-    own: a letter of that node, None if it has no part in the job; number: of this letter in a stream of its own.
+    Args:
+        own_frame: A genuine offer of `node`, or None if it has no part in the job.
+        sequence: The number of this offer in a separate stream of forged messages.
     """
-    if payload[:1] == bytes((frames.CHUNK_MAGIC,)) or payload[0] < 0x80:
+    if payload[:1] == bytes((frames.CHUNK_MAGIC,)) or payload[0] < 0x80:  # a chunk, or not a msgpack container
         return payload
     if payload[0] != frames.MESSAGE_MAGIC:
         decoded = decode_message(payload)
@@ -76,19 +86,20 @@ def rewrite_sender(node: str, payload: bytes, own_frame: Frame | None, sequence:
     fields = {"incarnation": own_frame["incarnation"]}
     if frame.tag == "offer":
         fields |= {"view": own_frame["view"], "stream": "forged", "seq": sequence, "base": sequence}
-        fields |= {} if frame["sender"].startswith("@") else {"sender": own_frame["sender"]}
+        if not frame["sender"].startswith("@"):  # a name such as "@host" is no task, and is the same on every node
+            fields["sender"] = own_frame["sender"]
     return frame.with_fields(**fields).bytes()
 
 
 def make_chunk(incarnation: int, number: int, index: int, total: int, content: bytes) -> bytes:
-    """A slice of a blob that was offered. incarnation: of the offer."""
+    """Return chunk `index` of `total` for the blob `number`, which an offer of this incarnation has announced."""
     return frames.encode_chunk(
         frames.Chunk(32, incarnation, number, index, total), memoryview(content), zlib.crc32(content)
     )
 
 
 def decode_message(payload: bytes) -> dict[str, Any]:
-    """A control message as plain values."""
+    """Decode a control message into plain values."""
     return dict(msgspec.msgpack.decode(payload))
 
 

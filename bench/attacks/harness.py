@@ -1,4 +1,9 @@
-"""A guarded fleet with one job that runs and runs, what its frames look like, and whether an attack has harmed it."""
+"""Runs an endless honest job on a local fleet, helps a test to forge its messages, and checks the fleet for harm.
+
+A watcher, a client that may read every topic, records all messages. A job's messages travel in frames, of which an
+offer is the one that holds a message's body. The job computes on integers instead of tensors. So its exact weights
+follow from its history, which says how many examples each round has averaged.
+"""
 
 from __future__ import annotations
 
@@ -18,31 +23,36 @@ from fog_common.wire import topics
 from fog_common.wire.api.states import ENDED_STATES
 
 TIMEOUT_S: Final = 120.0
-"""Longest time without the next round; a machine that is busy needs a few, one that is harmed never gets there."""
+"""The longest wait for the next round. A busy machine needs a few seconds, and a harmed job never gets there."""
 MAX_GROWTH_MB: Final = 96.0
-"""By which no process may have grown during an attack."""
+"""The most by which a process may grow during an attack."""
 SLOTS: Final = range(1 + len(HONEST_NODES))
+"""The slots, which are the numbered parts of the training data. Each of the three nodes has one."""
 CALL_MESSAGE_TYPES: Final = ("Round", "Call")
-"""Messages with which the root of fedavg and that of fog hand out the weights of a round."""
+"""The types of a call, with which the server opens a round and sends its weights, in the methods fedavg and fog."""
 
 
 class AttackHarness:
-    """`with Siege(folder) as siege: …; assert siege.harm() == ""`."""
+    """A fleet with a running job, as a context manager.
+
+    A test enters it, publishes through `attacker()`, and then asserts that `find_harm()` returns an empty string.
+    """
 
     def __init__(self, folder: Path, job: Mapping[str, Any] = {}, **options: Any) -> None:
-        """job: sections of the job file beside the usual ones; options: of GuardedFleet."""
+        """`job` has sections that are added to the default job file, and `options` go to GuardedFleet."""
         self.fleet = GuardedFleet(folder, **options)
         self._sections = job
         self._stack = contextlib.ExitStack()
         self._sequence = 0
         self.job = ""
         self.job_is_over = False
-        """The job has ended, or may end: the next attack needs another one."""
+        """Whether the job has ended or may end, so that the next attack needs a new one."""
         self.is_tainted = False
-        """A member is not what it was, so that others should not be tried on this fleet."""
+        """Whether a node of the job has been damaged, so that the fleet should not be used for further attacks."""
         self._checked_round = 0
-        """Rounds whose weights are known to follow from the history."""
+        """The last round that has been included in `_expected_weight`."""
         self._expected_weight = 0
+        """The value that every weight of the model must have after that round."""
 
     def __enter__(self) -> Self:
         with self._stack:
@@ -62,10 +72,10 @@ class AttackHarness:
     # -- the honest job --------------------------------------------------------------------------
 
     def start_job(self, job: Mapping[str, Any] | None = None) -> None:
-        """Run a new job in place of the one that there is. job: as of Siege; None: sections as before."""
+        """Replace the running job by a new one, with the sections in `job`, or with the previous ones if it is None."""
         self._sections = self._sections if job is None else job
         if self.job:
-            with contextlib.suppress(FogError):  # it has ended
+            with contextlib.suppress(FogError):  # the job has already ended
                 self.client.request("job.cancel", job=self.job)
         self._sequence += 1
         self.job = submit(
@@ -73,18 +83,24 @@ class AttackHarness:
             self.fleet.job(**{"name": f"honest-{self._sequence}", "train": {"rounds": 1_000_000}, **self._sections}),
         )
         self.kind = f"{topics.BULK}~{self.job}"
+        """The last level of the topics that carry the job's frames."""
         self.job_is_over, self._checked_round, self._expected_weight = False, 0, 0
         self.wait_for_round_after(3)
         self.tasks: list[dict[str, Any]] = self.client.request("topology", job=self.job)["nodes"]
-        """Of the job, parents before children."""
+        """The job's tree of tasks (its server, cluster leaders and trainers), parents before children."""
         self.root = str(self.tasks[0]["node"])
+        """The node that runs the server."""
         self.take_baseline()
 
     def status(self, after: int = 1 << 40) -> dict[str, Any]:
+        """Return the job's status, with the history of the rounds later than `after`. By default that is none."""
         return self.client.request("job.status", job=self.job, after=after)
 
     def wait_for_round_after(self, round_number: int, min_updates: int = 0) -> dict[str, Any]:
-        """The status once a round behind that one is closed, with the updates of so many slots at least. TimeoutError says what the job waits for."""
+        """Return the status once a later round has ended with the updates of at least `min_updates` slots.
+
+        Raise TimeoutError, which says what the job is waiting for, if that does not happen.
+        """
         deadline, newest_round = time.monotonic() + TIMEOUT_S, 0
         while True:
             status = self.status(round_number)
@@ -94,7 +110,7 @@ class AttackHarness:
                 deadline, newest_round = time.monotonic() + TIMEOUT_S, status["round"]
             if time.monotonic() > deadline or status["state"] in ENDED_STATES:
                 raise TimeoutError(f"{status['state']}, {status['line']}, {status['problems']}, {status['waits']}")
-            time.sleep(0.02)  # a status is all that a user has
+            time.sleep(0.02)  # like a user, this can only poll the status
 
     def task_on(self, node: str) -> dict[str, Any]:
         return next(task for task in self.status()["tasks"] if task["node"] == node)
@@ -102,7 +118,7 @@ class AttackHarness:
     # -- what an attacker can have recorded --------------------------------------------------------
 
     def recorded_frame(self, sender: str, message_type: str = "", wait_for_next: bool = False) -> Frame:
-        """The newest letter of a node, or (`wait_for_next`) the next one. about: type of its message, '' = any."""
+        """Return the node's newest offer, or its next one with `wait_for_next`. An empty `message_type` matches any."""
         after = len(self.watcher.captured) if wait_for_next else 0
         for received in () if wait_for_next else reversed(self.watcher.captured.copy()):
             if frame := self._matching_frame(received, sender, message_type):
@@ -115,7 +131,10 @@ class AttackHarness:
         return Frame.from_payload(received.payload)
 
     def frame_as_trainer(self, node: str) -> Frame:
-        """A letter of that node's trainer, as it would say it now. For a node that has said nothing forged yet."""
+        """Return an offer as the node's trainer would send it now. The node must not have sent forgeries yet.
+
+        It has the server's current view, the version number of the job's placement.
+        """
         return self.recorded_frame(node).with_fields(
             sender=self.task_on(node)["task"], view=self.recorded_frame(self.root)["view"]
         )
@@ -131,13 +150,13 @@ class AttackHarness:
         )
 
     def forge_frame(self, node: str, body: Any, **fields: Any) -> Frame:
-        """A letter of its own in place of a recorded one of `node`: no blobs, a stream of its own, all else as it was."""
+        """Return a copy of the node's newest offer with this body, no tensors, and a number in a separate stream."""
         self._sequence += 1
         defaults = {"stream": "forged", "seq": self._sequence, "base": self._sequence, "manifest": [], "inline": []}
         return self.recorded_frame(node).with_fields(body=body, **{**defaults, **fields})
 
     def recorded_control_message(self, node: str, message_type: str) -> dict[str, Any]:
-        """The newest control message of that type which a node sent to the coordinator."""
+        """Return the newest control message of this type that the node has sent to the coordinator."""
 
         def is_match(received: CapturedMessage) -> bool:
             return (
@@ -151,7 +170,7 @@ class AttackHarness:
         )
 
     def announce_fake_node(self, attacker: RawMqttClient, **profile: Any) -> None:
-        """Let a node without an agent announce itself as if it had one. profile: in place of what an honest node says of itself."""
+        """Announce the attacker's node as if an agent ran on it. `profile` overrides an honest node's description."""
         identity = {"node": attacker.user, "nonce": "forged"}
         announce = self.recorded_control_message(MEMBER, "Announce") | identity
         announce["profile"] |= profile
@@ -164,28 +183,32 @@ class AttackHarness:
         )
 
     def send_to_coordinator(self, attacker: RawMqttClient, *messages: Any) -> None:
-        """Control messages to the coordinator; it has read them when this returns, or does not answer any more."""
+        """Send control messages. On return, the coordinator has either read them or stopped answering."""
         attacker.publish(topics.to_coordinator("main", attacker.user), *map(pack, messages))
         with contextlib.suppress(FogError):
             self.client.request("ping")
 
     def inbox_topic(self, node: str, sender: str, kind: str = "") -> str:
-        """The topic on which `sender` reaches a node of the job."""
+        """Return the topic on which `sender` reaches a node of the job."""
         return topics.inbox(self.fleet.fleet, _site_of(node), node, sender, _site_of(sender), kind or self.kind)
 
     # -- harm ------------------------------------------------------------------------------------
 
     def take_baseline(self) -> None:
-        """What comes before does not count as harm any more."""
+        """Record the fleet's present state, so that only later changes count as harm."""
         self._baseline_pids, self._baseline_memory_mb = self.fleet.pids_by_node(), self.fleet.memory()
         self._baseline_log_offset = len(self.fleet.log("broker"))
         self._baseline_message_count = len(self.watcher.captured)
 
     def find_harm(self, secret: bytes = b"", restarted: tuple[str, ...] = (), ignored_node: str = "") -> str:
-        """What is wrong, one line each; '' if the job goes on as if nothing had happened.
+        """Return one line for each problem, or an empty string if the job goes on as if nothing had happened.
 
-        Two rounds are awaited that begin from now on: by then everybody has read what was sent before. secret: may not have been on the wire.
-        restarted: daemons that the test itself ended. aside: a member that attacked, and whose own part in the job does not count.
+        This waits for two rounds that begin after the call. By then, every node has read what was sent before.
+
+        Args:
+            secret: Bytes that must not have appeared in any message.
+            restarted: The daemons that the test itself has ended.
+            ignored_node: A node of the job that has attacked. Its updates and processes do not count.
         """
         self.is_tainted = self.is_tainted or bool(ignored_node)
         updates = len(SLOTS) - bool(ignored_node)
@@ -204,7 +227,10 @@ class AttackHarness:
         return "\n".join([*problems, *self.find_process_harm((*restarted, ignored_node))])
 
     def find_process_harm(self, ignored: tuple[str, ...] = ()) -> list[str]:
-        """Processes that ended, were replaced, thrown out by the broker, or have grown since `take_baseline`. but: those that do not count."""
+        """Return a line for each process that has ended, grown or been dropped by the broker since `take_baseline`.
+
+        The processes of the `ignored` nodes do not count.
+        """
         current_pids = self.fleet.pids_by_node()
         problems = [
             f"a process of {name} was replaced"
@@ -230,7 +256,7 @@ class AttackHarness:
         ]
 
     def _check_weights(self, newest_round: int) -> list[str]:
-        """Whether the weights that trainers got after that round are those of the updates in the history."""
+        """Return a problem if the weights that the server sent after this round do not follow from the history."""
         while self._checked_round < newest_round:
             records = self.status(self._checked_round)["history"]
             for record in records:
@@ -261,12 +287,12 @@ class AttackHarness:
         )
 
     def _called_round(self, received: CapturedMessage) -> int:
-        """Number of the round to which the root calls its members; 0: it says something else."""
+        """Return the number of the round that this message of the server opens, or 0 for any other message."""
         frame = self._matching_frame(received, self.root, "")
         return int(frame.body["number"]) if frame and frame.body["type"] in CALL_MESSAGE_TYPES else 0
 
     def _tree(self, head: str) -> truth.Tree:
-        """Slots and clusters below that task."""
+        """Return the slots below the task `head`, with a nested tuple for each cluster."""
         return tuple(
             task["slot"] if task["slot"] >= 0 else self._tree(task["id"])
             for task in self.tasks
@@ -274,18 +300,18 @@ class AttackHarness:
         )
 
     def finish(self) -> Mapping[str, Any]:
-        """Let the job finish with its present model."""
+        """Let the job finish with its present model, and return its last status."""
         self.job_is_over = True
         self.client.request("job.stop", job=self.job)
         return self.wait_for_end(self.job)
 
     def submit(self, **options: Any) -> str:
-        """A further job of the same nodes."""
+        """Submit another job for the same nodes."""
         self._sequence += 1
         return submit(self.client, self.fleet.job(name=f"other-{self._sequence}", **options))
 
     def wait_for_end(self, job: str) -> dict[str, Any]:
-        """The job's last status, or the one that it has when patience is over."""
+        """Return the job's final status, or its current one if it has not ended within TIMEOUT_S."""
         deadline = time.monotonic() + TIMEOUT_S
         while (status := self.client.request("job.status", job=job))[
             "state"
@@ -294,7 +320,7 @@ class AttackHarness:
         return status
 
     def broadcast_bytes_received(self, node: str) -> int:
-        """Payload bytes of casts that the node's worker has taken in, as it reports in a round that begins from now on."""
+        """Return the payload bytes of broadcasts that the node's worker has received, as of a round after this call."""
         topic_suffix, start_round = f"/coordinator/{node}/{topics.CONTROL}", self.status()["round"] + 2
 
         def worker_reports(received: CapturedMessage) -> list[dict[str, Any]]:
@@ -311,7 +337,7 @@ class AttackHarness:
         return int(worker_reports(received)[0]["received"]["cast"])
 
     def restart_broker(self) -> None:
-        """End it by force, as a service does with one that needs too much memory, and start it again."""
+        """Kill and restart the broker, as a service manager does when it needs too much memory."""
         self.fleet.restart_broker()
         self.watcher, self._baseline_message_count = self._stack.enter_context(self.fleet.watcher()), 0
 
@@ -320,7 +346,7 @@ class AttackHarness:
 
 
 def _slot_count(record: Mapping[str, Any]) -> int:
-    """Slots whose updates are in a round; a method with clusters counts them apart from the updates that the root gets."""
+    """Return how many slots contributed to a round. With clusters, the server receives fewer updates than that."""
     return int(record.get("slots", record["updates"]))
 
 

@@ -1,4 +1,10 @@
-"""Changed copies of recorded messages and of the plain values in them: numbers at their edges, or anything anywhere, drawn from a seed."""
+"""Makes mutated copies of recorded messages, and of the plain values in them, for fuzzing.
+
+`edge_variants` sets each number to each extreme value in turn. The other mutations are drawn from a seeded generator.
+
+A payload is a control message in plain msgpack, or a frame of the transfer protocol. A frame has a header with a CRC,
+followed either by a chunk of tensor data or by a msgpack list, which may hold an encoded message as its body.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +57,7 @@ MAX_DEPTH: Final = 400
 
 
 def edge_variants(value: Any) -> Iterator[Any]:
-    """Copies of `value` in which one number is changed, for each number in it and each edge."""
+    """Yield a copy of `value` for each number in it and each of EDGE_NUMBERS, with that one number replaced."""
     for path in _leaf_paths(value):
         if isinstance(_value_at(value, path), int | float) and not isinstance(_value_at(value, path), bool):
             for number in EDGE_NUMBERS:
@@ -59,7 +65,10 @@ def edge_variants(value: Any) -> Iterator[Any]:
 
 
 def mutate_value(rng: random.Random, value: Any, times: int = 1) -> Any:
-    """A copy with so many parts replaced by others: edges of the same kind, another kind, a part of another place, nonsense nested deeply."""
+    """Return a copy in which `times` parts are replaced.
+
+    The new part is an extreme of the same type, a value of another type, a part from elsewhere, or a deep nesting.
+    """
     for _ in range(times):
         path = _random_path(rng, value)
         value = _replace_at(
@@ -69,7 +78,7 @@ def mutate_value(rng: random.Random, value: Any, times: int = 1) -> Any:
 
 
 def mutate_payload(rng: random.Random, payload: bytes) -> bytes:
-    """A recorded payload as it is, or changed in a way that gets past crc and length wherever it can."""
+    """Return the payload, mostly mutated so that it still passes the checks of CRC and length, and sometimes as it is."""
     roll = rng.random()
     if roll < 0.1 or not payload:
         return payload
@@ -92,7 +101,7 @@ def mutate_payload(rng: random.Random, payload: bytes) -> bytes:
             return wrap_in_frame(corrupt_bytes(rng, content))
         values = msgspec.msgpack.decode(content)
         body_indices = [index for index, part in enumerate(values) if isinstance(part, bytes) and part]
-        if body_indices and rng.random() < 0.5:  # what a letter says, in an envelope that is in order
+        if body_indices and rng.random() < 0.5:  # mutate only the body, and keep the frame valid
             values[body_indices[0]] = pack(
                 mutate_value(rng, msgspec.msgpack.decode(values[body_indices[0]]), rng.randrange(1, 4))
             )
@@ -102,7 +111,7 @@ def mutate_payload(rng: random.Random, payload: bytes) -> bytes:
 
 
 def corrupt_bytes(rng: random.Random, payload: bytes, times: int = 1) -> bytes:
-    """A copy with flipped bits, a piece that is missing or one that is repeated."""
+    """Return a copy with `times` changes, each a flipped bit, a deleted range or a repeated range."""
     content = bytearray(payload)
     for _ in range(times):
         offset = rng.randrange(len(content)) if content else 0
@@ -127,9 +136,8 @@ def _mutate_within_type(rng: random.Random, old: Any, other: Any) -> Any:
         case bytes():
             return rng.choice([*EDGE_BYTES, corrupt_bytes(rng, old)])
         case list():
-            times = (
-                30 if any(isinstance(part, bytes | list | dict) for part in old[:1]) else 3000
-            )  # lists in lists multiply
+            # Containers are repeated less often, because their sizes multiply.
+            times = 30 if any(isinstance(part, bytes | list | dict) for part in old[:1]) else 3000
             return rng.choice([[], old * 2, old[::-1], old[:1] * times])
         case dict():
             return {key: part for key, part in old.items() if rng.random() < 0.7}
@@ -150,12 +158,14 @@ _MUTATORS: Final[tuple[Callable[[random.Random, Any, Any], Any], ...]] = (
     lambda rng, old, other: rng.choice((None, *EDGE_NUMBERS, *EDGE_STRINGS, *EDGE_BYTES, [], {})),
     _nest_deeply,
 )
+"""Each takes the generator, the old part and another part of the same value. Repeated entries are more likely."""
 
 Path = tuple[Any, ...]
+"""The keys and indices that lead to a part of a nested value."""
 
 
 def _leaf_paths(value: Any, path: Path = ()) -> Iterator[Path]:
-    """Ways to all that holds nothing else."""
+    """Yield the path of every part that is neither a dict nor a list."""
     if not isinstance(value, dict | list):
         yield path
         return
@@ -164,7 +174,7 @@ def _leaf_paths(value: Any, path: Path = ()) -> Iterator[Path]:
 
 
 def _random_path(rng: random.Random, value: Any) -> Path:
-    """A way into `value`, mostly to the end."""
+    """Return a random path into `value`, which usually ends at a leaf."""
     path: list[Any] = []
     while isinstance(value, dict | list) and value and len(path) < MAX_DEPTH and rng.random() < 0.9:
         path.append(rng.choice(list(value)) if isinstance(value, dict) else rng.randrange(len(value)))
@@ -179,7 +189,7 @@ def _value_at(value: Any, path: Path) -> Any:
 
 
 def _replace_at(value: Any, path: Path, new: Any) -> Any:
-    """A copy of `value` with `new` at that place; other parts are shared."""
+    """Return a copy of `value` with `new` at this path. The other parts are shared with the original."""
     if not path:
         return new
     copy = value.copy()

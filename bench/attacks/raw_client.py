@@ -1,4 +1,4 @@
-"""A plain MQTT client with good credentials that says whatever it is told, and keeps what it hears."""
+"""A plain MQTT client with which tests publish arbitrary payloads to their local broker, and record what they receive."""
 
 from __future__ import annotations
 
@@ -25,7 +25,11 @@ class CapturedMessage(NamedTuple):
 
 
 class RawMqttClient:
-    """Connected when it is made; QoS 1 out, so that what `publish` returned from lies in the queues of all who hear it."""
+    """A client that connects when it is created, and keeps all received messages in `captured`.
+
+    It publishes with QoS 1, so the broker has queued the messages for all subscribers when `publish` returns.
+    Heartbeats that arrive compressed are stored in their full form.
+    """
 
     def __init__(
         self,
@@ -36,12 +40,12 @@ class RawMqttClient:
         filters: Sequence[str] = (),
         persistent_session: bool = False,
     ) -> None:
-        """absent: the broker keeps a session, and messages with QoS 1, while this client is away."""
+        """With `persistent_session`, the broker keeps this client's session and QoS 1 messages while it is away."""
         self.user = user
         self.captured: list[CapturedMessage] = []
         self._wiretap = Wiretap()
         self.refusal_reason = ""
-        """Reason for which the broker does not take the connection."""
+        """Why the connection was refused or has ended. It is empty until then."""
         self._changed = threading.Condition()
         self._filters = filters
         self._ready = False
@@ -78,7 +82,10 @@ class RawMqttClient:
         return bool(self._client.is_connected())
 
     def publish(self, topic: str, *payloads: bytes, retain: bool = False) -> None:
-        """Publish, and wait until the broker has taken all; what it refuses is lost, as is all after the end of the connection."""
+        """Publish the payloads, and wait until the broker has acknowledged them.
+
+        Those that it refuses are lost without an error, as are all after the connection has ended.
+        """
         for start in range(0, len(payloads), 100):
             for publication in [
                 self._client.publish(topic, payload, 1, retain) for payload in payloads[start : start + 100]
@@ -89,7 +96,7 @@ class RawMqttClient:
     def wait_for_message(
         self, description: str, matches: Callable[[CapturedMessage], bool], after: int = 0
     ) -> CapturedMessage:
-        """The first message for which `matches` holds, behind that number of messages; waits for it."""
+        """Wait for and return the first message that matches, skipping the first `after` captured ones."""
         position = after
 
         def has_match() -> bool:

@@ -1,4 +1,9 @@
-"""Mutated frames against the pure parts, in virtual time: a whole simulated fleet, whose cores raise into this process what they cannot take."""
+"""Fuzzes a simulated fleet with mutated messages from an outsider, a client that has no part in the job.
+
+A FedAvg job first runs undisturbed, and its messages are recorded. It then runs again while mutated copies of them are
+published, and must end with the same weights. The logic of coordinator, agents and workers runs in this process, so an
+exception that would end one of their processes is caught here.
+"""
 
 from __future__ import annotations
 
@@ -17,15 +22,15 @@ from fog_sim.world import Simulation
 
 OUTSIDER: Final = "stranger"
 BATCH_INTERVAL_S: Final = 0.05
-"""Virtual seconds between two volleys."""
+"""The simulated seconds between two batches of messages."""
 MESSAGES_PER_BATCH: Final = 8
 ATTACK_S: Final = 12.0
-"""Virtual seconds after which the attack is over; a job that is not harmed then ends soon."""
+"""The simulated time at which the attack ends. An unharmed job finishes soon after."""
 TIMEOUT_S: Final = 60.0
 
 
 class CleanRun(NamedTuple):
-    """A run that nobody disturbs: its messages and its final weights."""
+    """The messages and the final weights of an undisturbed run."""
 
     corpus: Corpus
     weights: bytes
@@ -41,7 +46,7 @@ def run_clean(seed: int) -> CleanRun:
 
 
 def run_attacked(seed: int, clean_run: CleanRun) -> list[str]:
-    """What an outsider's volleys did to the same run, as sentences. The seed alone decides what is sent."""
+    """Repeat the run under attack, and return a sentence for each harm. The seed alone decides what is sent."""
     rng = random.Random(f"attack-{seed}")
 
     def attack(simulation: Simulation) -> None:
@@ -58,7 +63,7 @@ def run_attacked(seed: int, clean_run: CleanRun) -> list[str]:
 
     try:
         violations, weights = _run_job(seed, attack)
-    except Exception as error:  # a core that raises would end its process
+    except Exception as error:  # on a live fleet, this would have ended a process
         last_frame = traceback.extract_tb(error.__traceback__)[-1]
         return [f"{type(error).__name__}: {str(error)[:200]} ({Path(last_frame.filename).name}:{last_frame.lineno})"]
     return violations or (
@@ -67,6 +72,11 @@ def run_attacked(seed: int, clean_run: CleanRun) -> list[str]:
 
 
 def _run_job(seed: int, prepare: Any) -> tuple[list[str], bytes]:
+    """Call `prepare` with a new simulation, run the job, and return its violations and its final weights.
+
+    STAR is the test scenario of a server with directly attached trainers. Its `book` makes an oracle, a backend that
+    records all computations and afterwards verifies the result against them.
+    """
     oracles: list[Any] = []
 
     def backend(file: Any, slots: dict[str, int], roster_size: int) -> tuple[Any, OpCosts]:

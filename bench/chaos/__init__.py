@@ -1,1 +1,1 @@
-"""The live part of `make chaos`: fault schedules on a fleet of real processes."""
+"""The live part of `make chaos`, which injects faults into a fleet of real processes and checks that jobs survive."""

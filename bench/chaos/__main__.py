@@ -1,10 +1,12 @@
-"""Fault schedules on a fleet of real processes: what must hold, and how long it takes to recover.
+"""Injects faults into a fleet of real processes, checks each job's result, and measures the time to recover.
 
-    python -m bench.chaos [--minutes 20] [--first SEED] [--only kill_worker,freeze] [--mixed 15] [--team] [--out FILE] [--keep FOLDER]
+    python -m bench.chaos [--minutes 20] [--first SEED] [--only KIND,...] [--mixed 15] [--team] [--keep FOLDER]
 
-One mosquitto, one coordinator, one cloud agent and three others live through all of it; each schedule (the simulator's format) hits
-one job. Schedules of a single fault are measured, kind by kind; then mixed ones follow, seeded, of two to four faults each.
-Ends with 1 if a job hung or a check failed.
+One fleet is used throughout: a mosquitto broker, a coordinator, a cloud agent and three other agents. Each case runs a
+new job under a schedule, a list of timed faults in the simulator's format. Every kind of fault is first measured alone.
+Mixed schedules of two to four random faults follow.
+
+The results are printed, and written as JSON to `--out`. The exit code is 1 if a job hung or a check failed.
 """
 
 from __future__ import annotations
@@ -37,40 +39,42 @@ from foglearn.fleet.local_fleet import CLOUD_NODE
 
 AGENTS: Final = 3
 SLOTS: Final = range(AGENTS)
+"""The numbers of the parts of the training data, one for each agent."""
 RECOVERY_TIMEOUT_S: Final = 90.0
-"""After the last fault is over; a job that is not finished then hangs."""
+"""A job that has not finished this long after the end of the last fault counts as hung."""
 MIN_SCHEDULES: Final = 50
-"""Schedules without which a campaign says too little."""
+"""A campaign that runs out of time with fewer schedules than this fails, because it shows too little."""
 LOG_TAIL_CHARS: Final = 600
-"""Last characters of each worker's log that a job shows which did not finish: the disks of the fleet are gone afterwards."""
+"""How much of each worker's log is shown for a job that did not finish. The logs are deleted with the fleet."""
 MAX_DAEMON_MB: Final = 100.0
-"""Resident, after everything: a daemon or the coordinator that holds more has piled something up."""
+"""An agent or coordinator with more resident memory than this at the end is taken to have a leak."""
 STAR_JOB: Final[dict[str, Any]] = {"method": {"name": "fedavg"}}
 MULTI_SOURCE_JOB: Final[dict[str, Any]] = {
     "method": {"name": "fpl", "junction": {"before": "fc2"}, "round_steps": 2, "sources": {"wait_s": 8.0}},
     "nodes": {"select": {"names": [f"agent-{round_number}" for round_number in range(1, AGENTS + 1)]}},
 }
+"""Flexible Parallel Learning (Malandrino and Chiasserini 2021), in which a junction layer joins the nodes' outputs."""
 TEAM_JOB: Final[dict[str, Any]] = {
     "method": {"name": "marl", "agents": AGENTS, "environment": {"name": "uav", "steps": 4}, "updates": 4}
 }
+"""Multi-agent reinforcement learning, in which a mixer task combines the values of the learning agents."""
 JOBS: Final = {"star": (STAR_JOB, "server"), "joined": (MULTI_SOURCE_JOB, "junction"), "team": (TEAM_JOB, "mixer")}
-"""Case.job -> (its sections, its root)"""
+"""Maps `Case.job` to the job's sections and its root, the task whose checkpoints make a round final."""
 RESULTS: Final = Path(__file__).parents[1] / "results"
 
 
 class CaseRunner:
-    """Plays cases one after another on a running fleet."""
+    """Runs cases one after another on a running fleet."""
 
     def __init__(self, fleet: ChaosFleet, client: Client) -> None:
         self.fleet, self.client = fleet, client
         self._job_count = 0
-        self._reported_rounds: dict[
-            int, tuple[int, int]
-        ] = {}  # round -> (updates, examples), as the history of this job said it first
+        self._reported_rounds: dict[int, tuple[int, int]] = {}
+        """The (updates, examples) that the current job's history has shown for each round."""
         self._changed_rounds: list[str] = []
 
     def run_case(self, case: Case) -> Outcome:
-        """Submit a job, wait for its third round, let the schedule happen, wait for the end, put everything right again."""
+        """Submit a job, apply the schedule from its third round on, check the result, and repair the fleet."""
         fleet, client = self.fleet, self.client
         self._job_count += 1
         name, (sections, root) = f"chaos-{self._job_count}", JOBS[case.job]
@@ -101,9 +105,8 @@ class CaseRunner:
             with contextlib.suppress(FogError):
                 client.request("job.cancel", job=job)
         elif case.job == "team":
-            agent_moves = any(
-                fault.kind == "drain" and fault.node != CLOUD_NODE for fault in case.schedule.faults
-            )  # the agent loses its replay
+            # A learning agent that moves to another node loses its replay buffer, which changes the metrics.
+            agent_moves = any(fault.kind == "drain" and fault.node != CLOUD_NODE for fault in case.schedule.faults)
             violations += truth.team_violations(status, case.rounds) or (
                 [] if agent_moves else truth.team_mismatches(status["history"], spec)
             )
@@ -142,7 +145,7 @@ class CaseRunner:
     # -- parts -----------------------------------------------------------------------------------
 
     def _run_schedule(self, schedule: Schedule, job: str, status: dict[str, Any]) -> dict[str, Any]:
-        """Strikes and heals at their times, then the job's end or the end of our patience; its last status."""
+        """Inject and heal the faults at their times, wait for the job to end or time out, and return its last status."""
         order = itertools.count()
         started_at = time.monotonic()
         actions = [(started_at + fault.at, next(order), self.fleet.inject, fault) for fault in schedule.faults]
@@ -159,11 +162,10 @@ class CaseRunner:
                 break
             remaining_s = (actions[0][0] if actions else deadline) - time.monotonic()
             if remaining_s <= 0.3:
-                time.sleep(
-                    max(0.0, remaining_s)
-                )  # a fault falls when it is due: that is the schedule, nothing is waited for
+                # A status request could delay the next action, which must happen on time.
+                time.sleep(max(0.0, remaining_s))
                 continue
-            with contextlib.suppress(Unreachable):  # nobody may be there to answer: that is the test
+            with contextlib.suppress(Unreachable):  # a fault may have hit the coordinator or the broker
                 self.client.timeout_s = min(3.0, remaining_s - 0.05)
                 status = self.client.request("job.status", job=job)
                 self._check_history_is_stable(status)
@@ -173,7 +175,7 @@ class CaseRunner:
         return status
 
     def _check_history_is_stable(self, status: dict[str, Any]) -> None:
-        """A round that was shown as closed stays as it was, whatever falls back."""
+        """Record a violation if a round that was reported earlier has changed, which not even a recovery may cause."""
         current = {record["round"]: (record["updates"], record["examples"]) for record in status["history"]}
         self._changed_rounds += [
             f"round {round_number} was shown with {earlier}, then with {current.get(round_number)}"
@@ -194,7 +196,7 @@ class CaseRunner:
         return status
 
     def _request_with_retry(self, command_name: str, **arguments: Any) -> dict[str, Any]:
-        """A request that is repeated while nobody answers, for a minute."""
+        """Send a request to the coordinator, and repeat it for up to a minute while there is no answer."""
         deadline = time.monotonic() + 60.0
         while True:
             try:
@@ -204,7 +206,7 @@ class CaseRunner:
                     raise
 
     def _wait_for_workers_to_exit(self) -> None:
-        """Workers of ended jobs end. FogError names those that do not."""
+        """Wait until no worker is left. Raise FogError, naming the remaining ones, after 30 s."""
         deadline = time.monotonic() + 30.0
         while remaining := {
             node: pids for node in (CLOUD_NODE, *self.fleet.agents) if (pids := self.fleet.workers_of(node))
@@ -219,7 +221,10 @@ def _middle_round_time(watcher: CheckpointWatcher) -> float:
 
 
 def campaign_cases(first_seed: int, singles: int, mixed: int, only: set[str], team: bool = False) -> Iterator[Case]:
-    """Cases of single faults, kind after kind, `singles` times; then mixed ones. team: those of a team, which has no mixed ones."""
+    """Yield every single-fault case for each of `singles` seeds, and then `mixed` random schedules.
+
+    With `team`, the cases are those of TEAM_JOB, which has no mixed ones.
+    """
     for seed in range(first_seed, first_seed + singles):
         yield from (case for case in (team_cases if team else cases)(seed) if not only or case.name in only)
     nodes = [CLOUD_NODE, *(f"agent-{index}" for index in range(1, AGENTS + 1))]

@@ -1,4 +1,8 @@
-"""A LocalFleet whose faults can be ordered: agents reach the broker through a fault proxy, disks can be full, clocks can be wrong."""
+"""A fleet of real processes on this machine, into which faults can be injected.
+
+Processes are killed or frozen by signals. Each agent reaches the broker through a proxy that can cut or slow its link.
+Disks can be filled, and wall clocks shifted.
+"""
 
 from __future__ import annotations
 
@@ -24,22 +28,26 @@ from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 log = logging.getLogger(__name__)
 
 LATENCY_S: Final = 0.01
-"""One way, of every node's link when all is well: rounds get a length, and faults fall between their messages too."""
+"""The one-way latency of a healthy link. It makes rounds long enough for faults to fall between their messages."""
 HEARTBEAT_S: Final = 2.0
-"""Of agents, known to the coordinator: 11 s of silence make a node offline."""
+"""The agents' heartbeat interval. With it, the coordinator takes a node for offline after 11 s of silence."""
 DISK_BYTES: Final = 16 << 20
 CLOCK_SHIM_FOLDER: Final = Path(__file__).parent / "clock"
+"""Has a sitecustomize.py that shifts a process's wall clock by the seconds in the file $FOG_CLOCK."""
 
 
 class ChaosFleet(LocalFleet):
-    """`with ChaosFleet(folder, agents=3) as fleet: fleet.strike(fault); …; fleet.heal(fault)`. Stand-in ops, mosquitto, real processes."""
+    """A local fleet in which `inject` starts a fault and `heal` ends it. Use it as a context manager.
+
+    The default backend, `standin`, computes on integers instead of tensors, so that results can be checked exactly.
+    """
 
     def __init__(self, folder: Path, agents: int, log_level: str = "INFO", backend: str = "standin") -> None:
         super().__init__(folder, agents, broker="mosquitto", backend=backend, log_level=log_level)
         self.proxy = Proxy()
         self.links: dict[str, ProxyLink] = {}
         self.small_disks = os.geteuid() == 0
-        """A full disk is a full tmpfs; without root it is a folder that refuses writes."""
+        """Whether each node's disk is a small tmpfs that can be filled. If not, a full disk is a read-only folder."""
         self._mounts: list[Path] = []
 
     def __enter__(self) -> ChaosFleet:
@@ -60,7 +68,7 @@ class ChaosFleet(LocalFleet):
     # -- how it is started ---------------------------------------------------------------------
 
     def _write_config(self, name: str, config: dict[str, Any]) -> Path:
-        """Agents are led through their link; the coordinator is told how often they speak."""
+        """Set the heartbeat interval, and route each agent through its proxy link."""
         if name == "coordinator":
             config = {**config, "heartbeat_s": HEARTBEAT_S}
         else:
@@ -98,16 +106,15 @@ class ChaosFleet(LocalFleet):
     # -- faults ----------------------------------------------------------------------------------
 
     def inject(self, fault: Fault, client: Client) -> None:
-        """Let it happen. What is there already (a node that is down) is left as it is."""
+        """Start the fault. If it is already in effect, as for a node that is down, nothing changes."""
         node = fault.node
         match fault.kind:
             case "kill_worker":
                 self._signal(self.workers_of(node) if node in self.processes else [], signal.SIGKILL)
             case "kill_agent":
                 self._kill_if_running(node)
-            case (
-                "power_loss"
-            ):  # nobody says goodbye on the wire: the broker finds out by its keepalive, or when the node is back
+            case "power_loss":
+                # The connections are not closed. The broker finds out by its keepalive, or when the node is back.
                 self.links[node].black_hole()
                 self._signal(self._agent_and_worker_pids(node), signal.SIGKILL)
                 self._kill_if_running(node)
@@ -144,7 +151,7 @@ class ChaosFleet(LocalFleet):
                 self._send_to_active_jobs(client, "job.pause")
 
     def heal(self, fault: Fault, client: Client) -> None:
-        """The end of what strike() began."""
+        """End a fault that `inject` has started."""
         node = fault.node
         match fault.kind:
             case "kill_agent" | "power_loss":
@@ -153,7 +160,7 @@ class ChaosFleet(LocalFleet):
                 if node not in self.processes:
                     self.start_agent(node)
             case "stop":
-                self._kill_if_running(node)  # it has ended by itself by now, or its service would end it
+                self._kill_if_running(node)  # as a service manager would, if it has not exited by now
                 self.start_agent(node)
             case "freeze":
                 self._signal(self._agent_and_worker_pids(node), signal.SIGCONT)
@@ -174,7 +181,7 @@ class ChaosFleet(LocalFleet):
                 self._send_to_active_jobs(client, "job.resume")
 
     def heal_all(self, client: Client, timeout_s: float = 60.0) -> None:
-        """Whatever was done: everything runs, every link is whole, every node is online and takes tasks. A FogError otherwise."""
+        """Undo all faults, and wait until every node is online and accepts tasks. Raise FogError if that fails."""
         deadline = time.monotonic() + timeout_s
         while True:
             self._restore_everything()
@@ -204,7 +211,7 @@ class ChaosFleet(LocalFleet):
     # -- parts -----------------------------------------------------------------------------------
 
     def checkpoint_folders(self, job: str, task: str) -> Mapping[str, Path]:
-        """node -> folder of the task's Saves there."""
+        """Return, for each node, the folder in which it would keep the task's checkpoints."""
         return {node: self.folder / node / "jobs" / job / "saves" / task for node in (CLOUD_NODE, *self.agents)}
 
     def _agent_and_worker_pids(self, node: str) -> list[int]:
@@ -231,7 +238,7 @@ class ChaosFleet(LocalFleet):
 
     def _send_to_active_jobs(self, client: Client, command_name: str) -> None:
         for job in client.request("job.list", active=True)["jobs"]:
-            with contextlib.suppress(Refused):  # it has just ended
+            with contextlib.suppress(Refused):  # the job has just ended
                 client.request(command_name, job=job["job"])
 
     def _ensure_broker_runs(self) -> None:
@@ -253,7 +260,10 @@ class ChaosFleet(LocalFleet):
 
     @staticmethod
     def _hard_link_job_files(folder: Path) -> None:
-        """Give each file of a job a second name, as a backup does: otherwise Saves go on in the room of older ones, and none is refused."""
+        """Give each job file a second hard link, as a backup might.
+
+        Otherwise new checkpoints would reuse the space of deleted ones, and no write would fail.
+        """
         (folder / "pinned").mkdir(exist_ok=True)
         for parent, _, names in os.walk(folder / "jobs"):
             for path in (Path(parent, name) for name in names):
@@ -271,7 +281,6 @@ class ChaosFleet(LocalFleet):
 
 
 def resident_mb_by_process(fleet: LocalFleet) -> dict[str, float]:
-    """Resident MB of each process of the fleet."""
     resident_mb = {}
     for name, process in fleet.processes.items():
         with contextlib.suppress(psutil.NoSuchProcess):

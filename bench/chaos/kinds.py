@@ -1,4 +1,7 @@
-"""The single faults that are measured, as schedules."""
+"""Lists the faults whose recovery time `python -m bench.chaos` measures, each with the job that it hits.
+
+A `Fault` is (start in seconds, kind, node, duration in seconds), and a `Schedule` is a list of faults.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ from fog_sim.faults import Fault, FaultKind, Schedule
 from foglearn.fleet.local_fleet import CLOUD_NODE
 
 ROUNDS_BY_LENGTH: Final = {"": 60, "long": 250, "mixed": 100, "joined": 40, "team": 15}
-"""Rounds of a job, so that it lasts longer than its fault."""
+"""The number of rounds for each class of case, chosen so that the job outlasts its faults. "" is the default."""
 MIXED_FAULT_KINDS: Final[tuple[FaultKind, ...]] = (
     "kill_worker",
     "kill_agent",
@@ -30,21 +33,27 @@ MIXED_FAULT_KINDS: Final[tuple[FaultKind, ...]] = (
     "kill_coordinator",
     "restart_broker",
 )
+"""The kinds from which random schedules of several faults are drawn."""
 
 
 class Case(Struct, frozen=True):
-    """A schedule, and the job that it hits."""
+    """A schedule of faults, and the job that it hits."""
 
     name: str
     seed: int
     rounds: int
     schedule: Schedule
     job: Literal["star", "joined", "team"] = "star"
-    """joined: one model over several sources. team: agents that learn to act, with real ops."""
+    """The kind of job.
+
+    - `star` is FedAvg, with one server and its trainers.
+    - `joined` trains one model over several sources, nodes whose outputs are joined by a junction layer.
+    - `team` is multi-agent reinforcement learning, and the only one that computes with real tensors.
+    """
 
 
 def cases(seed: int) -> list[Case]:
-    """One of each kind. When in a round and on which agent it falls follows from the seed."""
+    """Return one case for each fault of the `star` and `joined` jobs. The seed decides its time and its node."""
     all_cases = []
     for name, length, *faults in _star_faults(random.Random(f"live-{seed}")):
         all_cases.append(Case(name, seed, ROUNDS_BY_LENGTH[length], Schedule(list(faults))))
@@ -56,7 +65,10 @@ def cases(seed: int) -> list[Case]:
 
 
 def team_cases(seed: int) -> list[Case]:
-    """As `cases`, for a team. Mixer and world are on the cloud's node."""
+    """Return one case for each fault of the `team` job.
+
+    The cloud node runs the environment and the mixer, the task that combines the values of the learning agents.
+    """
     rng = random.Random(f"team-{seed}")
     agent = f"agent-{rng.randint(1, 3)}"
     faults: dict[str, tuple[FaultKind, str, float]] = {
@@ -79,7 +91,7 @@ def team_cases(seed: int) -> list[Case]:
 
 
 def _star_faults(rng: random.Random) -> list[tuple]:  # type: ignore[type-arg]
-    """(name, length of the job, faults …)"""
+    """Return tuples of a name, a key of ROUNDS_BY_LENGTH, and any number of faults."""
 
     def random_node() -> str:
         return f"agent-{rng.randint(1, 3)}"
@@ -149,7 +161,7 @@ def _star_faults(rng: random.Random) -> list[tuple]:  # type: ignore[type-arg]
 
 
 def _multi_source_faults(rng: random.Random) -> list[tuple]:  # type: ignore[type-arg]
-    """(name, faults …) for one model over several sources. Its junction is on the cloud's node."""
+    """Return tuples of a name and any number of faults, for the `joined` job. Its junction is on the cloud node."""
 
     def random_time() -> float:
         return round(rng.uniform(0.05, 1.0), 3)

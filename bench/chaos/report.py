@@ -1,4 +1,8 @@
-"""The campaign's figures: a line per schedule, a table per kind."""
+"""Formats the results of `python -m bench.chaos`, which runs jobs under schedules (lists of timed faults).
+
+There is one line for each schedule, and a table with one row for each kind of fault. A round is "closed again" if the
+server had to complete it a second time, after falling back to an older checkpoint.
+"""
 
 from __future__ import annotations
 
@@ -12,17 +16,19 @@ from fog_sim.faults import Schedule
 
 
 class Outcome(Struct, frozen=True):
-    """One schedule on the live fleet."""
+    """The result of one schedule on the live fleet. Its field names are the keys in the JSON results."""
 
     name: str
     seed: int
     schedule: Schedule
     state: str
     line: str
+    """The job's last status line."""
     whole: bool
-    """Every round held every update; then the weights are those of the undisturbed run."""
+    """Whether every round included every update, so that the weights are those of an undisturbed run."""
     took_s: float
     figures: RecoveryMetrics | None
+    """How the job recovered, or None if it had too few rounds before or after the fault to tell."""
     violations: tuple[str, ...]
 
 
@@ -46,7 +52,7 @@ def format_line(outcome: Outcome, at_s: float) -> str:
 
 
 def format_table(outcomes: Sequence[Outcome], real_s: float, small_disks: bool) -> str:
-    """Markdown, the source of docs/results/fault-tolerance.md."""
+    """Return the Markdown table for docs/results/fault-tolerance.md. `real_s` is the duration of the whole run."""
     names = list(dict.fromkeys(outcome.name for outcome in outcomes))
     lines = [
         "",
@@ -85,6 +91,6 @@ def format_table(outcomes: Sequence[Outcome], real_s: float, small_disks: bool) 
 
 
 def format_memory(before: Mapping[str, float], after: Mapping[str, float]) -> str:
-    """Resident MB of each process that lived through it all, or of the one that took its place."""
+    """Return a line with each process's resident MB before and after. A restarted process counts as the same."""
     changes = ", ".join(f"{name} {before[name]:.0f} → {after[name]:.0f}" for name in after if name in before)
     return f"Resident memory before the first and after the last schedule, MB: {changes}.\n"

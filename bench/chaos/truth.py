@@ -1,4 +1,10 @@
-"""The conditions that a job fulfils after faults. With the stand-in's whole numbers its weights follow from its history, number by number."""
+"""Checks that a job's result is right although faults have hit it.
+
+The training data is divided into numbered slots, one per node. Most test jobs use the stand-in backend, which computes
+on integers: training adds a known increment to all weights, and each slot has a known number of examples. So the
+example counts in a job's history show which slots each round has averaged, and the exact weights follow from that. Jobs
+of other kinds are compared with a run in one process.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +24,11 @@ from fog_sim.local import run_local
 from fog_sim.standins.integers import DEFAULT_SIZE, StandinBackend, Value, examples, training_increment
 
 Tree = tuple["int | Tree", ...]
-"""Slots, and clusters whose mean is taken before that of the whole."""
+"""Slots, and nested tuples for clusters, each of which is averaged before it enters its parent's mean."""
 
 
 def slots_with_examples(example_count: float, slots: Sequence[int]) -> tuple[int, ...] | None:
-    """The slots whose examples add up to `example_count`; None if none do. Up to three slots every sum is another one."""
+    """Return the slots whose examples add up to `example_count`, or None. For up to three slots they are unique."""
     for subset_size in range(1, len(slots) + 1):
         for chosen in combinations(slots, subset_size):
             if sum(examples(slot) for slot in chosen) == example_count:
@@ -31,9 +37,10 @@ def slots_with_examples(example_count: float, slots: Sequence[int]) -> tuple[int
 
 
 def expected_mean(value: int, round_number: int, members: Collection[int], tree: Tree) -> tuple[int, int]:
-    """(every number of the weights after round `number`, examples in them): the mean of the updates of these slots, cluster by cluster.
+    """Return the value of every weight after a round, and the number of examples behind it.
 
-    value: every number of the weights before. (0, 0) without a slot of the tree.
+    `value` is that of every weight before the round. The updates of the slots in `members` are averaged cluster by
+    cluster. The result is (0, 0) if none of them is in the tree.
     """
     parts = [
         expected_mean(value, round_number, members, part)
@@ -47,12 +54,12 @@ def expected_mean(value: int, round_number: int, members: Collection[int], tree:
 
 
 def uniform_weights_digest(value: int) -> str:
-    """Digest of weights whose numbers are all `value`."""
+    """Return the digest of a stand-in model whose weights all equal `value`."""
     return str(blake3(StandinBackend.encode(Value(array("q", [value] * DEFAULT_SIZE)))).hexdigest())
 
 
 def expected_digest(rounds: Sequence[tuple[int, Sequence[int]]]) -> str:
-    """Digest of the final weights if exactly these slots are in the means of these rounds."""
+    """Return the digest of the final weights, given each round's number and the slots that it averaged."""
     value = 0
     for round_number, slots in rounds:
         value, _ = expected_mean(value, round_number, slots, tuple(slots))
@@ -60,7 +67,7 @@ def expected_digest(rounds: Sequence[tuple[int, Sequence[int]]]) -> str:
 
 
 def star_violations(status: Mapping[str, Any], rounds: int, slots: Sequence[int]) -> list[str]:
-    """Of a finished job: rounds missing or out of order, a slot counted twice, weights that are not those of the history."""
+    """Check a finished FedAvg job for missing or misordered rounds, slots counted twice, and wrong weights."""
     history = status["history"]
     problems = _round_order_violations(history, rounds)
     members = []
@@ -81,14 +88,18 @@ def star_violations(status: Mapping[str, Any], rounds: int, slots: Sequence[int]
 def multi_source_violations(
     status: Mapping[str, Any], rounds: int, method: Mapping[str, Any], slots: Sequence[int]
 ) -> list[str]:
-    """Of a finished job with one model over several sources. method: its `method` section."""
+    """Check a finished job that trains one model on the features of several nodes. `method` is its method section."""
     return _round_order_violations(status["history"], rounds) or compare_with_one_process(
         status["history"], status["digest"], method, slots
     )
 
 
 def team_violations(status: Mapping[str, Any], rounds: int) -> list[str]:
-    """Of an ended job of a team: rounds missing or out of order, an update or a transition counted twice, no update in the last round."""
+    """Check an ended job of multi-agent reinforcement learning.
+
+    Its rounds must be complete and in order, no update or transition may count twice, and the last round must have an
+    update.
+    """
     history, updates, transitions = status["history"], 0, 0
     problems = _round_order_violations(history, rounds)
     for record in history:
@@ -102,7 +113,7 @@ def team_violations(status: Mapping[str, Any], rounds: int) -> list[str]:
 
 
 def team_mismatches(history: Sequence[Mapping[str, Any]], spec: Mapping[str, Any]) -> list[str]:
-    """The first of these rounds whose numbers are not those of the same job in one process."""
+    """Describe the first round whose metrics differ from those of the same job in one process, if there is one."""
     for record, expected in zip(history, _fault_free_history(json.dumps({**spec, "name": "team"})), strict=False):
         if (metrics := {name: record.get(name) for name in expected.numbers}) != expected.numbers:
             return [f"round {record['round']} has {metrics}, without faults {expected.numbers}"]
@@ -124,5 +135,5 @@ def _round_order_violations(history: Sequence[Mapping[str, Any]], rounds: int) -
 
 
 def has_all_updates(status: Mapping[str, Any], slots: Sequence[int]) -> bool:
-    """Every round held the updates of all slots."""
+    """Return whether every round included the updates of all slots."""
     return all(record["updates"] == len(slots) for record in status["history"])

@@ -1,6 +1,7 @@
-"""When rounds are closed, seen from outside: a round counts once the server's Save of it is on a disk.
+"""Observes a job's progress from outside, and computes how long it took to recover from a fault.
 
-The coordinator and the broker may be dead meanwhile; files are not.
+A round counts as closed once the server's checkpoint of it, the file `ROUND.save`, is on some node's disk. Polling the
+files works even while the coordinator or the broker is down.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ POLL_INTERVAL_S: Final = 0.01
 
 
 class ClosedRound(NamedTuple):
-    """at: monotonic seconds at which the Save was seen."""
+    """A checkpoint that was seen on a node. `seen_at` is in seconds of the monotonic clock."""
 
     seen_at: float
     round: int
@@ -29,7 +30,10 @@ class ClosedRound(NamedTuple):
 
 
 class CheckpointWatcher:
-    """`with Watch(folders) as watch:` notes each new Save. folders: node -> folder of the server's Saves there."""
+    """A context manager whose thread adds each new checkpoint to `closed_rounds`.
+
+    `folders` maps each node to the folder in which it would keep the server's checkpoints.
+    """
 
     def __init__(self, folders: Mapping[str, Path]) -> None:
         self.closed_rounds: list[ClosedRound] = []
@@ -75,27 +79,29 @@ class CheckpointWatcher:
                 self._seen.add((node, label, written_ns))
                 with contextlib.suppress(FileNotFoundError):
                     content = (label, blake3((folder / f"{label}.save").read_bytes()).digest())
-                    if content not in self._seen_digests:  # else it is a copy that another node was given
+                    if content not in self._seen_digests:  # otherwise it is a replica of a known checkpoint
                         self._seen_digests.add(content)
                         self.closed_rounds.append(ClosedRound(now, label, node))
 
 
 class RecoveryMetrics(NamedTuple):
-    """What one schedule cost."""
+    """What the faults of one run have cost."""
 
     recover_s: float
-    """See figures()."""
+    """The longest time without a closed round from the first fault on, minus `round_s`. It is at least 0."""
     repeated_rounds: int
-    """Rounds that were closed once more: the newest Save had no copy yet when its node was lost. Their updates come from the spools."""
+    """The rounds that were closed a second time, because their checkpoint had no replica yet when its node was lost.
+
+    The trainers resend their stored updates for these rounds.
+    """
     round_s: float
-    """Median of the undisturbed rounds before the first fault."""
+    """The median duration of the undisturbed rounds before the first fault."""
 
 
 def recovery_metrics(closed_rounds: list[ClosedRound], fault_at: float, ended_at: float) -> RecoveryMetrics | None:
-    """recover_s: the longest time without a closed round that begins or lasts after the fault (the part before it does not count),
-    minus an undisturbed round; never less than 0. again: rounds that were closed once more after their Save had been seen.
+    """Return the metrics, or None unless two rounds closed before the fault and one after it.
 
-    until: monotonic seconds up to which gaps count (the end of the job). None if the job had no round before or none after the fault.
+    `fault_at` and `ended_at` are the monotonic times of the first fault and of the job's end.
     """
     before = [closed for closed in closed_rounds if closed.seen_at < fault_at]
     after = [closed for closed in closed_rounds if fault_at <= closed.seen_at <= ended_at]

@@ -1,1 +1,4 @@
-"""A fleet on three RabbitMQ nodes, PostgreSQL and an S3 store, all on loopback. Read `fleet.py` first."""
+"""Benchmarks of a fleet that uses three RabbitMQ nodes, PostgreSQL and an S3 store, all on loopback.
+
+Read `fleet.py` first.
+"""

@@ -1,4 +1,18 @@
-"""python -m bench.cluster PART[=COUNT]…: faults and costs of a broker cluster with a standby coordinator."""
+"""Measures the fault tolerance and the costs of a RabbitMQ cluster with a standby coordinator, on this machine.
+
+    python -m bench.cluster [PART=COUNT ...]
+
+Each part gets a new fleet. COUNT is the number of:
+
+- `kills`: broker nodes that are killed while a job runs.
+- `takeovers`: times that the standby coordinator has to take over.
+- `schedules`: seeded sequences of faults.
+- `revocations`: nodes whose access is revoked, timed until the broker disconnects them.
+- `gigabytes`: GB that are sent through the brokers, to measure their CPU time.
+- `agents`: stand-in agents that connect and send heartbeats.
+
+The exit code is 1 if a result exceeds its bound.
+"""
 
 from __future__ import annotations
 

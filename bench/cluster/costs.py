@@ -1,4 +1,9 @@
-"""What RabbitMQ costs beside mosquitto, both on the files of `fogctl broker init`: for many agents, for bytes, and for a revocation."""
+"""Measures the costs of a RabbitMQ cluster as the fleet's MQTT broker, configured by `fogctl broker init`.
+
+There are three measurements: the CPU time and memory for many agents, the CPU time per GB relayed beside that of
+mosquitto, and the time to revoke a node's access. The fleet has two coordinators, the leader and a standby, which keep
+their state in PostgreSQL.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +34,7 @@ CHUNKS_IN_FLIGHT: Final = 16
 
 @contextlib.contextmanager
 def connected_bus(access: BrokerConfig, *filters: str) -> Iterator[tuple[MqttBus, queue.SimpleQueue[BusEvent]]]:
-    """Waits until the broker lets the user in."""
+    """Yield an MQTT connection and the queue of its events, once the broker has accepted the user."""
     events = queue.SimpleQueue[BusEvent]()
     with contextlib.closing(MqttBus(access, "bench", events.put)) as bus:
         bus.subscribe(*filters)
@@ -39,7 +44,11 @@ def connected_bus(access: BrokerConfig, *filters: str) -> Iterator[tuple[MqttBus
 
 
 def many_agents(nodes: int) -> dict[str, float]:
-    """Stand-in agents with certificates connect to the cluster, once their users exist."""
+    """Connect this many stand-in agents, which have certificates and send heartbeats but run no workers.
+
+    Return the time until all are online, the CPU time per heartbeat and the memory of the services, and the time until
+    all are online at the standby after the leader is killed.
+    """
     raise_open_file_limit(nodes + 1000)
     records = {
         each.core.node: {"tier": each.core.profile.tier, "site": each.core.profile.site}
@@ -80,7 +89,7 @@ def many_agents(nodes: int) -> dict[str, float]:
 
 
 def broker_cpu(fleet: ClusterFleet, gigabytes: int) -> dict[str, float]:
-    """CPU seconds of the brokers for a GB in chunks, from one client to another, with TLS."""
+    """Return the brokers' CPU seconds per GB that one client sends to another in chunks, with TLS."""
     first, second, _ = fleet.access("agent-1").endpoints
     metrics = {
         "RabbitMQ, same node, s/GB": _relay_cpu_s_per_gb(first, first, _broker_pids(fleet), gigabytes),
@@ -94,7 +103,10 @@ def broker_cpu(fleet: ClusterFleet, gigabytes: int) -> dict[str, float]:
 
 
 def revocations(fleet: ClusterFleet, count: int) -> dict[str, float]:
-    """From the operator's request until the broker has closed the node's connection; on the next one it must have no topic."""
+    """Measure the time from the operator's request to revoke a node until the broker has closed its connection.
+
+    When the node connects again, all its subscriptions must be refused.
+    """
     times = []
     with fleet.client() as client:
         for name in (f"stolen-{number}" for number in range(count)):

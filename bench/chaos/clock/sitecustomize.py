@@ -1,7 +1,10 @@
-"""Shifts a Python process's wall clock by the seconds in the file $FOG_CLOCK, at any time: first on PYTHONPATH, nothing else needed.
+"""Shifts a Python process's wall clock by the seconds in the file $FOG_CLOCK, for tests with wrong clocks.
 
-Only what reads the wall clock is shifted (time.time, time.time_ns); monotonic clocks go on as they are, as on a machine whose
-clock is set. `datetime` in C reads the kernel's clock past this; foglearn's daemons do not use it.
+Python imports this module at start-up if its folder comes first on PYTHONPATH. The file is read at every call, so the
+shift can change while the process runs.
+
+Only `time.time` and `time.time_ns` are shifted. Monotonic clocks are unaffected, as on a machine whose clock is set.
+`datetime` reads the kernel's clock directly and is not shifted, but foglearn's daemons do not use it.
 """
 
 from __future__ import annotations

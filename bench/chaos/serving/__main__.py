@@ -1,9 +1,12 @@
-"""A closed loop of eight clients on a live fleet that serves, while its processes are killed and its model is replaced.
+"""Checks every answer of a live fleet that serves a model while its processes are killed and the model is replaced.
 
-    python -m bench.chaos.serving [--plays whole,fallback,no-fallback,auto] [--turns 4] [--only "worker killed,rollout"] [--keep FOLDER]
+    python -m bench.chaos.serving [--plays whole,fallback,no-fallback,auto] [--turns 4] [--only "worker killed,rollout"]
 
-Prints a table for each play; docs/results/serving.md has them in short form.
-Ends with 1 if a request ended as it must not (`verdict.py`), or the fleet did not come back.
+Eight clients send requests in a closed loop. A "play" is a scenario: the model runs whole on each node, or is cut into
+segments on several nodes. Each fault is injected `--turns` times, and each injection with its requests is an episode.
+
+A table for each scenario shows how long clients went without an answer, and docs/results/serving.md summarises them.
+The exit code is 1 if a request broke a rule of `verdict.py`, or if the fleet did not recover.
 """
 
 from __future__ import annotations
@@ -21,9 +24,9 @@ from bench.chaos.serving.verdict import format_table
 from fog_common.errors import FogError
 
 SLACK_S: Final = 0.25
-"""Beyond the deadline, for the error's way back and for its client's turn on a processor."""
+"""The time allowed beyond a request's deadline, for the error to travel back and for its client to get a processor."""
 MAX_SHOWN_VIOLATIONS: Final = 5
-"""Violations of one fault."""
+"""The number of violations that are printed for one episode."""
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -56,7 +59,7 @@ def main(arguments: list[str] | None = None) -> int:
 
 
 def _run_scenario(name: str, faults: list[str], folder: Path, pause_s: float) -> int:
-    """Print the episodes and their table; returns the number of violations."""
+    """Run and print the episodes and their table, and return the number of violations."""
     finished, violations = [], 0
     try:
         for episode in run_episodes(folder, faults, pause_s=pause_s, scenario=SCENARIOS[name]):

@@ -1,4 +1,9 @@
-"""Stages on which the two nodes are entries of a model that is cut, and the faults that only these meet."""
+"""Fault-injection harnesses for a served model that is cut into segments on several nodes.
+
+Two nodes are entries, which take requests and compute the model's first blocks. The others are helpers, which compute
+later blocks. A chain is an entry followed by the helpers that its requests pass through. FAULTY_NODE is the entry whose
+chain the faults hit.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +18,13 @@ from fog_common.wire.api.requests import ReadJob, SubmitJob
 from foglearn.demo.bad_network import Proxy, ProxyLink
 
 SLOW_DUTY: Final = 0.01
+"""The fraction of the time in which the slow entry may compute."""
 SLOW_LINK_S: Final = 0.05
-"""One way."""
+"""The one-way latency of a slow link."""
 
 
 class ChainHarness(ServingHarness):
-    """Three segments. The entries share three helpers, of which a chain needs two."""
+    """Serves a model in three segments. The entries share three helpers, of which a chain needs two."""
 
     AGENTS = 5
     METHOD: ClassVar[dict[str, Any]] = {"cut": "fc1,fc2"}
@@ -35,22 +41,27 @@ class ChainHarness(ServingHarness):
         self.client.ask(SubmitJob(spec | {"placement": {"names": helpers, **self.PLACEMENT}}))
 
     def inject_on_helper(self, hop: int, strike: Callable[[ServingHarness, str], None]) -> None:
-        """hop: its place in the chain of STRUCK, from 1."""
+        """Apply the fault `strike` to a helper of FAULTY_NODE, and wait until it has a new worker.
+
+        `hop` is the helper's position in the chain, counted from 1.
+        """
         view = self.client.ask(ReadJob(NAME)).view
         node = self._chain()[hop]
         workers = set(self.fleet.workers_of(node))
         strike(self, node)
         self.wait(lambda: not set(self.fleet.workers_of(node)) - workers and f"{node} has no new worker")
+        # The job's view is a number that rises whenever the coordinator places its tasks anew.
         self.wait(lambda: self.client.ask(ReadJob(NAME)).view == view and "the coordinator has not noticed")
 
     def _chain(self) -> list[str]:
-        """The nodes that compute the requests of STRUCK."""
+        """Return the nodes that compute the requests of FAULTY_NODE, in order."""
         serving = self.client.ask(ReadJob(NAME)).serving
         paths = [
             server.cut.taken
             for server in (serving.nodes if serving else ())
             if server.node == FAULTY_NODE and server.cut is not None
         ]
+        # A path reads like "fc1 on agent-1, fc2 to head on agent-3".
         return [part.rpartition(" on ")[2] for path in paths for part in path.split(", ")]
 
     def _not_serving_reason(self) -> str:
@@ -67,7 +78,10 @@ class ChainHarness(ServingHarness):
 
 
 class NoFallbackChainHarness(ChainHarness):
-    """The same without the fallback, and so without a canary."""
+    """A chain whose entries cannot fall back to computing the whole model themselves.
+
+    Its rollouts therefore have no canary, a node that tries the new version first.
+    """
 
     METHOD = ChainHarness.METHOD | {"fallback": False}
 
@@ -77,14 +91,17 @@ class NoFallbackChainHarness(ChainHarness):
 
 
 class AutoCutHarness(ChainHarness):
-    """`cut: auto` with one helper and short times. STRUCK computes slowly, and reaches the broker through the fault proxy."""
+    """Lets the coordinator choose the cut, with one helper and short reaction times.
+
+    FAULTY_NODE computes slowly, and reaches the broker through a proxy that can delay its messages.
+    """
 
     AGENTS = 3
     METHOD: ClassVar[dict[str, Any]] = {"cut": "auto", "probe_s": 1}
     PLACEMENT: ClassVar[dict[str, Any]] = {"hold_s": 1}
 
     def force_new_cut(self) -> None:
-        """Its link gets slow, so that STRUCK takes all blocks; or fast again, so that it gives them away."""
+        """Slow the entry's link so that it computes all blocks itself, or restore it so that it uses the helper."""
         was_uncut = self._chain() == [FAULTY_NODE]
         self._link.shape(latency_s=0.0 if was_uncut else SLOW_LINK_S)
         self.wait(lambda: (self._chain() == [FAULTY_NODE]) == was_uncut and "the cut does not move")

@@ -1,4 +1,8 @@
-"""The closed loop: each client is a thread that sends its next request when the last one has ended."""
+"""The clients that send inference requests, over HTTP or through the MQTT broker, while faults hit a serving fleet.
+
+They form a closed loop: each is a thread that sends its next request when the last one has ended. Every attempt (a
+"call") is recorded, and `verdict.py` judges the records afterwards.
+"""
 
 from __future__ import annotations
 
@@ -20,10 +24,12 @@ from foglearn.inference import InferenceClient
 
 DEADLINE_S: Final = 2.0
 RETRY_S: Final = 0.02
-"""Pause after a request without an answer."""
+"""The pause after a request that got no answer."""
 REPEAT_EVERY: Final = 5
+"""One in so many requests is sent again after its answer, to check that the node has cached the answer."""
 ENDING_BY_STATUS: Final[dict[int, ReplyKind]] = {503: "unavailable", 504: "deadline"}
 SendRequest = Callable[[str, Rows], Reply]
+"""Sends a request, given its id and its input rows."""
 
 
 def infer_over_http(
@@ -59,8 +65,11 @@ def infer_over_broker(client: Callable[[], InferenceClient], id: str, rows: Rows
 
 
 class ClientLoop:
-    """All clients count their ids from 0, so that equal ids come with different rows. A request is repeated until it is answered, and
-    each REPEAT_EVERY-th once more. pause_s: after an answer."""
+    """A context manager that runs one thread for each client.
+
+    All clients count their request ids from 0, so the same id arrives with different inputs. A request is retried until
+    it is answered. `pause_s` is the pause after an answer.
+    """
 
     def __init__(self, clients: Sequence[SendRequest], pause_s: float) -> None:
         self._finished_calls: deque[RequestRecord] = deque()
@@ -79,11 +88,11 @@ class ClientLoop:
             thread.join(10 * DEADLINE_S)
 
     def unanswered_clients(self, since: float) -> list[int]:
-        """Clients that have yet to finish with a request that they first sent after that time."""
+        """Return the clients that have not yet completed a request that they first sent after `since`."""
         return [client for client, started_at in enumerate(self._last_finished_sent_at) if started_at <= since]
 
     def take_calls(self) -> list[RequestRecord]:
-        """The calls that have ended since the last time."""
+        """Remove and return the records of the calls that have ended so far."""
         return [self._finished_calls.popleft() for _ in range(len(self._finished_calls))]
 
     def _run(self, client: int, send_request: SendRequest) -> None:
@@ -94,7 +103,7 @@ class ClientLoop:
                 started_at = time.monotonic()
                 try:
                     reply = send_request(str(request_number), request_rows(client, request_number))
-                except Exception as error:  # a finding, and no reason to stop asking
+                except Exception as error:  # counts as a violation, and the client goes on
                     reply = Reply("wrong", reason=repr(error))
                 self._finished_calls.append(RequestRecord(client, request_number, started_at, time.monotonic(), reply))
                 missing_answers -= reply.kind == "answer"

@@ -1,4 +1,8 @@
-"""A live fleet of two nodes that serve with onnxruntime, and the faults that it meets."""
+"""Serves a model with onnxruntime on a live fleet of two nodes, and injects faults into it.
+
+A fault kills a process, drains a node (takes its work away), or starts a rollout, which switches to another version of
+the model. An episode is one fault together with the requests that clients made until the fleet had recovered.
+"""
 
 from __future__ import annotations
 
@@ -38,17 +42,20 @@ TIMEOUT_S: Final = 90.0
 
 
 class ServingHarness:
-    """away_s: for how long an agent, the coordinator or the broker stays dead. shadowed: requests that a canary needs."""
+    """Starts the serving job on a fleet, and has one method for each fault.
+
+    Args:
+        downtime_s: How long a killed agent, coordinator or broker stays down.
+        canary_requests: The requests on which a canary, the first node in a rollout, must try the new version.
+    """
 
     AGENTS = 2
 
     def __init__(self, fleet: LocalFleet, client: Client, downtime_s: float, canary_requests: int) -> None:
         self.fleet, self.client, self._downtime_s = fleet, client, downtime_s
         self.ports = {node: free_port() for node in (FAULTY_NODE, HEALTHY_NODE)}
-        self._policy: dict[str, float] = {
-            "min_requests": canary_requests,
-            "max_slowdown": 1000,
-        }  # the model takes microseconds, on a machine that all share
+        # The model takes microseconds on a shared machine, so a rollout must not judge a version by its speed.
+        self._policy: dict[str, float] = {"min_requests": canary_requests, "max_slowdown": 1000}
         self._version, self._previous_version, self._push_count, self._fault_started_at = 1, 1, 0, 0.0
 
     def serve(self) -> None:
@@ -62,10 +69,14 @@ class ServingHarness:
         self.client.ask(SubmitJob({"name": NAME, "method": {"name": "serve"}, "model": {"registry": model}}))
 
     def close(self) -> None:
-        """End what runs beside the fleet."""
+        """Stop anything that a subclass runs besides the fleet."""
 
     def run_episode(self, fault: str, inject_fault: Callable[[], None], kills_entry: bool, loop: ClientLoop) -> Episode:
-        """FogError if the fleet does not come back, or a rollout ends otherwise than it should."""
+        """Inject a fault, and wait until the fleet serves again and every client has had an answer.
+
+        `kills_entry` says whether the fault ends the worker that takes requests on FAULTY_NODE. Raise FogError if the
+        fleet does not recover, or if a rollout has the wrong outcome.
+        """
         self._wait_for_answers(loop)
         old_version, self._fault_started_at = self._version, time.monotonic()
         inject_fault()
@@ -121,7 +132,7 @@ class ServingHarness:
         self._version = self._previous_version
 
     def roll_out_damaged(self) -> None:
-        """A bit of the export flips on the coordinator's disk, after its check."""
+        """Roll out a version whose ONNX file gets a flipped bit on the coordinator's disk, after it was verified."""
         version = self._push()
         path = FolderFileStore.in_state_dir(self.fleet.folder / "coordinator").path(
             version.exports["float32"].whole.digest
@@ -133,6 +144,7 @@ class ServingHarness:
         self._expect_rollout_phase("rolled_back")
 
     def roll_out_inverted(self) -> None:
+        """Roll out a version whose answers contradict those of the current one, and expect a rollback."""
         self._roll_out(self._push(inverted=True))
         self._expect_rollout_phase("rolled_back")
 
@@ -142,6 +154,7 @@ class ServingHarness:
         self.fleet.start_agent(node, backend="torch", http={"port": self.ports.get(node, 0)}, **options)
 
     def _push(self, inverted: bool = False) -> ModelVersion:
+        """Add a new version of the model to the coordinator's registry."""
         self._push_count += 1
         file = upload(self.client, result_file(self._push_count, inverted))
         self.client.ask(PushModel(NAME, file))
@@ -176,7 +189,7 @@ class ServingHarness:
         self.fleet.check_alive()
 
     def wait(self, unmet_condition: Callable[[], object]) -> None:
-        """lack: says what is missing, or is false."""
+        """Poll `unmet_condition` until it returns something false. Until then, it returns what is still missing."""
         deadline = time.monotonic() + TIMEOUT_S
         while reason := unmet_condition():
             self._check()

@@ -1,4 +1,8 @@
-"""A model whose right answer is known to the bit: each row plus a fraction that tells the version. Sums are exact, however requests are batched."""
+"""A tiny model whose correct answers are known bit for bit, for checking a serving fleet under faults.
+
+It returns each input row plus version / 1024, so an answer shows which version computed it. All sums are exact in
+float32, however the requests are batched.
+"""
 
 from __future__ import annotations
 
@@ -20,9 +24,10 @@ Rows = NDArray[np.float32]
 
 
 def result_file(version: int, inverted: bool = False) -> bytes:
-    """As a job would write it, with the blocks fc1, fc2 and head. All versions choose the same class, except a contrary one.
+    """Return a model file as a training job would write it, with the linear layers fc1, fc2 and head.
 
-    Each block adds a part of the fraction, so that a block that is left out, repeated or of another version shows.
+    Each layer adds a different part of version / 1024, so the answer is wrong if one is skipped, repeated or of another
+    version. All versions predict the same class, except an `inverted` one, whose last layer negates its input.
     """
     inputs = Inputs((WIDTH,), (0.0,), (1.0,), classes=tuple("abcd"))
     card = ModelCard(job=NAME, model={"name": "mlp", "hidden": [WIDTH, WIDTH]}, outputs=WIDTH, inputs=inputs)
@@ -34,7 +39,7 @@ def result_file(version: int, inverted: bool = False) -> bytes:
 
 
 def request_rows(client: int, request_number: int) -> Rows:
-    """(1 to 3, WIDTH); no two requests have a row in common."""
+    """Return a request's input of 1 to 3 rows. No two requests have a row in common."""
     return np.array([(client, *divmod(request_number, 1024), row) for row in range(1 + request_number % 3)], np.float32)
 
 

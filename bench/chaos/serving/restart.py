@@ -1,9 +1,12 @@
-"""The time from the restart of a killed node to its first answer, with and without broker and coordinator.
+"""Measures the time from the restart of a killed serving node to its first answer.
 
     python -m bench.chaos.serving.restart [--turns 20] [--keep FOLDER]
 
-The fleet has the security of `fogctl broker init`: TLS, certificates and sealed jobs. The node's HTTP server needs a token.
-Ends with 1 if an answer is wrong, or does not come within MAX_RESTART_S although broker and coordinator are dead.
+The node is restarted `--turns` times while broker and coordinator run, and as often while both are down. The fleet has
+the security that `fogctl broker init` sets up: TLS, certificates and sealed (end-to-end encrypted) jobs. The node's
+HTTP server requires a token.
+
+The exit code is 1 if an answer is wrong, or if a restart without broker and coordinator takes over MAX_RESTART_S.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ MAX_RESTART_S: Final = 10.0
 
 
 class SingleNodeHarness(ServingHarness):
-    """One node that serves."""
+    """Serves a model on a single node, FAULTY_NODE, which can be killed and restarted."""
 
     AGENTS = 1
 
@@ -60,7 +63,7 @@ class SingleNodeHarness(ServingHarness):
             )
 
     def cut_power(self) -> None:
-        """SIGKILL for the node's agent and its worker."""
+        """Kill the node's agent and its worker with SIGKILL."""
         workers = [psutil.Process(pid) for pid in self.fleet.workers_of(FAULTY_NODE)]
         os.kill(self.fleet.processes[FAULTY_NODE].pid, signal.SIGKILL)
         for worker in workers:
@@ -73,11 +76,11 @@ class SingleNodeHarness(ServingHarness):
         self._start(FAULTY_NODE)
 
     def wait_for_answer(self) -> None:
-        """FogError for a wrong answer, or for none in TIMEOUT_S."""
+        """Wait for the node to answer. Raise FogError for a wrong answer, or if none comes within TIMEOUT_S."""
         self.wait(self._no_answer_reason)
 
     def restart(self) -> float:
-        """Cut the node's power; returns the seconds from the start of its agent's process to its first answer."""
+        """Kill and restart the node, and return the seconds from the start of its agent to its first answer."""
         self.cut_power()
         started_at = time.monotonic()
         self.switch_on()
@@ -85,7 +88,7 @@ class SingleNodeHarness(ServingHarness):
         return time.monotonic() - started_at
 
     def lose_uplink(self) -> None:
-        """SIGKILL for broker and coordinator."""
+        """Kill the broker and the coordinator with SIGKILL."""
         assert self.fleet.broker is not None
         self.fleet.kill("coordinator")
         self.fleet.broker.kill()
@@ -95,7 +98,7 @@ class SingleNodeHarness(ServingHarness):
         self.fleet.start_coordinator()
 
     def wait_until_listed(self) -> None:
-        """Until the coordinator shows that the node answers."""
+        """Wait until the coordinator shows the node as answering."""
         self.wait(self._not_serving_reason)
 
     def _start(self, node: str, **options: object) -> None:
@@ -116,7 +119,7 @@ class SingleNodeHarness(ServingHarness):
 
 @contextlib.contextmanager
 def serving_node(folder: Path) -> Iterator[SingleNodeHarness]:
-    """A new fleet whose one node answers."""
+    """Start a new fleet, and yield its harness once the node answers."""
     with (
         TlsFleet(folder, 1, backend="standin", start_agents=False, log_level="INFO") as fleet,
         fleet.client(TIMEOUT_S) as client,

@@ -1,4 +1,9 @@
-"""The ways in which the fleet serves, the faults of each, and their play against eight clients."""
+"""Lists the ways of serving a model that are tested under faults, and runs their faults against eight clients.
+
+The model runs either uncut on each node, or in a chain: an entry node takes the requests and computes the first layers,
+and helper nodes compute the rest. With the fallback, an entry computes everything itself while its helpers are away. A
+rollout switches to another version of the model.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +23,7 @@ from foglearn.fleet.local_fleet import LocalFleet
 from foglearn.inference import InferenceClient
 
 Faults = Mapping[str, tuple[Callable[[Any], None], bool]]
-"""Name -> (what happens to the stage, Episode.ends_entry)."""
+"""Maps a fault's name to a function that injects it into a harness, and to whether it ends FAULTY_NODE's worker."""
 
 UNCUT_FAULTS: Final[Faults] = {
     "none": (ServingHarness.wait_downtime, False),
@@ -69,9 +74,13 @@ def run_episodes(
     *,
     scenario: Scenario = SCENARIOS["whole"],
 ) -> Iterator[Episode]:
-    """Play the faults in turn on one new fleet. Arguments and errors as of Stage and Loop."""
+    """Inject the faults one after another into a new fleet, and yield for each an Episode with its requests.
+
+    `downtime_s` and `canary_requests` go to ServingHarness, and `pause_s` to ClientLoop. Raise FogError if the fleet
+    does not recover.
+    """
     with contextlib.ExitStack() as stack:
-        # the stand-in only spares the fleet a spawner with torch; the agents get the real backend
+        # "standin" only keeps the fleet from preloading torch. The harness starts the agents with the real backend.
         fleet = stack.enter_context(
             LocalFleet(
                 folder,
@@ -90,7 +99,7 @@ def run_episodes(
         harness.serve()
         clients: list[SendRequest] = []
         any_node_clients = []
-        for _ in range(2):  # in the order of WAYS
+        for _ in range(2):  # two clients for each of verdict.ROUTES, in that order
             for node, port in harness.ports.items():
                 clients.append(
                     partial(
@@ -108,9 +117,8 @@ def run_episodes(
                 any_node_clients += [] if node else [get_client]
         loop = stack.enter_context(ClientLoop(clients, pause_s))
         for fault in faults:
-            for (
-                get_client
-            ) in any_node_clients:  # or they would still avoid the node of the last fault, and not meet this one
+            # Replace the clients that may use any node. The old ones would still avoid the node of the last fault.
+            for get_client in any_node_clients:
                 get_client.cache_clear()
             inject_fault, kills_entry = scenario.faults[fault]
             yield harness.run_episode(fault, partial(inject_fault, harness), kills_entry, loop)

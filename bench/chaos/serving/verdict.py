@@ -1,4 +1,8 @@
-"""What must hold for each request of the closed loop, and the figures of a fault. Pure."""
+"""Judges the inference requests that clients made while a fault hit a serving fleet, and tabulates the outages.
+
+Every call (one attempt at a request) must end in time, with the exact answer of a permitted model version or with a
+permitted error. A repeated request must be answered from the node's cache. This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -14,9 +18,13 @@ from bench.chaos.serving.model import expected_digest
 
 FAULTY_NODE, HEALTHY_NODE = "agent-1", "agent-2"
 ROUTES: Final = ("HTTP, that node", "HTTP, other node", "broker, that node", "broker, any node")
-"""Client n takes way n % 4. Faults of a node hit STRUCK."""
+"""Client n takes route n % 4. "That node" is FAULTY_NODE, which the faults of a node hit."""
 ReplyKind = Literal["answer", "deadline", "unavailable", "closed", "wrong"]
-"""unavailable (503) and closed are right only for a node whose worker is replaced. wrong: any other end, and silence."""
+"""How a call ended.
+
+`unavailable` (HTTP 503) and `closed` (a failed connection) are permitted only while the node's worker is being
+replaced. `wrong` is any other failure, including no reply at all.
+"""
 
 
 class Reply(Struct, frozen=True):
@@ -25,12 +33,12 @@ class Reply(Struct, frozen=True):
     version: int = 0
     digest: str = ""
     computed: bool = False
-    """The node says that it has not remembered the answer; HTTP does not tell."""
+    """Whether the node says that it computed the answer rather than taking it from its cache. HTTP does not tell."""
     reason: str = ""
 
 
 class RequestRecord(Struct, frozen=True):
-    """number: of the client's request, and its id; a repeat has the same."""
+    """One call. `request_number` counts the client's requests and is their id, so a repeat has the same number."""
 
     client: int
     request_number: int
@@ -40,20 +48,22 @@ class RequestRecord(Struct, frozen=True):
 
 
 class Episode(Struct, frozen=True):
-    """One fault with the calls that ended during it, in that order. over: when the fleet was whole again."""
+    """One fault, and the calls that ended during it, in the order in which they ended."""
 
     fault: str
     started_at: float
     recovered_at: float
+    """When all nodes were serving again."""
     old_version: int
+    """The version of the model that should answer before the fault."""
     new_version: int
-    """The versions that are to answer before and after."""
+    """The version that should answer after it."""
     kills_entry: bool
-    """The worker on STRUCK ends."""
+    """Whether the fault ends the worker that takes requests on FAULTY_NODE."""
     calls: Sequence[RequestRecord]
 
     def violations(self, max_latency_s: float) -> Iterator[str]:
-        """limit_s: longest time of a call."""
+        """Yield a line for each call that broke a rule, or took longer than `max_latency_s`."""
         answered: dict[tuple[int, int, str], Reply] = {}
         for call in self.calls:
             reply, key = call.reply, (call.client, call.request_number, call.reply.node)
@@ -88,7 +98,7 @@ class Episode(Struct, frozen=True):
         )
 
     def longest_gap_s(self, route: int) -> float:
-        """Longest time for which a client of this way had no answer."""
+        """Return the longest time for which a client on this route had no answer."""
         times: dict[int, list[float]] = {}
         for call in self.calls:
             if call.client % len(ROUTES) == route and call.reply.kind == "answer" and call.ended_at > self.started_at:
@@ -97,7 +107,7 @@ class Episode(Struct, frozen=True):
 
 
 def format_table(episodes: Sequence[Episode]) -> str:
-    """Markdown, for docs/results/serving.md: median / worst seconds."""
+    """Return the Markdown table for docs/results/serving.md. Times are in seconds, as median / worst."""
     lines = [
         f"| fault | times | until it is over | {' | '.join(ROUTES)} | errors | closed |",
         "|---" * (5 + len(ROUTES)) + "|",
