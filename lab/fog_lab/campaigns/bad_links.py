@@ -88,8 +88,8 @@ class LinkConditions(Struct, frozen=True):
 
     def __str__(self) -> str:
         links = (
-            f"{node} {each.link.up_bytes_s:.0f} B/s up, {each.link.down_bytes_s:.0f} B/s down"
-            for node, each in self.links.items()
+            f"{node} {schedule.link.up_bytes_s:.0f} B/s up, {schedule.link.down_bytes_s:.0f} B/s down"
+            for node, schedule in self.links.items()
         )
         return f"updates of {self.update_bytes} B, training for {self.train_s:g} s; {'; '.join(links)}"
 
@@ -181,7 +181,8 @@ class SizedBackend(VectorOracle):
 def draw_conditions(scenario: LinkScenario, seed: int) -> LinkConditions:
     """Draw the conditions for a seed. Seeds rotate through flapping links, slow links, and slow links that flap."""
     rng = random.Random(f"{scenario.name}-{seed}")
-    flaps, is_slow = seed % 3 != 1, seed % 3 != 0
+    flaps = seed % 3 != 1
+    is_slow = seed % 3 != 0
     update_bytes = rng.randrange(300_000, 500_000) if is_slow else rng.randrange(600_000, 1_500_000)
     links = {}
     for node in scenario.bad_nodes:
@@ -204,13 +205,14 @@ def draw_conditions(scenario: LinkScenario, seed: int) -> LinkConditions:
 def _draw_cycles(rng: random.Random, on_s: float) -> tuple[OnOffCycle, ...]:
     """Draw regular or erratic cycles, whose outages may go unnoticed, break connections or take the node offline."""
     if rng.random() < 0.5:
-        cycles = [OnOffCycle(on_s, rng.choice([3.0, 12.0, 18.0, 40.0, 40.0, 150.0]))] * CYCLES_PER_LINK
+        off_s = rng.choice([3.0, 12.0, 18.0, 40.0, 40.0, 150.0])
+        cycles = [OnOffCycle(on_s, off_s)] * CYCLES_PER_LINK
     else:
         cycles = [
             OnOffCycle(on_s * rng.uniform(0.1, 1.9), math.exp(rng.uniform(math.log(0.5), math.log(200.0))))
             for _ in range(CYCLES_PER_LINK)
         ]
-    if rng.random() < 0.2:  # longer than any timeout
+    if rng.random() < 0.2:  # one early outage is longer than any timeout
         cycles[rng.randrange(6)] = OnOffCycle(on_s, rng.choice([700.0, 1500.0, 7500.0]))
     return tuple(cycles)
 
@@ -244,23 +246,29 @@ def run_scenario(
     def open_backend(job_file: JobFile, slots: dict[str, int], roster_size: int) -> tuple[Backend, OpCosts]:
         backends.append(SizedBackend(job_file, slots, roster_size, model_bytes))
         train_flops = {"train": conditions.train_s * HEALTHY_FLEET.node.flops}
-        return backends[-1], replace(nominal_costs(job_file, model_bytes // 4), measured_flops=train_flops, rows={0: 1})
+        float32_count = model_bytes // 4
+        costs = replace(nominal_costs(job_file, float32_count), measured_flops=train_flops, rows={0: 1})
+        return backends[-1], costs
 
     world = Simulation(scenario.nodes, HEALTHY_FLEET, open_backend, seed=seed, sealed=sealed)
     links = {node: _install_bad_link(world, node, schedule) for node, schedule in conditions.links.items()}
     repeat_oracles = [RepeatOracle(node, link) for node, link in links.items()]
     world.start(limit_s=60.0)
     job = world.submit(scenario.job)
-    inspector, started_at, limit_s = (
-        Inspector(world, job, MAX_HOST_MODELS * model_bytes),
-        world.kernel.now,
-        deadline_s(scenario, conditions),
-    )
+    inspector = Inspector(world, job, MAX_HOST_MODELS * model_bytes)
+    started_at = world.kernel.now
+    limit_s = deadline_s(scenario, conditions)
     for link in links.values():
         link.start_flapping()
-    status = world.run(job, limit_s, lambda: None if int(world.kernel.now) % INSPECT_EVERY_S else inspector.inspect())
 
-    violations, rounds = [], [record["round"] for record in status["history"]]
+    def inspect_periodically() -> None:
+        if int(world.kernel.now) % INSPECT_EVERY_S == 0:
+            inspector.inspect()
+
+    status = world.run(job, limit_s, inspect_periodically)
+
+    violations = []
+    rounds = [record["round"] for record in status["history"]]
     if status["state"] != "finished":
         violations.append(
             f"no progress: {status['state']} after {world.kernel.now - started_at:.0f} s, "
@@ -297,7 +305,8 @@ def run_scenario(
 
 def _install_bad_link(world: Simulation, name: str, schedule: LinkSchedule) -> BadLink:
     """Put a node behind a bad link, before it boots."""
-    node, link = world.nodes[name], BadLink(world.broker, schedule)
+    node = world.nodes[name]
+    link = BadLink(world.broker, schedule)
     world.broker.carriers[node.port] = link
     node.port.link = node.port.normal_link = schedule.link
     node.profile = replace(node.profile, **asdict(schedule.link.facts()))

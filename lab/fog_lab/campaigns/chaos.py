@@ -369,11 +369,11 @@ PERSONALISED: Final = tuple(
 PERSONALISED_BUFFERED: Final = tuple(
     replace(
         BUFFERED,
-        name=f"buffered-{each.name}",
-        job=each.job | BUFFERED.job | {"method": each.job["method"], "stragglers": {}},
+        name=f"buffered-{scenario.name}",
+        job=scenario.job | BUFFERED.job | {"method": scenario.job["method"], "stragglers": {}},
         book=PersonalisedBufferedOracle,
     )
-    for each in PERSONALISED
+    for scenario in PERSONALISED
 )
 DISTILLED = Scenario(
     "distilled",
@@ -553,10 +553,12 @@ LOST_PAUSES: Final = tuple(
     for scenario in (STAR, UPWARDS, RING_GOSSIP, MULTI_SOURCE, ASYNC_SITES)
 )
 LARGE_MODELS: Final = (
-    *(replace(each, name=f"large-{each.name}", large=True) for each in (STAR, SAMPLED, UPWARDS)),
+    *(replace(scenario, name=f"large-{scenario.name}", large=True) for scenario in (STAR, SAMPLED, UPWARDS)),
     *(
-        replace(each, name=f"seldom-{each.name}", job={**each.job, "checkpoint": {"every_s": 20}}, large=True)
-        for each in (STAR, UPWARDS, BUFFERED)
+        replace(
+            scenario, name=f"seldom-{scenario.name}", job={**scenario.job, "checkpoint": {"every_s": 20}}, large=True
+        )
+        for scenario in (STAR, UPWARDS, BUFFERED)
     ),
 )
 SECURE_AGGREGATION: Final = {"privacy": {"secure_aggregation": True}}
@@ -665,33 +667,30 @@ MOBILE: Final = (
     replace(MOVING_ROWS, name="drifting-rows", fleet=MOBILE_FLEET),
 )
 SCENARIOS: Final = (
-    *(
-        STAR,
-        LATE,
-        UPWARDS,
-        SIDEWAYS,
-        RING_GOSSIP,
-        MULTI_SOURCE,
-        MOVING_ROWS,
-        MOVING_ROWS_TREE,
-        SHARED_ROWS,
-        SAMPLED,
-        SAMPLED_TREE,
-    ),
-    *(
-        BUFFERED,
-        BUFFERED_CODED,
-        RING_GOSSIP_CODED,
-        RING_GOSSIP_SHORT,
-        UPWARDS_CODED,
-        SIDEWAYS_CODED,
-        CODED,
-        CODED_LATE,
-        CODED_SAMPLED,
-        CODED_AUTO,
-    ),
+    STAR,
+    LATE,
+    UPWARDS,
+    SIDEWAYS,
+    RING_GOSSIP,
+    MULTI_SOURCE,
+    MOVING_ROWS,
+    MOVING_ROWS_TREE,
+    SHARED_ROWS,
+    SAMPLED,
+    SAMPLED_TREE,
+    BUFFERED,
+    BUFFERED_CODED,
+    RING_GOSSIP_CODED,
+    RING_GOSSIP_SHORT,
+    UPWARDS_CODED,
+    SIDEWAYS_CODED,
+    CODED,
+    CODED_LATE,
+    CODED_SAMPLED,
+    CODED_AUTO,
     TREE_FEDERATED,
-    *(BUFFERED_SAMPLED, BUFFERED_SAMPLED_CODED),
+    BUFFERED_SAMPLED,
+    BUFFERED_SAMPLED_CODED,
     TREE_AUTO,
     SCHEDULED,
     OVER_AIR,
@@ -786,21 +785,21 @@ def _run_schedule(
     name = world.submit(scenario.job)
     inspector = Inspector(world, name, scenario.max_bytes)
     if hasattr(scenario.book, "on_checkpoint"):
-        inspector.on_machine = lambda *checkpoint: oracles[-1].on_checkpoint(*checkpoint)  # noqa: PLW0108 (the first worker opens the oracle)
+        # The oracle is looked up late, because it does not exist until the first worker starts.
+        inspector.on_machine = lambda *checkpoint: oracles[-1].on_checkpoint(*checkpoint)  # noqa: PLW0108
     started_at = world.kernel.now
     world.inject(schedule)
     operator = LostPauseOperator(world, name, schedule, inspector.inspect) if scenario.loses_pause else None
     status = world.run(name, LIMIT_S, inspector.inspect) if operator is None else operator.run(LIMIT_S)
     weights = world.coordinator.results.get(name, b"")
-    closed_rounds, rounds = [record["round"] for record in status["history"]], scenario.job["train"]["rounds"]
-    violations, all_counted = (
-        [
-            *inspector.host_violations.values(),
-            *inspector.coordinator_violations.values(),
-            *(operator.violations if operator else ()),
-        ],
-        False,
-    )
+    closed_rounds = [record["round"] for record in status["history"]]
+    rounds = scenario.job["train"]["rounds"]
+    violations = [
+        *inspector.host_violations.values(),
+        *inspector.coordinator_violations.values(),
+        *(operator.violations if operator else ()),
+    ]
+    all_counted = False
     if _faults_are_disjoint(schedule):  # otherwise both holders of the newest checkpoint may be down at once
         violations += inspector.changed_rounds.values()
     if status["state"] != "finished":
@@ -810,7 +809,8 @@ def _run_schedule(
         violations.append(f"closed rounds {closed_rounds}")
     else:
         verdict: Verdict = oracles[-1].verify(status, weights, range(scenario.slots))
-        violations, all_counted = [*violations, *verdict.violations], verdict.all_counted
+        violations = [*violations, *verdict.violations]
+        all_counted = verdict.all_counted
         if scenario.name == LATE.name and not verdict.violations:
             violations += _lost_update_violations(
                 inspector.durable_at, verdict, schedule, started_at, world.kernel.now, status
@@ -818,15 +818,18 @@ def _run_schedule(
         if scenario.fleet.mobility is not None and scenario.job["method"]["name"] == "fog":
             violations += inspector.missing_update_violations(status["history"])
         faults_ended = _faults_ended_by(schedule, started_at, world.kernel.now - REJOIN_LIMIT_S)
-        if faults_ended and (
-            missing_models := {
-                each["node"]: each["lack"] for each in status["own_models"] if each["lack"] not in (None, "untrained")
+        if faults_ended:
+            # `own_models` lists the personalised models, and `lack` is the reason why one is missing from the result.
+            missing_models = {
+                model["node"]: model["lack"]
+                for model in status["own_models"]
+                if model["lack"] not in (None, "untrained")
             }
-        ):
-            violations.append(
-                "the result lacks personalised models, "
-                f"though all faults were over {REJOIN_LIMIT_S:g} s before the end: {missing_models}"
-            )
+            if missing_models:
+                violations.append(
+                    "the result lacks personalised models, "
+                    f"though all faults were over {REJOIN_LIMIT_S:g} s before the end: {missing_models}"
+                )
         if scenario.name == SHARED_ROWS.name and faults_ended:
             violations += oracles[-1].sharing_violations(status, scenario.rows)
         if scenario.name == MULTI_SOURCE.name and status["history"][-1]["absent"] and faults_ended:
@@ -834,18 +837,20 @@ def _run_schedule(
                 f"sources {status['history'][-1]['absent']} take no part, "
                 f"though all faults were over {REJOIN_LIMIT_S:g} s before the end"
             )
-        if (
-            "rounds" in scenario.job
-            and (absent := status["history"][-1]["absent"])
-            and _faults_ended_by(schedule, started_at, world.kernel.now - ON_ITS_WAY_S)
-        ):
-            violations.append(
-                f"slots {absent} take no part, though all faults were over {ON_ITS_WAY_S:g} s before the end"
-            )
-        if "participation" in scenario.job and "rounds" not in scenario.job:
-            all_live_records = (
-                status["history"] if inspector.all_live else status["history"][-1:] if faults_ended else []
-            )
+        is_asynchronous = "rounds" in scenario.job
+        if is_asynchronous:
+            absent = status["history"][-1]["absent"]
+            if absent and _faults_ended_by(schedule, started_at, world.kernel.now - ON_ITS_WAY_S):
+                violations.append(
+                    f"slots {absent} take no part, though all faults were over {ON_ITS_WAY_S:g} s before the end"
+                )
+        if "participation" in scenario.job and not is_asynchronous:
+            if inspector.all_live:
+                all_live_records = status["history"]
+            elif faults_ended:
+                all_live_records = status["history"][-1:]
+            else:
+                all_live_records = []
             violations += sampling_violations(
                 job_from(scenario.job), scenario.slots, oracles[-1].trainings, all_live_records
             )
@@ -896,7 +901,11 @@ def _faults_ended_by(schedule: Schedule, started_at: float, deadline: float) -> 
 def _faults_are_disjoint(schedule: Schedule) -> bool:
     """Whether no two nodes are down at the same time, or shortly after each other."""
     spans = [(fault.at, fault.at + fault.seconds + ON_ITS_WAY_S, fault.node) for fault in schedule.faults]
-    return not any(a[2] != b[2] and a[0] < b[1] and b[0] < a[1] for a in spans for b in spans)
+    return not any(
+        node != other_node and start < other_end and other_start < end
+        for start, end, node in spans
+        for other_start, other_end, other_node in spans
+    )
 
 
 def _lost_update_violations(
@@ -951,14 +960,17 @@ def campaign(
     first: int, count: int, *, kinds: tuple[FaultKind, ...] = (), scenarios: tuple[Scenario, ...] = SCENARIOS
 ) -> list[ScheduleOutcome]:
     """Run `count` schedules. Every scenario plays the seed `first`, then every scenario the next seed, and so on."""
-    outcomes, references = [], dict[str, bytes]()
+    outcomes = []
+    references: dict[str, bytes] = {}
     for index in range(count):
-        scenario, seed = scenarios[index % len(scenarios)], first + index // len(scenarios)
+        scenario = scenarios[index % len(scenarios)]
+        seed = first + index // len(scenarios)
         schedule = draw_schedule(scenario, seed, kinds)
         try:
             if scenario.name in REPEATABLE and scenario.name not in references:
-                references[scenario.name] = play(first, Schedule(), replace(scenario, loses_pause=False))[1]
-            outcomes.append(play(seed, schedule, scenario, references.get(scenario.name))[0])
+                _, references[scenario.name] = play(first, Schedule(), replace(scenario, loses_pause=False))
+            outcome, _ = play(seed, schedule, scenario, references.get(scenario.name))
+            outcomes.append(outcome)
         except Exception as error:
             outcomes.append(_crash_outcome(seed, scenario.name, schedule, error))
     return outcomes
@@ -966,7 +978,8 @@ def campaign(
 
 def serving_campaign(first: int, count: int, name: str = serving.NAME, sealed: bool = False) -> list[ScheduleOutcome]:
     """Run `count` seeded schedules against a serving job."""
-    outcomes, (draw_serving_schedule, run_class) = [], SERVING_CAMPAIGNS[name]
+    outcomes = []
+    draw_serving_schedule, run_class = SERVING_CAMPAIGNS[name]
     for seed in range(first, first + count):
         schedule = draw_serving_schedule(seed)
         try:
@@ -978,7 +991,8 @@ def serving_campaign(first: int, count: int, name: str = serving.NAME, sealed: b
 
 def link_campaign(first: int, count: int, name: str, sealed: bool = False) -> list[ScheduleOutcome]:
     """Run `count` seeded schedules of bad links against one of `bad_links.SCENARIOS`."""
-    outcomes, scenario = [], bad_links.SCENARIOS[name]
+    outcomes = []
+    scenario = bad_links.SCENARIOS[name]
     for seed in range(first, first + count):
         try:
             outcomes.append(bad_links.run_scenario(seed, scenario, bad_links.draw_conditions(scenario, seed), sealed))
@@ -1008,11 +1022,12 @@ def _run_batch(name: str, first: int, count: int, sealed: bool) -> list[Schedule
 
 
 def _format_violation(outcome: ScheduleOutcome, sealed: bool) -> str:
+    sealed_option = " --sealed" if sealed else ""
     return json.dumps(
         {
             "seed": outcome.seed,
             "scenario": outcome.scenario,
-            "replay": f"--only {outcome.scenario} --first {outcome.seed} --schedules 1{' --sealed' * sealed}",
+            "replay": f"--only {outcome.scenario} --first {outcome.seed} --schedules 1{sealed_option}",
             "violations": outcome.violations,
             "line": outcome.line,
             "faults": [f"{fault.at:g} {fault.kind} {fault.node} {fault.seconds:g}" for fault in outcome.faults],
@@ -1022,19 +1037,18 @@ def _format_violation(outcome: ScheduleOutcome, sealed: bool) -> str:
 
 
 def _format_summary(name: str, outcomes: list[ScheduleOutcome]) -> str:
-    faults, violating_count = (
-        sum(len(outcome.faults) for outcome in outcomes),
-        sum(bool(outcome.violations) for outcome in outcomes),
-    )
+    faults = sum(len(outcome.faults) for outcome in outcomes)
+    violating_count = sum(bool(outcome.violations) for outcome in outcomes)
     prefix = f"{name}: {len(outcomes)} schedules, {faults} faults, {violating_count} with violations"
     if name in SERVING_CAMPAIGNS:
-        return (
-            f"{prefix}; {sum(outcome.requests[0] for outcome in outcomes)} requests, "
-            f"{sum(outcome.requests[1] for outcome in outcomes)} answered"
-        )
+        request_counts = [outcome.requests for outcome in outcomes]
+        sent_count = sum(sent for sent, _ in request_counts)
+        answered_count = sum(answered for _, answered in request_counts)
+        return f"{prefix}; {sent_count} requests, {answered_count} answered"
     wall_times = sorted(outcome.wall_s for outcome in outcomes)
+    fully_counted = sum(outcome.whole for outcome in outcomes)
     return (
-        f"{prefix}, {sum(outcome.whole for outcome in outcomes)} with every update in every round; "
+        f"{prefix}, {fully_counted} with every update in every round; "
         f"job time median {wall_times[len(wall_times) // 2]:.1f} s, worst {wall_times[-1]:.1f} s (simulated)"
     )
 
@@ -1052,13 +1066,10 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--processes", type=int, default=1, help="number of processes that play schedules at once")
     options = parser.parse_args(arguments)
     started_at = time.perf_counter()
-    names = (
-        [scenario.name for scenario in FAMILIES[options.only]]
-        if options.only in FAMILIES
-        else [options.only]
-        if options.only
-        else names
-    )
+    if options.only in FAMILIES:
+        names = [scenario.name for scenario in FAMILIES[options.only]]
+    elif options.only:
+        names = [options.only]
     counts = {name: len(range(index, options.schedules, len(names))) for index, name in enumerate(names)}
     batches = [
         (name, options.first + offset, min(SCHEDULES_PER_BATCH, count - offset), options.sealed)
@@ -1068,7 +1079,9 @@ def main(arguments: list[str] | None = None) -> int:
     ]
     outcomes: dict[str, list[ScheduleOutcome]] = {}
     with ProcessPoolExecutor(options.processes) if options.processes > 1 else nullcontext() as pool:
-        for results in (pool.map if pool else map)(_run_batch, *zip(*batches, strict=True)) if batches else ():
+        map_batches = pool.map if pool else map
+        batch_results = map_batches(_run_batch, *zip(*batches, strict=True)) if batches else ()
+        for results in batch_results:
             for outcome in results:
                 outcomes.setdefault(outcome.scenario, []).append(outcome)
                 if outcome.violations:

@@ -56,7 +56,9 @@ class Inspector:
     """
 
     def __init__(self, world: Simulation, job: str, max_bytes: int) -> None:
-        self.world, self.job, self.max_bytes = world, job, max_bytes
+        self.world = world
+        self.job = job
+        self.max_bytes = max_bytes
         self.reported_rounds: dict[int, tuple[int, int]] = {}  # round -> (updates, examples)
         self.changed_rounds: dict[int, str] = {}
         self.durable_at: dict[tuple[int, int], float] = {}  # (slot, round) -> virtual seconds
@@ -92,14 +94,18 @@ class Inspector:
     def missing_update_violations(self, history: Iterable[Mapping[str, Any]]) -> list[str]:
         """Report updates that a round lacks, although their trainer was never listed as gone while it was open."""
         return [
-            f"round {round_number} lacks slot {slot}, whose trainer was live"
-            for round_number, absent in ((record["round"], record["absent"]) for record in history)
-            for slot in absent
-            if not any(
-                min(self.closed_at[round_number - 1]) - 1.0 <= gone_at <= max(self.closed_at[round_number])
-                for gone_at in self.marked_gone_at.get(f"trainer-{slot}", ())
-            )
+            f"round {record['round']} lacks slot {slot}, whose trainer was live"
+            for record in history
+            for slot in record["absent"]
+            if not self._was_gone_during(slot, record["round"])
         ]
+
+    def _was_gone_during(self, slot: int, round_number: int) -> bool:
+        """Whether the slot's trainer was listed as gone while the round was open, or in the second before."""
+        return any(
+            min(self.closed_at[round_number - 1]) - 1.0 <= gone_at <= max(self.closed_at[round_number])
+            for gone_at in self.marked_gone_at.get(f"trainer-{slot}", ())
+        )
 
     def on_checkpoint(self, node: str, record: CheckpointRecord, replica: bool) -> None:
         """Record a checkpoint that has reached a node's disk.
@@ -115,11 +121,8 @@ class Inspector:
             sim_node = self.world.nodes[node]
             desired = sim_node.workers[self.job].core.desired
             assert desired is not None
-            machine_type = next(
-                each.machine
-                for each in method_of(self.world.prepare_backend(desired).job).roles
-                if each.name == record.role
-            )
+            roles = method_of(self.world.prepare_backend(desired).job).roles
+            machine_type = next(role_spec.machine for role_spec in roles if role_spec.name == record.role)
             self.on_machine(record.task, decoder_of(machine_type).decode(record.machine), sim_node.disk.blobs[self.job])
 
     def inspect(self) -> None:
@@ -129,8 +132,8 @@ class Inspector:
                 violation, f"coordinator at {self.world.kernel.now:.1f} s: {violation}"
             )
         rounds = core.job_table[self.job].history.rounds if core is not None and self.job in core.job_table else {}
-        for round_number, item in rounds.items():
-            counts = (item.record.updates, item.record.examples)
+        for round_number, closed_round in rounds.items():
+            counts = (closed_round.record.updates, closed_round.record.examples)
             if self.reported_rounds.setdefault(round_number, counts) != counts:
                 self.changed_rounds[round_number] = (
                     f"round {round_number} was shown with (updates, "
@@ -142,7 +145,8 @@ class Inspector:
                     continue
                 host = worker.core.host
                 self._record_gone_tasks(host.table.placement)
-                blob_bytes, backlog = host.refs.blobs.size_bytes, host.backlog
+                blob_bytes = host.refs.blobs.size_bytes
+                backlog = host.backlog
                 for violation in host.validate():
                     self.host_violations[violation] = f"{node.name}: {violation}"
                 if blob_bytes > self.max_bytes or backlog > MAX_BACKLOG:
@@ -152,11 +156,9 @@ class Inspector:
 
     def debug_trace(self) -> tuple[str, ...]:
         core = self.world.coordinator.core
-        lines = (
-            core.debug_trace(self.job)[-COORDINATOR_TRACE_LINES:]
-            if core is not None and self.job in core.job_table
-            else []
-        )
+        coordinator_lines = []
+        if core is not None and self.job in core.job_table:
+            coordinator_lines = core.debug_trace(self.job)[-COORDINATOR_TRACE_LINES:]
         hosts = [
             (node.name, worker.core.host) for node in self.world.nodes.values() for worker in node.workers.values()
         ]
@@ -166,4 +168,4 @@ class Inspector:
             if host is not None
             for line in list(host.recent_events())[-HOST_TRACE_LINES:]
         ]
-        return (*(f"coordinator {line}" for line in lines), *host_lines)
+        return (*(f"coordinator {line}" for line in coordinator_lines), *host_lines)

@@ -26,6 +26,7 @@ from fog_common.wire.api.states import ENDED_STATES, PAUSED, RUNNING
 from fog_sim.faults import Fault, Schedule
 from fog_sim.world import Simulation
 
+_Journal = dict[str, dict[Any, bytes]]
 TAKEOVER_LIMIT_S: Final = 60.0
 """How long after the last fault the coordinator may take to recover the job from its nodes."""
 
@@ -39,30 +40,37 @@ class LostPauseOperator:
         `schedule` has just been injected, and the faults that the operator causes are added to it. `inspect` is called
         after each wait, usually every second.
         """
-        self._world, self._job, self._faults, self._inspect = world, job, schedule.faults, inspect
-        self._rng, self._started_at = random.Random(f"paused-{world.seed}"), world.kernel.now
+        self._world = world
+        self._job = job
+        self._faults = schedule.faults
+        self._inspect = inspect
+        self._rng = random.Random(f"paused-{world.seed}")
+        self._started_at = world.kernel.now
         self._history: dict[int, dict[str, Any]] = {}
         """The rounds that were recorded in journals that have since been lost."""
         self.violations: list[str] = []
 
     def run(self, limit_s: float) -> dict[str, Any]:
         """Pause and resume the job, and return its last status with the rounds from all its journals."""
-        world, rng = self._world, self._rng
+        world = self._world
+        rng = self._rng
         pause_at = rng.randint(1, world.status(self._job)["rounds"] // 2)
         self._wait_until(lambda: self._job_state() == RUNNING, limit_s)
         older_journal = copy.deepcopy(world.coordinator.rows)
-        self._wait_until(
-            lambda: (
-                self._job_state() in ENDED_STATES
-                or (self._job_state() == RUNNING and world.status(self._job)["round"] > pause_at)
-            ),
-            limit_s,
-        )
+
+        def is_pause_due() -> bool:
+            if self._job_state() in ENDED_STATES:
+                return True
+            return self._job_state() == RUNNING and world.status(self._job)["round"] > pause_at
+
+        self._wait_until(is_pause_due, limit_s)
         if not world.coordinator.request("job.pause", job=self._job).exit_code:
-            for rows in rng.choice(([{}], [{}], [older_journal], [{}, {}])):
+            # The journal is emptied once, replaced by the older one, or emptied twice.
+            replacement_journals: list[_Journal] = rng.choice(([{}], [{}], [older_journal], [{}, {}]))
+            for journal in replacement_journals:
                 self._wait(rng.choice((0.1, 2.0, 10.0)))
                 if self._wait_until(self._job_state, limit_s) and self._job_state() == PAUSED:
-                    self._replace_journal(rows)
+                    self._replace_journal(journal)
             if rng.random() < 0.05 and self._job_state() == PAUSED:
                 self._outlast_retention()
         self._wait_until(self._resume_and_check_ended, limit_s)
@@ -72,8 +80,8 @@ class LostPauseOperator:
         history = self._history | {record["round"]: record for record in status["history"]}
         return status | {"history": [history[round_number] for round_number in sorted(history)]}
 
-    def _replace_journal(self, rows: dict[str, dict[Any, bytes]]) -> None:
-        """Restart the coordinator with `rows` as its journal, and check that it recovers the paused job."""
+    def _replace_journal(self, journal: _Journal) -> None:
+        """Restart the coordinator with this journal, and check that it recovers the paused job."""
         world = self._world
         status_before = world.status(self._job)
         self._history |= {record["round"]: record for record in status_before["history"]}
@@ -81,7 +89,7 @@ class LostPauseOperator:
             self._stored_round(task["node"]) == status_before["round"] for task in status_before["tasks"]
         )
         world.coordinator.kill()
-        world.coordinator.rows = copy.deepcopy(rows)
+        world.coordinator.rows = copy.deepcopy(journal)
         new_faults = [Fault(0.0, "kill_coordinator", "", 2.0)]
         if self._rng.random() < 0.5:
             new_faults += [Fault(0.0, "power_loss", name, self._rng.uniform(1.0, 30.0)) for name in world.nodes]
@@ -90,12 +98,13 @@ class LostPauseOperator:
             Fault(world.kernel.now - self._started_at, fault.kind, fault.node, fault.seconds) for fault in new_faults
         ]
         faults_left_s = max(fault.at + fault.seconds for fault in self._faults) - (world.kernel.now - self._started_at)
+
+        def is_paused_as_before() -> bool:
+            return self._job_state() == PAUSED and world.status(self._job)["round"] >= status_before["round"]
+
         if not all_stored_pause:  # the pause may be forgotten, so go on as soon as the job is known again
             self._wait_until(self._job_state, faults_left_s + TAKEOVER_LIMIT_S)
-        elif not self._wait_until(
-            lambda: self._job_state() == PAUSED and world.status(self._job)["round"] >= status_before["round"],
-            faults_left_s + TAKEOVER_LIMIT_S,
-        ):
+        elif not self._wait_until(is_paused_as_before, faults_left_s + TAKEOVER_LIMIT_S):
             self.violations.append(
                 f"the job was paused after round {status_before['round']}, and is {self._job_state() or 'unknown'}"
             )

@@ -73,7 +73,8 @@ MAX_HOST_BYTES: Final = 64_000
 
 def serving_schedule(seed: int) -> Schedule:
     """Draw 1 to 6 faults or a burst of them, and add a node that joins late."""
-    nodes, sites = [node.name for node in NODES], sorted({node.site for node in NODES})
+    nodes = [node.name for node in NODES]
+    sites = sorted({node.site for node in NODES})
     schedule = random_schedule(
         seed,
         nodes,
@@ -83,7 +84,8 @@ def serving_schedule(seed: int) -> Schedule:
         kinds=FAULT_KINDS,
         sites=sites,
     )
-    return Schedule([*schedule.faults, Fault(float(seed * 7 % 60), "join", LATE_NODE)])
+    joins_at = float(seed * 7 % 60)
+    return Schedule([*schedule.faults, Fault(joins_at, "join", LATE_NODE)])
 
 
 class ServingRun:
@@ -109,11 +111,14 @@ class ServingRun:
 
         `policy` is the policy of the rollouts. With `sealed`, the job's messages are encrypted end to end.
         """
-        self._rng, self._faults, self._policy = random.Random(f"serving-{seed}"), schedule.faults, policy
+        self._rng = random.Random(f"serving-{seed}")
+        self._faults = schedule.faults
+        self._policy = policy
         world = self.world = self._new_world(seed, sealed)
         world.kernel.run(START_S)
         later_flaws = ["", self._rng.choice(self.flaws), self._rng.choice(("", "", *self.flaws))]
         self._flaws = dict(enumerate(["", *self._rng.sample(later_flaws, len(later_flaws))], 1))
+        """The flaw of each version. Version 1 is good, and the other three come in random order."""
         contents = {version: self._add_version(flaw) for version, flaw in self._flaws.items()}
         self._job = world.submit(job, after_s=0.0)
         self._started_at = world.kernel.now
@@ -133,7 +138,8 @@ class ServingRun:
         """Whether the faults excuse a node that fails to load a good version."""
 
     def run(self) -> ScheduleOutcome:
-        world, inspector = self.world, Inspector(self.world, self._job, MAX_HOST_BYTES)
+        world = self.world
+        inspector = Inspector(self.world, self._job, MAX_HOST_BYTES)
         for wait_reason in self._operate():
             world.kernel.run(world.kernel.now + 1.0)
             while not world.coordinator.alive:
@@ -149,7 +155,8 @@ class ServingRun:
             *inspector.host_violations.values(),
             *inspector.coordinator_violations.values(),
         )
-        status, debug_trace = world.status(self._job), inspector.debug_trace() if violations else ()
+        status = world.status(self._job)
+        debug_trace = inspector.debug_trace() if violations else ()
         requests = self.clients.sent_count, self.clients.answered_count
         return ScheduleOutcome(
             world.seed,
@@ -196,12 +203,13 @@ class ServingRun:
                 yield "the abort is not due"
             self.world.coordinator.request("rollout.steer", job=self._job, action="abort")
         yield from self._await_rollout_end()
-        rollout, flaw = self._rollout(), self._flaws[version]
-        if (
-            rollout.phase == "done"
-            if flaw
-            else rollout.phase != "done" and action != "abort" and not self._faults_explain_rollback(rollout)
-        ):
+        rollout = self._rollout()
+        flaw = self._flaws[version]
+        if flaw:
+            ended_wrongly = rollout.phase == "done"
+        else:
+            ended_wrongly = rollout.phase != "done" and action != "abort" and not self._faults_explain_rollback(rollout)
+        if ended_wrongly:
             self.violations.append(f"version {version} ({flaw or 'good'}) is {rollout.phase}: {rollout.line}")
         if action == "rollback" and rollout.phase == "done":
             yield from self._request_until_accepted("rollout.steer", action="rollback")
@@ -237,8 +245,9 @@ class ServingRun:
         for name, node in self.world.nodes.items():
             if node.profile.tier != "edge":
                 continue
-            slot = node.core.jobs.get(self._job) if node.core is not None and node.alive else None
-            tasks = slot.state.tasks if slot is not None and slot.running and slot.state is not None else ()
+            agent_job = node.core.jobs.get(self._job) if node.core is not None and node.alive else None
+            job_state = agent_job.state if agent_job is not None and agent_job.running else None
+            tasks = job_state.tasks if job_state is not None else ()
             states = [
                 (task.serving.active_version, task.serving.loaded_versions)
                 for task in tasks
@@ -247,7 +256,8 @@ class ServingRun:
             if states != [(stable, (stable,))] or (name != LATE_NODE and self.clients.versions.get(name) != stable):
                 return f"{name} has (answering, loaded) {states}, not version {stable}"
         rollout = self._rollout()
-        agrees = rollout.answering == {stable: len(self.world.nodes) - 1} and not rollout.behind
+        serving_node_count = len(self.world.nodes) - 1  # all but the cloud's node
+        agrees = rollout.answering == {stable: serving_node_count} and not rollout.behind
         return None if agrees else f"the coordinator shows {rollout.answering}, and behind {rollout.behind}"
 
     # -- files -------------------------------------------------------------------------------
@@ -258,7 +268,8 @@ class ServingRun:
 
     def _add_version(self, flaw: str) -> bytes:
         """Register the next version of the model, which is named "m", and return its file."""
-        coordinator, content = self.world.coordinator, f"standin:{flaw} {self._rng.random()}".encode().ljust(FILE_BYTES)
+        coordinator = self.world.coordinator
+        content = f"standin:{flaw} {self._rng.random()}".encode().ljust(FILE_BYTES)
         file = coordinator.add_model("m", content, SIGNATURE).source
         if flaw == "damaged":
             coordinator.files.contents[file.digest] = b"?" + content[1:]
@@ -274,15 +285,19 @@ class ServingRun:
 
     def _on_message(self, topic: str, payload: bytes) -> None:
         """Watch the requests for chunks of files, and report a node that asks again for bytes that it has had."""
-        if topic.endswith(f"/{topics.FILES}") and isinstance(query := chunks.decode(payload), ChunkQuery):
-            key = topics.parse(topic).sender, query.digest
+        if not topic.endswith(f"/{topics.FILES}"):
+            return
+        query = chunks.decode(payload)
+        if isinstance(query, ChunkQuery):
+            node = topics.parse(topic).sender
+            key = node, query.digest
             request_id, offset = self._offsets.get(key, (0, 0))
             if query.request_id <= request_id:  # repeated, or seen at a second broker
                 return
             if query.offset < offset:
                 if key not in self._corrupted_files:
                     self.violations.append(
-                        f"{key[0]} asks for {query.digest[:12]} from byte {query.offset}, and has had {offset}"
+                        f"{node} asks for {query.digest[:12]} from byte {query.offset}, and has had {offset}"
                     )
                 self._corrupted_files.discard(key)
             self._offsets[key] = query.request_id, query.offset

@@ -40,7 +40,8 @@ class ClientOracle:
     that have an id. A worker must answer a repeat as it did the first time, unless it has restarted.
     """
 
-    client_count, deadline_s = CLIENT_COUNT, DEADLINE_S
+    client_count = CLIENT_COUNT
+    deadline_s = DEADLINE_S
 
     def __init__(
         self,
@@ -54,13 +55,11 @@ class ClientOracle:
 
         `good_versions` maps each version that may answer to its file. The times of `faults` are relative to now.
         """
-        self._world, self._job, self._nodes, self._good_versions, self._faults = (
-            world,
-            job,
-            nodes,
-            good_versions,
-            faults,
-        )
+        self._world = world
+        self._job = job
+        self._nodes = nodes
+        self._good_versions = good_versions
+        self._faults = faults
         self._rng = random.Random(f"clients-{world.seed}")
         self._started_at = world.kernel.now
         self.sent_count = self.answered_count = 0
@@ -122,10 +121,12 @@ class ClientOracle:
             self._check_answer(node, request, reply)
             if first_answer is None:
                 self.versions[node] = reply.version
-            elif first_answer[0] == incarnation and first_answer[1] != reply.version:
-                self._record_violation(
-                    "another answer to a repeat", node, f"version {first_answer[1]}, then {reply.version}"
-                )
+            else:
+                first_incarnation, first_version = first_answer
+                if first_incarnation == incarnation and first_version != reply.version:
+                    self._record_violation(
+                        "another answer to a repeat", node, f"version {first_version}, then {reply.version}"
+                    )
             if request.id and self._rng.random() < 0.2:
                 next_request = partial(self._send_request, node, request, (incarnation, reply.version))
         elif node in self.versions:
@@ -153,9 +154,11 @@ class ClientOracle:
             if (fault.kind, fault.node) == ("freeze", node)
         ]
         now = self._world.kernel.now
-        return now > max([sent_at, *(at + seconds for at, seconds in freezes if at <= now)]) + self.deadline_s + 1e-6
+        counted_from = max([sent_at, *(at + seconds for at, seconds in freezes if at <= now)])
+        return now > counted_from + self.deadline_s + 1e-6
 
     def _may_fail(self, node: str) -> bool:
+        """Whether a fault has stopped this node, and the time for recovery from the faults is not yet over."""
         elapsed_s = self._world.kernel.now - self._started_at
         started_faults = [fault for fault in self._faults if fault.at <= elapsed_s + 1e-6]
         stopped = any(

@@ -46,11 +46,12 @@ class StandinBlocks:
         """
 
         def content(name: str) -> bytes:
-            return f"standin:{flaw * (name == flawed_block)} {name} {name == 'b2' or rng.random()}".encode().ljust(
-                BLOCK_BYTES
-            )
+            marker = flaw if name == flawed_block else ""
+            version_tag = True if name == "b2" else rng.random()
+            return f"standin:{marker} {name} {version_tag}".encode().ljust(BLOCK_BYTES)
 
-        self.full_model, self.blocks = content("whole"), {name: content(name) for name in CUT_POINTS}
+        self.full_model = content("whole")
+        self.blocks = {name: content(name) for name in CUT_POINTS}
         self.exit_heads = {name: content(f"{name}-exit") for name in EXITS}
         # Made-up calibration results for each set of enabled exits: a third of 6000 rows leaves at each exit.
         counts = tuple(ExitCounts(blocks, ((2000,),) * len(blocks), (0,), (0,)) for blocks in exit_sets(EXITS))
@@ -59,9 +60,9 @@ class StandinBlocks:
             stored_file(self.full_model),
             Signature((INPUT,), (OUTPUT,), classes=("a", "b", "c")),
             flops=sum(cut_point.flops for cut_point in CUT_POINTS.values()),
-            blocks={name: stored_file(each) for name, each in self.blocks.items()},
+            blocks={name: stored_file(block) for name, block in self.blocks.items()},
             borders=CUT_POINTS,
-            exits={name: ExitHead(stored_file(each), 1e3) for name, each in self.exit_heads.items()},
+            exits={name: ExitHead(stored_file(head), 1e3) for name, head in self.exit_heads.items()},
             exit_table=ExitTable(6000, (EXIT_THRESHOLD,), counts),
         )
         """The description of these files that the model registry stores."""
@@ -75,7 +76,8 @@ class StandinBlocks:
 
         `exits` names the exit heads that are enabled.
         """
-        values, input_spec = [row], INPUT
+        values = [row]
+        input_spec = INPUT
         for name, cut_point in CUT_POINTS.items():
             values.append(_run_block(self.blocks[name], input_spec, cut_point.tensor, values[-1]))
             input_spec = cut_point.tensor
@@ -87,8 +89,6 @@ class StandinBlocks:
 
 
 def _run_block(content: bytes, input_spec: TensorSpec, output_spec: TensorSpec, row: bytes) -> bytes:
-    return standin_outputs(
-        content,
-        Signature((input_spec,), (output_spec,)),
-        [InferTensor(input_spec.name, "FP32", (1, *input_spec.shape[1:]), row)],
-    )[0].data
+    signature = Signature((input_spec,), (output_spec,))
+    batch_of_one = InferTensor(input_spec.name, "FP32", (1, *input_spec.shape[1:]), row)
+    return standin_outputs(content, signature, [batch_of_one])[0].data

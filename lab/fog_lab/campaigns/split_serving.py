@@ -75,6 +75,8 @@ ROW_POLICIES: Final = RowPolicies(
 It leaves no spare helper for the first and for the longest chains.
 """
 CUTS: Final = ("auto", "b2", "input,b2", "auto", "b1,b2,b3", "input", "b1,b3")
+ROW_BYTES: Final = 4 * INPUT.shape[1]
+"""The size of one input row in float32."""
 ROW_POOL_SIZE: Final = 6
 """The requests to one device are drawn from this many rows."""
 FINGERPRINT_BYTES: Final = 16
@@ -93,15 +95,10 @@ def split_schedule(seed: int) -> Schedule:
     """
     if has_mild_faults(seed):
         drains = random_schedule(seed, HELPERS, horizon_s=HORIZON_S, faults=1, max_duration_s=40.0, kinds=("drain",))
-        return Schedule(
-            [
-                *drains.faults,
-                *random_schedule(
-                    -seed, (), horizon_s=HORIZON_S, faults=seed // 3 % 2, kinds=("kill_coordinator",)
-                ).faults,
-            ]
-        )
-    nodes, sites = (*ENTRIES, *HELPERS, *HELPERS), ("site-1", "site-2", "hub")
+        restarts = random_schedule(-seed, (), horizon_s=HORIZON_S, faults=seed // 3 % 2, kinds=("kill_coordinator",))
+        return Schedule([*drains.faults, *restarts.faults])
+    nodes = (*ENTRIES, *HELPERS, *HELPERS)  # a helper is hit twice as often as an entry
+    sites = ("site-1", "site-2", "hub")
     return random_schedule(
         seed,
         nodes,
@@ -122,7 +119,8 @@ def method_section(seed: int) -> dict[str, Any]:
 class SplitClientOracle(ClientOracle):
     """Simulates the clients and checks their replies, and checks that no private data reaches a forbidden node."""
 
-    client_count, deadline_s = 5, JOB["method"]["deadline_s"]
+    client_count = 5
+    deadline_s = JOB["method"]["deadline_s"]
 
     def __init__(
         self,
@@ -133,11 +131,13 @@ class SplitClientOracle(ClientOracle):
         faults: Sequence[Fault],
     ) -> None:
         """Start the clients. `faults` is the schedule's list, which grows with each event that amounts to a fault."""
-        rng, method = random.Random(f"rows-{world.seed}"), method_section(world.seed)
-        exits, self._fallback = EXITS if method["exits"] == "all" else (), method["fallback"]
+        rng = random.Random(f"rows-{world.seed}")
+        method = method_section(world.seed)
+        exits = EXITS if method["exits"] == "all" else ()
+        self._fallback = method["fallback"]
+        modulo_64 = bytes(range(64)) * 4
         self._rows = {
-            node: [rng.randbytes(4 * INPUT.shape[1]).translate(bytes(range(64)) * 4) for _ in range(ROW_POOL_SIZE)]
-            for node in ENTRIES
+            node: [rng.randbytes(ROW_BYTES).translate(modulo_64) for _ in range(ROW_POOL_SIZE)] for node in ENTRIES
         }
         """The pool of inputs for each entry. Their bytes are kept small, so that they decode to finite floats."""
         rows = [row for pool in self._rows.values() for row in pool]
@@ -147,16 +147,17 @@ class SplitClientOracle(ClientOracle):
         """For each good version and input row, the activations after each block, followed by the scores."""
         inputs = [row[:FINGERPRINT_BYTES] for row in self._rows[PRIVATE_ENTRY]]
         activations = [
-            each[:FINGERPRINT_BYTES]
+            activation[:FINGERPRINT_BYTES]
             for traces in self._traces.values()
             for row in self._rows[PRIVATE_ENTRY]
-            for each in traces[row][:-1]
+            for activation in traces[row][:-1]
         ]
+        restricted_data = ((ROW_POLICIES.rows_to, inputs), (ROW_POLICIES.activations_to, activations))
         self._forbidden_fingerprints = {
             name: [
                 fingerprint
-                for circle, fingerprints in ((ROW_POLICIES.rows_to, inputs), (ROW_POLICIES.activations_to, activations))
-                if circle is not None and not circle.allows(name, node.profile.site)
+                for allow_list, fingerprints in restricted_data
+                if allow_list is not None and not allow_list.allows(name, node.profile.site)
                 for fingerprint in fingerprints
             ]
             for name, node in world.nodes.items()
@@ -182,18 +183,17 @@ class SplitClientOracle(ClientOracle):
         )
 
     def _expected_outputs(self, version: int, request: InferRequest) -> InferTensors:
-        (tensor,), size = request.inputs, 4 * INPUT.shape[1]
+        (tensor,) = request.inputs
         scores = b"".join(
-            self._traces[version][bytes(tensor.data[offset : offset + size])][-1]
-            for offset in range(0, len(tensor.data), size)
+            self._traces[version][bytes(tensor.data[offset : offset + ROW_BYTES])][-1]
+            for offset in range(0, len(tensor.data), ROW_BYTES)
         )
         return (InferTensor(OUTPUT.name, "FP32", (tensor.shape[0], *OUTPUT.shape[1:]), scores),)
 
     def _may_fail(self, node: str) -> bool:
-        if (
-            self._fallback
-            and self._world.kernel.now > self.fetching_at.get(node, -RECOVERY_LIMIT_S) + self.deadline_s + 1.0
-        ):
+        last_fetching_at = self.fetching_at.get(node, -RECOVERY_LIMIT_S)
+        can_fall_back = self._fallback and self._world.kernel.now > last_fetching_at + self.deadline_s + 1.0
+        if can_fall_back:
             return super()._may_fail(node)
         elapsed_s = self._world.kernel.now - self._started_at
         started_faults = [fault for fault in self._faults if fault.at <= elapsed_s + 1e-6]
@@ -217,12 +217,13 @@ class SplitServingRun(ServingRun):
     corruptible_nodes = (*ENTRIES, *HELPERS)
 
     def __init__(self, seed: int, schedule: Schedule, sealed: bool = False) -> None:
-        self._method, self._event_rng = method_section(seed), random.Random(f"split-{seed}")
+        self._method = method_section(seed)
+        self._event_rng = random.Random(f"split-{seed}")
         self._versions: list[StandinBlocks] = []
         self._pending_events = 0
         """Events that are still to come."""
         policy = {
-            "canary": 0.5 * self._method["fallback"],
+            "canary": 0.5 if self._method["fallback"] else 0.0,
             "min_requests": 8,
             "min_agreement": 0.0,
             "load_timeout_s": 90.0,
@@ -237,7 +238,8 @@ class SplitServingRun(ServingRun):
             self._drain_battery,
             self._lose_journal,
         ]
-        events += [] if has_mild_faults(seed) else [self._remove_helper, self._revoke_right, self._swap_role]
+        if not has_mild_faults(seed):
+            events += [self._remove_helper, self._revoke_right, self._swap_role]
         for event in self._event_rng.sample(events, self._event_rng.randrange(4)):
             self._schedule_event(self._event_rng.uniform(10.0, HORIZON_S), event)
         self._schedule_event(self._event_rng.uniform(0.0, 10.0), self._copy_journal)
@@ -254,12 +256,12 @@ class SplitServingRun(ServingRun):
 
     def _add_version(self, flaw: str) -> bytes:
         flawed_block = self._rng.choice(("b1", "b3", "head"))
-        self._versions.append(blocks := StandinBlocks(self._rng, flawed_block, flaw))
+        blocks = StandinBlocks(self._rng, flawed_block, flaw)
+        self._versions.append(blocks)
         self.world.coordinator.add_export("m", blocks.export, blocks.contents)
         if flaw == "damaged":
-            self.world.coordinator.files.contents[blocks.export.blocks[flawed_block].digest] = (
-                b"?" + blocks.blocks[flawed_block][1:]
-            )
+            digest = blocks.export.blocks[flawed_block].digest
+            self.world.coordinator.files.contents[digest] = b"?" + blocks.blocks[flawed_block][1:]
         return blocks.full_model
 
     def _on_message(self, topic: str, payload: bytes) -> None:
@@ -305,16 +307,17 @@ class SplitServingRun(ServingRun):
         if self.world.status(self._job)["state"] != RUNNING or not any(self._workers()):
             self._schedule_event(5.0, self._lose_journal)
             return
-        coordinator, self._may_forget_until_s = self.world.coordinator, self._elapsed_s + RECOVERY_LIMIT_S
+        coordinator = self.world.coordinator
+        self._may_forget_until_s = self._elapsed_s + RECOVERY_LIMIT_S
         coordinator.kill()
         lost = self._event_rng.random() < 0.5
         coordinator.rows = {} if lost else copy.deepcopy(self._older_journal)
         coordinator.boot()
         self._record_fault("kill_coordinator", "", 0.0)
-        for version, blocks in enumerate(self._versions if lost else (), 1):
-            coordinator.add_export(
-                "m", blocks.export, [blocks.full_model] if self._flaws[version] == "damaged" else blocks.contents
-            )
+        if lost:
+            for version, blocks in enumerate(self._versions, 1):
+                contents = [blocks.full_model] if self._flaws[version] == "damaged" else blocks.contents
+                coordinator.add_export("m", blocks.export, contents)
 
     def _remove_helper(self) -> None:
         node = self.world.nodes[self._event_rng.choice(HELPERS)]
@@ -332,11 +335,17 @@ class SplitServingRun(ServingRun):
         self._set_temporarily(name, {"tier": "edge" if name in ENTRIES else "thing"})
 
     def _set_temporarily(self, name: str, change: dict[str, Any]) -> None:
-        profile, seconds = self.world.nodes[name].profile, self._event_rng.uniform(1.0, 25.0)
-        record = {"node": name, "tier": profile.tier, "site": profile.site, "rights": ["aggregate", "see_samples"]}
+        profile = self.world.nodes[name].profile
+        seconds = self._event_rng.uniform(1.0, 25.0)
+        original_settings = {
+            "node": name,
+            "tier": profile.tier,
+            "site": profile.site,
+            "rights": ["aggregate", "see_samples"],
+        }
         self._record_fault("stop", name, seconds + 5.0)
-        self.world.coordinator.request("node.set", **record | change)
-        self._schedule_event(seconds, lambda: self._retry_request("node.set", record))
+        self.world.coordinator.request("node.set", **original_settings | change)
+        self._schedule_event(seconds, lambda: self._retry_request("node.set", original_settings))
 
     def _retry_request(self, command: str, arguments: dict[str, Any]) -> None:
         if self.world.coordinator.request(command, **arguments).exit_code:
@@ -351,7 +360,8 @@ class SplitServingRun(ServingRun):
                 yield "the job is not taken over"
 
     def _roll_out(self, version: int) -> Iterator[str]:
-        began_s, violation_count = self._elapsed_s, len(self.violations)
+        began_s = self._elapsed_s
+        violation_count = len(self.violations)
         yield from super()._roll_out(version)
         if began_s < self._may_forget_until_s:
             del self.violations[violation_count:]
@@ -388,13 +398,15 @@ class SplitServingRun(ServingRun):
         for name, host, deployment in self._workers():
             if (pending_count := len(host.outbox.pending_sends())) > MAX_PENDING_MESSAGES:
                 self._client_oracle.violations.setdefault("letters", f"{name} keeps {pending_count} messages")
-            if (part := deployment.active.split) is not None and len(part.stored_blocks) < len(part.blocks):
+            split = deployment.active.split
+            if split is not None and len(split.stored_blocks) < len(split.blocks):
                 self._client_oracle.fetching_at[name] = self.world.kernel.now
 
     def _convergence_problem(self) -> str | None:
         if self._pending_events:
             return "an event is still to come"
-        stable, cut_state = self._stable_version(), self._serving_state().split_state
+        stable = self._stable_version()
+        cut_state = self._serving_state().split_state
         serving_status = self.world.coordinator.ask(ReadJob(self._job)).serving
         assert cut_state is not None and serving_status is not None
         servers = {server.node: server for server in serving_status.nodes}
@@ -408,9 +420,9 @@ class SplitServingRun(ServingRun):
             ):
                 return f"{name} has not settled on version {stable}: {server}"
         choices = [cuts.versions for cuts in cut_state.entries.values()]
-        if any(list(each) != [stable] or each[stable].older_chains for each in choices):
+        if any(list(by_version) != [stable] or by_version[stable].older_chains for by_version in choices):
             return f"old chains stay: {choices}"
-        chosen = [chain for each in choices for chain in each[stable].chains]
+        chosen = [chain for by_version in choices for chain in by_version[stable].chains]
         for name, host, deployment in self._workers():
             if deployment.is_helper and deployment.task not in cut_state.index.partners:
                 return f"{name} helps no entry"
@@ -421,10 +433,11 @@ class SplitServingRun(ServingRun):
 
 def _leftover_problem(host: Host, deployment: Deployment, chosen: Sequence[SegmentChain], fallback: bool) -> str | None:
     """Describe the chains or loaded models that a node has beyond its part in the chosen chains, or return None."""
-    task, version = deployment.task, chosen[0].version
-    expected_chains = {chain for chain in chosen if task in chain.tasks} | (
-        {SegmentChain(task, version)} if fallback and not deployment.is_helper else set()
-    )
+    task = deployment.task
+    version = chosen[0].version
+    expected_chains = {chain for chain in chosen if task in chain.tasks}
+    if fallback and not deployment.is_helper:
+        expected_chains.add(SegmentChain(task, version))
     deployed_chains = {
         release.version: set(release.split.chains) for release in deployment.releases if release.split is not None
     }

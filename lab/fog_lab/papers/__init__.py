@@ -29,8 +29,8 @@ _FPL: Final = "flexible parallel learning (FPL)"
 _NETWORK_AWARE: Final = "network-aware learning"
 
 EXPERIMENTS: Final[dict[str, Experiment]] = {
-    each.name: each
-    for each in (
+    experiment.name: experiment
+    for experiment in (
         Experiment(
             "fcddt-table2",
             "MNIST accuracy: centralized, federated, decomposed",
@@ -252,7 +252,10 @@ def data_paths(env: Mapping[str, str]) -> list[Path]:
     """Return the search paths of all data sets that the experiments read from files."""
     from fog_learning.data import dataset_search_paths
 
-    names = {"digits", *(name for each in EXPERIMENTS.values() for group in each.data for name in group)}
+    names = {"digits"}
+    for experiment in EXPERIMENTS.values():
+        for group in experiment.data:
+            names.update(group)
     return [path for name in sorted(names) for path in dataset_search_paths(name, {}, env)]
 
 
@@ -260,7 +263,8 @@ def find_experiment(name: str) -> Experiment:
     """Return the experiment with this name or alias. Raise ConfigError (exit code 2) if there is none."""
     from fog_common.config import unknown_name_message
 
-    by_name = {each.alias: each for each in EXPERIMENTS.values() if each.alias} | EXPERIMENTS
+    by_alias = {experiment.alias: experiment for experiment in EXPERIMENTS.values() if experiment.alias}
+    by_name = by_alias | EXPERIMENTS
     if name not in by_name:
         raise ConfigError(f"{name!r}: {unknown_name_message(name, list(EXPERIMENTS), 'experiment')}")
     return by_name[name]

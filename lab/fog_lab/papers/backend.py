@@ -48,6 +48,6 @@ def open_backend(
     or alters some ops.
     """
     backend = kind(job, slots, roster_size, device=device, threads=1, evaluates=True, read=load_dataset_cached)
-    return backend, model_costs(
-        job, backend.models.spec, backend.rows.test_count() if method_of(job).reads_data else 0, roster_size
-    )
+    model_spec = backend.models.spec
+    test_examples = backend.rows.test_count() if method_of(job).reads_data else 0
+    return backend, model_costs(job, model_spec, test_examples, roster_size)

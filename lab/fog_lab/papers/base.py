@@ -49,7 +49,9 @@ class ExperimentSettings(Struct, frozen=True, kw_only=True):
 
     def seed_range(self, full: int, quick: int = 2) -> range:
         """Return the seeds to run. `full` and `quick` are the experiment's default counts for the two modes."""
-        return range(self.seeds if self.seeds is not None else quick if self.quick else full)
+        if self.seeds is not None:
+            return range(self.seeds)
+        return range(quick if self.quick else full)
 
     def run_all(self, runs: Mapping[_Case, partial[_T]], title: str = "") -> dict[_Case, _T]:
         """Execute independent runs, and return their results under the same keys.
@@ -62,13 +64,8 @@ class ExperimentSettings(Struct, frozen=True, kw_only=True):
                 and labels its run for the user.
             title: Distinguishes this batch of runs from the experiment's other batches.
         """
-        return dict(
-            zip(
-                runs,
-                self.runner.results(title, [(_case_label(case), call) for case, call in runs.items()]),
-                strict=True,
-            )
-        )
+        labelled_calls = [(_case_label(case), call) for case, call in runs.items()]
+        return dict(zip(runs, self.runner.results(title, labelled_calls), strict=True))
 
     def run_per_seed(
         self, cases: Mapping[_Case, partial[_T]], seeds: Sequence[int], title: str = ""
@@ -295,24 +292,23 @@ def paired_difference(ours: Sequence[float], others: Sequence[float]) -> tuple[f
     differences = [a - b for a, b in zip(ours, others, strict=True)]
     if len(differences) < 2:
         return differences[0], float("-inf"), float("inf")
-    half_width = (
-        STUDENT_T_QUANTILES[min(len(differences) - 1, len(STUDENT_T_QUANTILES)) - 1]
-        * stdev(differences)
-        / sqrt(len(differences))
-    )
+    degrees_of_freedom = min(len(differences) - 1, len(STUDENT_T_QUANTILES))
+    half_width = STUDENT_T_QUANTILES[degrees_of_freedom - 1] * stdev(differences) / sqrt(len(differences))
     return fmean(differences), fmean(differences) - half_width, fmean(differences) + half_width
 
 
 def format_mean_interval(values: Sequence[float], digits: int = 3) -> str:
     """Format the mean and the half-width of its 95 % confidence interval, as in '0.94 ± 0.01'."""
     mean, _, high = paired_difference(values, [0.0] * len(values))
-    return f"{mean:.{digits}g}" + (f" ± {high - mean:.2g}" if len(values) > 1 else "")
+    interval = f" ± {high - mean:.2g}" if len(values) > 1 else ""
+    return f"{mean:.{digits}g}{interval}"
 
 
 def mean_row_with_interval(row: str, column: str, values: Sequence[float], unit: str = "") -> TableRow:
     """Return a `mean_row` whose note gives the 95 % confidence interval of the mean."""
     _, low, high = paired_difference(values, [0.0] * len(values))
-    return mean_row(row, column, values, unit, note=f"95 % interval {low:.4g} to {high:.4g}" if len(values) > 1 else "")
+    note = f"95 % interval {low:.4g} to {high:.4g}" if len(values) > 1 else ""
+    return mean_row(row, column, values, unit, note=note)
 
 
 def verdict_above(
@@ -323,7 +319,7 @@ def verdict_above(
     The values are paired by seed, and their differences are multiplied by `scale`. The claim holds if the entire 95 %
     confidence interval lies above the margin. A single seed is judged by its difference alone.
     """
-    mean, low, high = (scale * each for each in paired_difference(ours, others))
+    mean, low, high = (scale * value for value in paired_difference(ours, others))
     if len(ours) < 2:
         return format_verdict(claim, mean > margin, f"{mean:+.3g}{unit}, one seed")
     return format_verdict(

@@ -46,17 +46,13 @@ class AsyncFogOracle(BufferedOracle):
             return {}, {"accuracy": 0.5, "loss": 1.0, "examples": 10.0}
         if op != "train":
             return super().run(op, task, inputs, params)
-        slot, round_number, old_weights = int(params["slot"]), int(params["round"]), inputs["weights"]
+        slot = int(params["slot"])
+        round_number = int(params["round"])
+        old_weights = inputs["weights"]
         marks = np.array(old_weights["marks"])
         marks[slot, (round_number - 1) // self._period] += 1
-        return {
-            "weights": Arrays(
-                {"w": old_weights["w"] + training_change(old_weights["w"], slot, round_number), "marks": marks}
-            )
-        }, {
-            "examples": float(examples(slot)),
-            "loss": 1.0,
-        }
+        new_w = old_weights["w"] + training_change(old_weights["w"], slot, round_number)
+        return {"weights": Arrays({"w": new_w, "marks": marks})}, {"examples": float(examples(slot)), "loss": 1.0}
 
     @property
     def _period(self) -> int:
@@ -74,34 +70,34 @@ class AsyncFogOracle(BufferedOracle):
         """Describe how the result differs from a replay of `orders`, the updates that each round counted."""
         assert self.job.rounds is not None
         history_trainings = [(slot, base) for order in orders for slot, _, base in order]
-        if duplicates := {each for each in history_trainings if history_trainings.count(each) > 1}:
+        if duplicates := {training for training in history_trainings if history_trainings.count(training) > 1}:
             yield f"the trainings (slot, version) {sorted(duplicates)} count twice"
         if self.job.compression is not None:
             # Error feedback spreads a training over later rounds, so its total weight can only be bounded.
             if result["marks"].max() > self._period * self.job.rounds.server_lr + TOLERANCE:
                 yield f"a training has the weight {result['marks'].max()}"
             return
-        if (
-            model_trainings := {
-                (int(slot), int(base)) for slot, base in np.argwhere(np.abs(result["marks"]) > TOLERANCE)
-            }
-        ) != set(history_trainings):
+        model_trainings = {(int(slot), int(base)) for slot, base in np.argwhere(np.abs(result["marks"]) > TOLERANCE)}
+        if model_trainings != set(history_trainings):
             yield (
                 "the model and the history differ in the trainings (slot, "
                 f"version) {sorted(model_trainings ^ set(history_trainings))}"
             )
         if self._period == 1:  # otherwise the history does not say which of its cluster's rounds a slot was in
             expected = self._replay(orders, self.job.rounds.server_lr)
-            if (error := max(np.abs(result[name] - expected[name]).max() for name in expected)) > TOLERANCE:
+            error = max(np.abs(result[name] - expected[name]).max() for name in expected)
+            if error > TOLERANCE:
                 yield f"the final weights differ by {error:.2g} from those of the order that the history names"
 
     def _replay(self, orders: Orders, server_lr: float) -> dict[str, Array]:
         """Recompute the final model, weighting each update by its examples and by 1 / sqrt(1 + staleness)."""
-        models, marks = [np.zeros(4)], np.array(self.initial_arrays()["marks"])
+        models = [np.zeros(4)]
+        marks = np.array(self.initial_arrays()["marks"])
         for version, order in enumerate(orders):
-            total, model = sum(examples(slot) for slot, _, _ in order), models[-1]
+            total_examples = sum(examples(slot) for slot, _, _ in order)
+            model = models[-1]
             for slot, _, base in order:
-                share = server_lr * examples(slot) / total / (1 + version - base) ** 0.5
+                share = server_lr * examples(slot) / total_examples / (1 + version - base) ** 0.5
                 model = model + share * training_change(models[base], slot, base + 1)
                 marks[slot, base] += share
             models.append(model)

@@ -66,7 +66,7 @@ class StarOracle(StandinBackend):
         self._accepts_late = job.stragglers.late == "accept"
         self._updates_by_content: dict[bytes, TracedUpdate] = {}
         self._sums: dict[int, tuple[Any, tuple[TracedUpdate, ...]]] = {}
-        """Maps the `id()` of a running sum to (the sum, its updates). Holding the sum keeps its id from being reused."""
+        """Maps the `id()` of a running sum to (the sum, its updates). Holding the sum prevents reuse of its id."""
         self._means: dict[int, list[TracedMean]] = {}
         """The means of each round. There can be several, because a server that rolled back closes a round again."""
         self.trainings: set[tuple[int, int]] = set()
@@ -87,14 +87,12 @@ class StarOracle(StandinBackend):
                 self._updates_by_content[bytes(self.encode(outputs["weights"]))] = update
                 self.trainings.add((slot, update.round))
             case "accumulate":
-                self._sums[id(outputs["sum"])] = (
-                    outputs["sum"],
-                    self._add_to_sum(summed_updates, self._updates_by_content[bytes(self.encode(inputs["add"]))]),
-                )
+                added = self._updates_by_content[bytes(self.encode(inputs["add"]))]
+                self._sums[id(outputs["sum"])] = (outputs["sum"], self._add_to_sum(summed_updates, added))
             case "mean":
-                self._means.setdefault(max(each.round for each in summed_updates), []).append(
-                    TracedMean(outputs["weights"].values[0], summed_updates)
-                )
+                round_number = max(summed.round for summed in summed_updates)
+                mean = TracedMean(outputs["weights"].values[0], summed_updates)
+                self._means.setdefault(round_number, []).append(mean)
         return outputs, metrics
 
     def _add_to_sum(self, summed_updates: tuple[TracedUpdate, ...], update: TracedUpdate) -> tuple[TracedUpdate, ...]:
@@ -106,40 +104,43 @@ class StarOracle(StandinBackend):
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
         """Trace a finished job's weights back through its means, and compare those with its history."""
-        violations, counted, weights_id = list(self.violations), set(), self.decode(weights).values[0]
+        violations = list(self.violations)
+        counted = set()
+        weights_id = self.decode(weights).values[0]
         base_by_round: dict[int, int] = {}
         for record in reversed(status["history"]):
-            mean = next((each for each in self._means.get(record["round"], ()) if each.weights == weights_id), None)
+            round_means = self._means.get(record["round"], ())
+            mean = next((candidate for candidate in round_means if candidate.weights == weights_id), None)
             if mean is None:
                 violations.append(
                     f"round {record['round']}: no mean of this run gives the weights that the next round began with"
                 )
                 return Verdict(violations, False)
-            on_time_updates = [each for each in mean.members if each.round == record["round"]]
+            on_time_updates = [update for update in mean.members if update.round == record["round"]]
             if (
                 len(on_time_updates) != record["updates"]
-                or sum(examples(each.slot) for each in on_time_updates) != record["examples"]
+                or sum(examples(update.slot) for update in on_time_updates) != record["examples"]
             ):
-                counted_slots = sorted(each.slot for each in on_time_updates)
+                counted_slots = sorted(update.slot for update in on_time_updates)
                 violations.append(
                     f"round {record['round']}: the history says {record['updates']} updates of {record['examples']} "
                     f"examples; slots {counted_slots} are in it"
                 )
-            for each in mean.members:
-                if (each.slot, each.round) in counted:
-                    violations.append(f"slot {each.slot} of round {each.round} is counted in two rounds")
-                counted.add((each.slot, each.round))
+            for update in mean.members:
+                if (update.slot, update.round) in counted:
+                    violations.append(f"slot {update.slot} of round {update.round} is counted in two rounds")
+                counted.add((update.slot, update.round))
             self.updates_in_result.update(mean.members)
             weights_id = base_by_round[record["round"]] = on_time_updates[0].base if on_time_updates else -1
-            if any(each.base != weights_id for each in on_time_updates):
+            if any(update.base != weights_id for update in on_time_updates):
                 violations.append(
                     f"round {record['round']}: updates of the same round were made from different weights"
                 )
         all_counted = all((slot, record["round"]) in counted for slot in slots for record in status["history"])
         trained = {
-            (each.slot, each.round)
-            for each in self._updates_by_content.values()
-            if base_by_round.get(each.round) == each.base
+            (update.slot, update.round)
+            for update in self._updates_by_content.values()
+            if base_by_round.get(update.round) == update.base
         }
         return Verdict(violations, all_counted, frozenset(counted), frozenset(trained))
 
@@ -184,22 +185,22 @@ class TreeOracle(SharesOracle):
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
         """Compare the final weights of a finished job with its history."""
-        final, slot_count = self.decode(weights), len(list(slots))
-        included_slots, last = self._check_shares("the final weights", final), status["history"][-1]
+        final = self.decode(weights)
+        slot_count = len(list(slots))
+        included_slots = self._check_shares("the final weights", final)
+        last = status["history"][-1]
         violations = list(self.violations)
         if len(included_slots) != last["slots"]:
             violations.append(
                 f"round {last['round']}: the history says {last['slots']} slots; {included_slots} are in it"
             )
         all_counted = all(record["slots"] == slot_count for record in status["history"])
-        if (
-            all_counted
-            and abs(final[0] - shares_ops.expected_fedavg_parameter(len(status["history"]), slot_count))
-            > self.TOLERANCE
-        ):
-            violations.append(
-                "every slot was counted in every round, and the weights are not those of federated averaging"
-            )
+        if all_counted:
+            fedavg_parameter = shares_ops.expected_fedavg_parameter(len(status["history"]), slot_count)
+            if abs(final[0] - fedavg_parameter) > self.TOLERANCE:
+                violations.append(
+                    "every slot was counted in every round, and the weights are not those of federated averaging"
+                )
         if self.job.evaluation.where == "federated":
             violations += self._evaluation_violations(status["history"], final[0], all_counted, slot_count)
         return Verdict(violations, all_counted)
@@ -212,28 +213,24 @@ class TreeOracle(SharesOracle):
         The stand-in evaluation's accuracy identifies the slots, and its loss (`rated_loss`) is the model's parameter.
         `result` is that parameter in the final weights.
         """
-        violations, possible_accuracies = (
-            [],
-            [
-                shares_ops.expected_accuracy(subset)
-                for count in range(slots)
-                for subset in combinations(range(slots), count + 1)
-            ],
-        )
+        violations = []
+        possible_accuracies = [
+            shares_ops.expected_accuracy(subset)
+            for count in range(slots)
+            for subset in combinations(range(slots), count + 1)
+        ]
         for record in history:
             round_number = record["round"]
-            weights = (
-                result
-                if round_number == len(history)
-                else shares_ops.expected_fedavg_parameter(round_number, slots)
-                if all_counted
-                else record.get("rated_loss")
-            )
-            if record.get("accuracy") is None or all(
-                abs(record["accuracy"] - each) > 1e-12 for each in possible_accuracies
-            ):
+            if round_number == len(history):
+                expected_loss: Any = result
+            elif all_counted:
+                expected_loss = shares_ops.expected_fedavg_parameter(round_number, slots)
+            else:  # the round's model is unknown, so any loss passes
+                expected_loss = record.get("rated_loss")
+            accuracy = record.get("accuracy")
+            if accuracy is None or all(abs(accuracy - possible) > 1e-12 for possible in possible_accuracies):
                 violations.append(f"round {round_number}: its accuracy is not that of any set of slots")
-            elif abs(record["rated_loss"] - weights) > self.TOLERANCE:
+            elif abs(record["rated_loss"] - expected_loss) > self.TOLERANCE:
                 violations.append(f"round {round_number} has the evaluation of other weights")
         return violations
 
@@ -260,7 +257,8 @@ class RingOracle(SharesOracle):
             self._check_shares(f"what {task} trains from in round {params['round']}", inputs["weights"])
         outputs, metrics = super().run(op, task, dict(inputs), dict(params))
         if op == "init":
-            outputs["weights"] = [0.0, *[1.0 / shares_ops.SLOTS] * shares_ops.SLOTS]
+            equal_shares = [1.0 / shares_ops.SLOTS] * shares_ops.SLOTS
+            outputs["weights"] = [0.0, *equal_shares]
         self._last_models.record_op(op, task, (outputs, metrics))
         return outputs, metrics
 
@@ -325,16 +323,12 @@ def compare_with_one_process(
         if record["loss"] != loss
         or (record["accuracy"] != accuracy and not (record["accuracy"] is None and may_lack_accuracy))
     ]
-    violations = (
-        [
-            (
-                f"rounds {wrong_rounds[0]} to {wrong_rounds[-1]} have a loss or accuracy that one process with the "
-                "sources of the history has not"
-            )
-        ]
-        if wrong_rounds
-        else []
-    )
+    violations = []
+    if wrong_rounds:
+        violations.append(
+            f"rounds {wrong_rounds[0]} to {wrong_rounds[-1]} have a loss or accuracy that one process with the "
+            "sources of the history has not"
+        )
     if digest != blake3(StandinBackend.encode(Value(array("q", weights)))).hexdigest():
         violations.append("the final weights are not those of one process with the sources of the history")
     return violations

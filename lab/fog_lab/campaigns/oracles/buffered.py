@@ -63,12 +63,11 @@ class BufferedOracle(StandinBackend):
             }
         if op != "train":
             return run_numpy_op(self, method_of(self.job).op(op), task, inputs, params)
-        slot, old_weights = int(params["slot"]), inputs["weights"]["w"]
+        slot = int(params["slot"])
+        old_weights = inputs["weights"]["w"]
         target = np.random.default_rng([slot, int(params["round"])]).standard_normal(MODEL_SIZE, np.float32)
-        return {"weights": Arrays({"w": old_weights + (target - old_weights) / 16})}, {
-            "examples": float(examples(slot)),
-            "loss": 1.0,
-        }
+        new_weights = Arrays({"w": old_weights + (target - old_weights) / 16})
+        return {"weights": new_weights}, {"examples": float(examples(slot)), "loss": 1.0}
 
     @staticmethod
     def encode(value: Any) -> bytearray:
@@ -82,7 +81,8 @@ class BufferedOracle(StandinBackend):
         assert self.job.rounds is not None
         orders = [record["order"] for record in status["history"]]
         violations = list(counting_violations(self.job.rounds, orders))
-        violations = violations or list(self._weight_violations(orders, weights))
+        if not violations:
+            violations = list(self._weight_violations(orders, weights))
         if self.job.evaluation.where == "federated" and not violations:
             violations = list(self._evaluation_violations(status["history"], weights))
         return Verdict(violations, all(len(order) == self.job.rounds.buffer for order in orders))
@@ -93,13 +93,13 @@ class BufferedOracle(StandinBackend):
         The history has an evaluation's loss as `rated_loss`. With compression, only the last round's model is known.
         """
         for round_number, record in enumerate(history, 1):
-            is_last, loss = round_number == len(history), record.get("rated_loss")
+            is_last = round_number == len(history)
+            loss = record.get("rated_loss")
             if is_last or (loss is not None and self.job.compression is None):
-                model = (
-                    self.decode(weights)
-                    if is_last
-                    else replay(self.job, self, [each["order"] for each in history[:round_number]])
-                )
+                if is_last:
+                    model = self.decode(weights)
+                else:
+                    model = replay(self.job, self, [earlier["order"] for earlier in history[:round_number]])
                 if loss is None or abs(loss - _mean_magnitude(model)) > 1e-12:
                     yield f"round {round_number}: the evaluation gives {loss}, and its model {_mean_magnitude(model)}"
 
@@ -146,22 +146,21 @@ class CodedBufferedOracle(BufferedOracle):
         if op == "code_update":
             # A trainer compresses an update. `rest` is its residual, and back0, back1 … are earlier updates that it
             # returns to the residual or takes out of it again.
-            previous = (
-                self._accounts[self._content_key(inputs["rest"])]
-                if "rest" in inputs
-                else TrainerAccount(0, 0, np.zeros(MODEL_SIZE), np.zeros(MODEL_SIZE), {})
-            )
+            if "rest" in inputs:
+                previous = self._accounts[self._content_key(inputs["rest"])]
+            else:
+                previous = TrainerAccount(0, 0, np.zeros(MODEL_SIZE), np.zeros(MODEL_SIZE), {})
             toggled_updates = {self._content_key(update) for name, update in inputs.items() if name.startswith("back")}
-            code, local_round = self._content_key(outputs["coded"]), int(params["round"])
-            sent_updates = {
-                each: self._accounts[each].local_round for each in previous.sent_updates.keys() ^ toggled_updates
-            } | {code: local_round}
+            coded_update = self._content_key(outputs["coded"])
+            local_round = int(params["round"])
+            outside_residual = previous.sent_updates.keys() ^ toggled_updates
+            sent_updates = {earlier: self._accounts[earlier].local_round for earlier in outside_residual}
+            sent_updates[coded_update] = local_round
             computed = previous.computed + inputs["weights"]["w"] - inputs["reference"]["w"]
-            account = TrainerAccount(
-                int(task.rpartition("-")[2]), local_round, computed, outputs["rest"][RESIDUAL_KEY], sent_updates
-            )
+            slot = int(task.rpartition("-")[2])  # a task is named like "trainer-3"
+            account = TrainerAccount(slot, local_round, computed, outputs["rest"][RESIDUAL_KEY], sent_updates)
             outputs["rest"]["serial"] = np.array([len(self._accounts)])  # tells a lossless codec's residuals apart
-            self._accounts[code] = self._accounts[self._content_key(outputs["rest"])] = account
+            self._accounts[coded_update] = self._accounts[self._content_key(outputs["rest"])] = account
         return outputs, metrics
 
     def _content_key(self, value: Arrays) -> bytes:
@@ -171,26 +170,31 @@ class CodedBufferedOracle(BufferedOracle):
         counted: dict[int, list[bytes]] = {}  # slot -> its updates, the newest first
         for round_number, order in reversed(list(enumerate(orders, 1))):
             weights, updates = self._steps.get(weights, (b"", []))
-            if [self._accounts[code][:2] for code in updates] != sorted(
-                (slot, local_round) for slot, local_round, _ in order
-            ):
+            in_model = [
+                (self._accounts[coded_update].slot, self._accounts[coded_update].local_round)
+                for coded_update in updates
+            ]
+            in_history = sorted((slot, local_round) for slot, local_round, _ in order)
+            if in_model != in_history:
                 yield f"round {round_number}: the model has other updates than the history names"
                 return
-            for code in updates:
-                counted.setdefault(self._accounts[code].slot, []).append(code)
-        form = VectorLayout(self.initial_arrays(), ())
-        for slot, codes in counted.items():
-            last = self._accounts[codes[0]]
+            for coded_update in updates:
+                counted.setdefault(self._accounts[coded_update].slot, []).append(coded_update)
+        layout = VectorLayout(self.initial_arrays(), ())
+        for slot, coded_updates in counted.items():
+            last = self._accounts[coded_updates[0]]
             # These were made for a server that has since rolled back.
             undecided = [
-                code
-                for code, local_round in last.sent_updates.items()
-                if local_round >= last.local_round and code != codes[0]
+                coded_update
+                for coded_update, local_round in last.sent_updates.items()
+                if local_round >= last.local_round and coded_update != coded_updates[0]
             ]
-            sent = sum(decode_update(form, self.decode(code))[0].astype(np.float64) for code in [*codes, *undecided])
-            if (
-                error := np.linalg.norm(sent + last.residual - last.computed) / np.linalg.norm(last.computed)
-            ) > TOLERANCE:
+            sent = sum(
+                decode_update(layout, self.decode(coded_update))[0].astype(np.float64)
+                for coded_update in [*coded_updates, *undecided]
+            )
+            error = np.linalg.norm(sent + last.residual - last.computed) / np.linalg.norm(last.computed)
+            if error > TOLERANCE:
                 yield f"slot {slot}: counted updates and residual differ from what was computed, by {error:.2g} of it"
 
 
@@ -207,16 +211,18 @@ def counting_violations(settings: Asynchrony, orders: Sequence[Sequence[Sequence
             yield f"round {round_number} has {len(order)} updates"
         for slot, local_round, base in order:
             previous_local_round, counted_in = last_counted.get(slot, (0, 0))
+            skipped_count = local_round - previous_local_round - 1
             if local_round <= previous_local_round or base < counted_in:
                 yield (
                     f"round {round_number}: turn {local_round} of slot {slot} from version {base} counts after turn "
                     f"{previous_local_round} in round {counted_in}"
                 )
-            elif base - counted_in < (local_round - previous_local_round - 1) * (max_staleness + 1):
+            elif base - counted_in < skipped_count * (max_staleness + 1):
                 yield (
                     f"round {round_number}: "
                     f"slot {slot} has lost an update between its turns {previous_local_round} and {local_round}"
                 )
-            if not 0 <= round_number - 1 - base <= max_staleness:
+            staleness = round_number - 1 - base
+            if not 0 <= staleness <= max_staleness:
                 yield f"round {round_number}: the update of slot {slot} is of version {base}"
             last_counted[slot] = (local_round, round_number)

@@ -63,18 +63,18 @@ class CodedGossipOracle(VectorOracle):
         message.
         """
         self.iterations += 1
-        local_copy, links = self._flatten(inputs["public"]), range(sum(name.startswith("from") for name in inputs))
+        local_copy = self._flatten(inputs["public"])
+        link_count = sum(name.startswith("from") for name in inputs)
         expected_changes = [np.zeros(len(local_copy))]
-        for link in links:
+        for link in range(link_count):
             step = float(params["step"]) * float(params[f"w{link}"])
             expected_changes = [
                 expected + step * (copy - local_copy)
                 for expected in expected_changes
                 for copy in self._public_copies[self.encode(inputs[f"from{link}"])]
             ]
-        error = min(float(np.linalg.norm(change - expected)) for expected in expected_changes) / float(
-            np.linalg.norm(local_copy)
-        )
+        smallest_distance = min(float(np.linalg.norm(change - expected)) for expected in expected_changes)
+        error = smallest_distance / float(np.linalg.norm(local_copy))
         if "bad" in metrics or error > TOLERANCE:
             self.violations.append(
                 f"{task} has mixed with copies that are not those of its neighbours (error {error:.2g})"

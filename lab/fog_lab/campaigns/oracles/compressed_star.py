@@ -103,10 +103,10 @@ class CodedStarOracle(VectorOracle):
             case "apply_sum":
                 self._steps[digest_of(outputs["weights"])] = RootStep(digests["weights"], self._sums[digests["sum"]])
             case "code_change":  # the root compresses its change of the model, which gives the next reference
-                self._references[digest := digest_of(outputs["reference"])] = digests["weights"]
-                dropped = self.form.flatten(inputs["weights"]).astype(np.float64) - self.form.flatten(
-                    outputs["reference"]
-                )
+                digest = digest_of(outputs["reference"])
+                self._references[digest] = digests["weights"]
+                exact_weights = self.form.flatten(inputs["weights"]).astype(np.float64)
+                dropped = exact_weights - self.form.flatten(outputs["reference"])
                 self._steps.setdefault(digest, RootStep(digests["weights"], (), dropped))
 
     def on_checkpoint(self, task: str, machine: Machine, blobs: Mapping[str, memoryview]) -> None:
@@ -118,21 +118,18 @@ class CodedStarOracle(VectorOracle):
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
         """Compare a finished job's weights with its history and with the senders' error feedback."""
         final = self.decode(weights)
-        steps, current_digest = list[RootStep](), digest_of(final)
+        steps: list[RootStep] = []
+        current_digest = digest_of(final)
         # The length is bounded because a round without updates can lead back to its own weights.
         while current_digest in self._steps and len(steps) < len(self._steps):
             steps.append(self._steps[current_digest])
             current_digest = steps[-1].previous_digest
         means = [step.updates for step in reversed(steps) if step.updates]
         if current_digest != self._initial_digest or len(means) != len(status["history"]):
-            return Verdict(
-                [
-                    *self.violations,
-                    f"the final weights lead back through {len(means)} means, and not to the first ones",
-                ],
-                False,
-            )
-        violations, expected_change = list(self.violations), np.zeros(())
+            violation = f"the final weights lead back through {len(means)} means, and not to the first ones"
+            return Verdict([*self.violations, violation], False)
+        violations = list(self.violations)
+        expected_change = np.zeros(())
         for record, digests in zip(status["history"], means, strict=True):
             updates = [self.senders.updates[digest] for digest in digests]
             on_time_slots = sorted(self._slots[update.task] for update in updates if update.round == record["round"])
@@ -154,15 +151,15 @@ class CodedStarOracle(VectorOracle):
             - self.form.flatten(self.initial_arrays())
             + sum(step.dropped for step in steps)
         )
-        if (error := np.linalg.norm(total_change - expected_change) / np.linalg.norm(expected_change)) > TOLERANCE:
+        error = np.linalg.norm(total_change - expected_change) / np.linalg.norm(expected_change)
+        if error > TOLERANCE:
             violations.append(f"the final weights differ by {error:.3g} from the sum of the rounds' means")
-        # Smaller norms are rounding errors.
-        dropped = [norm for step in steps if (norm := float(np.linalg.norm(step.dropped))) > TOLERANCE]
+        all_norms = (float(np.linalg.norm(step.dropped)) for step in steps)
+        dropped_norms = [norm for norm in all_norms if norm > TOLERANCE]  # smaller ones are rounding errors
         ancestors = {step.previous_digest for step in steps}
         bases = {digest for digest, source in self._references.items() if source in ancestors}
-        violations += self.senders.verify(
-            Counter(digest for digests in means for digest in digests), bases, self.receipts, dropped
-        )
+        counted = Counter(digest for digests in means for digest in digests)
+        violations += self.senders.verify(counted, bases, self.receipts, dropped_norms)
         slot_count = len(list(slots))
         return Verdict(violations, all(len(digests) == slot_count for digests in means))
 

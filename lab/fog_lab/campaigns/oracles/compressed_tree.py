@@ -105,18 +105,14 @@ class CodedTreeOracle(VectorOracle):
                 self._root = self._root or task
             case "code_update":
                 update = self._trace_update(task, inputs, params, outputs)
-                self._by_residual[task, self.encode(outputs["rest"])] = self._updates.setdefault(update.code, {})[
-                    task
-                ] = update
+                self._by_residual[task, self.encode(outputs["rest"])] = update
+                self._updates.setdefault(update.code, {})[task] = update
             case "accumulate_coded":
-                self._sums[task, self._key(outputs["sum"])] = (
-                    *parts,
-                    (self._update_sent_to(task, self.encode(inputs["add"])), float(params["n"])),
-                )
+                added = self._update_sent_to(task, self.encode(inputs["add"]))
+                self._sums[task, self._key(outputs["sum"])] = (*parts, (added, float(params["n"])))
             case "apply_sum":
-                self._averages.setdefault(task, {})[self._key(outputs["weights"])] = TracedAverage(
-                    self._key(inputs["weights"]), parts
-                )
+                average = TracedAverage(self._key(inputs["weights"]), parts)
+                self._averages.setdefault(task, {})[self._key(outputs["weights"])] = average
             case "code_change":  # a head compresses its change of the model, which gives the next reference
                 self._reference_sources[self._key(outputs["reference"])] = self._key(inputs["weights"])
         return outputs, metrics
@@ -129,15 +125,16 @@ class CodedTreeOracle(VectorOracle):
         Among its inputs, `rest` is the residual, back0, back1 … are earlier updates that return to the residual or
         leave it again, and `known` is the last change of the model, which some codecs need.
         """
-        weights, round_number = self._key(inputs["weights"]), int(params.get("round", 0))
+        weights = self._key(inputs["weights"])
+        round_number = int(params.get("round", 0))
         previous = self._by_residual[task, self.encode(inputs["rest"])] if "rest" in inputs else None
         returned_codes = {self.encode(value) for name, value in inputs.items() if name.startswith("back")}
         earlier = (*previous.pending, previous) if previous is not None and round_number else ()
-        pending = tuple(each for each in earlier if each.round >= round_number and each.code not in returned_codes)
-        change, average = (
-            self._vector(weights) - self.form.flatten(inputs["reference"]),
-            self._averages.get(task, {}).get(weights),
+        pending = tuple(
+            update for update in earlier if update.round >= round_number and update.code not in returned_codes
         )
+        change = self._vector(weights) - self.form.flatten(inputs["reference"])
+        average = self._averages.get(task, {}).get(weights)
         residual = outputs["rest"][RESIDUAL_KEY].astype(np.float64)
         known_vector = self.form.unpack(inputs["known"])[0] if "known" in inputs else None
         sent = decode_update(self.form, outputs["coded"], known_vector)[0]
@@ -161,7 +158,7 @@ class CodedTreeOracle(VectorOracle):
         below = [
             update
             for update in self._updates[code].values()
-            if head not in {each.task for each, _ in _with_nested_updates([(update, 0.0)])}
+            if head not in {nested.task for nested, _ in _with_nested_updates([(update, 0.0)])}
         ]
         return max(below, key=lambda update: len(_with_nested_updates(update.parts)))
 
@@ -170,15 +167,16 @@ class CodedTreeOracle(VectorOracle):
 
         Each is (change of the root's weights, updates, norm of what the root lost before the round).
         """
-        rounds, key, averages = [], self._key(self.decode(weights)), self._averages[self._root]
+        rounds = []
+        key = self._key(self.decode(weights))
+        averages = self._averages[self._root]
         while (average := averages.get(key)) is not None:
-            start, change = self._vector(average.start), self._vector(key) - self._vector(average.start)
-            # The round may have started from a reference, which stands for the weights that it approximates.
-            key = (
-                average.start
-                if average.start in averages
-                else self._reference_sources.get(average.start, average.start)
-            )
+            start = self._vector(average.start)
+            change = self._vector(key) - start
+            if average.start in averages:
+                key = average.start
+            else:  # the round may have started from a reference, which stands for the weights that it approximates
+                key = self._reference_sources.get(average.start, average.start)
             dropped = float(np.linalg.norm(self._vector(key) - start))
             rounds.append((change, average.parts, dropped if dropped > TOLERANCE else 0.0))
         return rounds[::-1]
@@ -189,41 +187,39 @@ class CodedTreeOracle(VectorOracle):
         lost_norms: list[float] = []
         returned = 0
         for change, parts, dropped in self.rounds(weights):
-            lost_norms += [dropped] if dropped else []
+            if dropped:
+                lost_norms.append(dropped)
             counted += sum(n for _, n in parts) * change
             for update, n in _with_nested_updates(parts):
                 previous, previous_n = last_counted.get(update.task, (None, 0.0))
                 ancestor: TracedCodedUpdate | None = update
                 while ancestor is not None and not _is_same_update(ancestor, previous):
-                    computed += 0.0 if update.parts else n * ancestor.change
-                    returned, ancestor = returned + (ancestor is not update), ancestor.previous
+                    if not update.parts:  # only trainers compute, and heads pass their members' changes on
+                        computed += n * ancestor.change
+                    if ancestor is not update:
+                        returned += 1
+                    ancestor = ancestor.previous
                 if ancestor is None and previous is not None:
                     lost += previous_n * _retained_change(previous)
                     lost_norms.append(float(np.linalg.norm(previous.residual)))
                 last_counted[update.task] = update, n
-        return Balance(
-            counted,
-            np.sum([n * _retained_change(update) for update, n in last_counted.values()], 0),
-            lost,
-            computed,
-            lost_norms,
-            returned,
-        )
+        residuals = np.sum([n * _retained_change(update) for update, n in last_counted.values()], 0)
+        return Balance(counted, residuals, lost, computed, lost_norms, returned)
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
         """Check a finished job, given its status and its final weights."""
-        balance, history, violations = self.balance(weights), status["history"], list(self.violations)
+        balance = self.balance(weights)
+        history = status["history"]
+        violations = list(self.violations)
         if balance.error > TOLERANCE:
             violations.append(
                 f"counted + residuals + losses differ from what was computed by {balance.error:.2g} of it"
             )
-        if (examples := [sum(n for _, n in parts) for _, parts, _ in self.rounds(weights)]) != [
-            record["examples"] for record in history
-        ]:
+        examples = [sum(n for _, n in parts) for _, parts, _ in self.rounds(weights)]
+        if examples != [record["examples"] for record in history]:
             violations.append(f"the rounds of the final weights have {examples} examples, unlike those of the history")
-        if not math.isclose(
-            reported_norm := history[-1].get("lost_norm", 0.0), sum(balance.lost_norms), rel_tol=1e-4, abs_tol=TOLERANCE
-        ):
+        reported_norm = history[-1].get("lost_norm", 0.0)
+        if not math.isclose(reported_norm, sum(balance.lost_norms), rel_tol=1e-4, abs_tol=TOLERANCE):
             violations.append(
                 f"residuals of the norms {balance.lost_norms} are lost, and the history says {reported_norm}"
             )
@@ -233,12 +229,16 @@ class CodedTreeOracle(VectorOracle):
 
 def _with_nested_updates(parts: Iterable[tuple[TracedCodedUpdate, float]]) -> list[tuple[TracedCodedUpdate, float]]:
     """Return these updates and, recursively, all updates aggregated in them."""
-    return [each for update, n in parts for each in ((update, n), *_with_nested_updates(update.parts))]
+    flattened = []
+    for update, n in parts:
+        flattened.append((update, n))
+        flattened += _with_nested_updates(update.parts)
+    return flattened
 
 
 def _retained_change(update: TracedCodedUpdate) -> Array:
     """Return what the sender still held back after this update: its residual and its pending updates."""
-    return sum((each.sent for each in update.pending), update.residual)
+    return sum((pending.sent for pending in update.pending), update.residual)
 
 
 def _is_same_update(one: TracedCodedUpdate, other: TracedCodedUpdate | None) -> bool:

@@ -59,34 +59,30 @@ class DistillationOracle(VectorOracle):
         checksums = {name: _checksum(value) for name, value in inputs.items() if value is not None}
         match op:
             case "digest":
-                trainings = self._digesting_models[int(params["slot"]), checksums["weights"]] = _trainings_of(
-                    inputs.get("own")
-                )
-                return {
-                    "own": Arrays({"past": np.array(trainings, np.int64), "digested": np.array(checksums["weights"])})
-                }, {}
+                trainings = _trainings_of(inputs.get("own"))
+                self._digesting_models[int(params["slot"]), checksums["weights"]] = trainings
+                model = Arrays({"past": np.array(trainings, np.int64), "digested": np.array(checksums["weights"])})
+                return {"own": model}, {}
             case "revisit":
                 return self._revisit(int(params["slot"]), int(params["round"]), inputs["model"], checksums["weights"])
             case "evaluate":
                 error = 1 / (1 + len(_trainings_of(inputs["weights"])))
-                scores = (
-                    regression_partial_result([error], [0.0], [1.0]) if self.job.regression else {"accuracy": 1 - error}
-                )
+                if self.job.regression:
+                    scores = regression_partial_result([error], [0.0], [1.0])
+                else:
+                    scores = {"accuracy": 1 - error}
                 return {}, {**scores, "loss": 1.0, "examples": 100.0}
         outputs, metrics = run_numpy_op(self, self.method.op(op), task, inputs, params)
         if op == "add_outputs":
-            self._sums[_checksum(outputs["sum"])] = (
-                *self._sums[checksums.get("sum", 0)],
-                self._updates[checksums["add"]],
-            )
+            earlier_updates = self._sums[checksums.get("sum", 0)]
+            self._sums[_checksum(outputs["sum"])] = (*earlier_updates, self._updates[checksums["add"]])
         elif op == "next_consensus" and "rule" in params:  # a robust rule, here the median
-            updates = tuple(self._updates[name] for key, name in checksums.items() if key != "before")
+            updates = tuple(self._updates[checksum] for name, checksum in checksums.items() if name != "before")
             self._consensus_sources[_checksum(outputs["weights"])] = checksums["before"], updates
-            if not np.allclose(
-                outputs["weights"]["outputs"], np.median([each.outputs for each in updates], axis=0), atol=TOLERANCE
-            ):
+            median = np.median([update.outputs for update in updates], axis=0)
+            if not np.allclose(outputs["weights"]["outputs"], median, atol=TOLERANCE):
                 self.violations.append(
-                    f"a consensus is not the median of the updates of the slots {[each.slot for each in updates]}"
+                    f"a consensus is not the median of the updates of the slots {[update.slot for update in updates]}"
                 )
         elif op == "next_consensus":
             self._consensus_sources[_checksum(outputs["weights"])] = checksums["before"], self._sums[checksums["sum"]]
@@ -94,8 +90,9 @@ class DistillationOracle(VectorOracle):
         return outputs, metrics
 
     def _revisit(self, slot: int, round_number: int, model: Arrays, consensus: int) -> OpResult:
-        trainings = (*_trainings_of(model), (round_number, int(model["digested"])))
-        if trainings[-1][1] != consensus:
+        digested = int(model["digested"])
+        trainings = (*_trainings_of(model), (round_number, digested))
+        if digested != consensus:
             self.violations.append(
                 f"slot {slot} trains in round {round_number} from a model that has digested another consensus"
             )
@@ -104,23 +101,18 @@ class DistillationOracle(VectorOracle):
                 f"slot {slot} trains in round {round_number} from a model that has the rounds "
                 f"{[earlier_round for earlier_round, _ in trainings[:-1]]}"
             )
-        outputs = (
-            np.random.default_rng([slot, *np.ravel(trainings)]).dirichlet(np.ones(CLASSES), CLASSES).astype(self.dtype)
-        )
+        rng = np.random.default_rng([slot, *np.ravel(trainings)])
+        outputs = rng.dirichlet(np.ones(CLASSES), CLASSES).astype(self.dtype)
         # One row stands for a label that the slot lacks, or in a regression for an outlier.
         outputs[slot % CLASSES] = -1.0 if self.job.regression else 0.0
         update = Arrays({"outputs": outputs})
         self._updates[_checksum(update)] = OutputsUpdate(slot, trainings, outputs)
-        return {"weights": update, "own": Arrays({"past": np.array(trainings, np.int64)})}, {
-            "examples": float(examples(slot)),
-            "loss": 1.0,
-        }
+        new_model = Arrays({"past": np.array(trainings, np.int64)})
+        return {"weights": update, "own": new_model}, {"examples": float(examples(slot)), "loss": 1.0}
 
     def _check_sum(self, consensus: Arrays, updates: tuple[OutputsUpdate, ...]) -> None:
-        slots, reported_slots = (
-            sorted(update.slot for update in updates),
-            [*Slots.from_bits(consensus["slots"].tobytes())],
-        )
+        slots = sorted(update.slot for update in updates)
+        reported_slots = [*Slots.from_bits(consensus["slots"].tobytes())]
         if slots != reported_slots or not np.allclose(
             consensus["outputs"], sum(update.outputs for update in updates), rtol=TOLERANCE, atol=0.0
         ):
@@ -134,7 +126,9 @@ class DistillationOracle(VectorOracle):
 
         If the update of a node's model was counted, all later models of that node must descend from it.
         """
-        violations, checksum, all_slots = list(self.violations), _checksum(self.decode(weights)), set(slots)
+        violations = list(self.violations)
+        checksum = _checksum(self.decode(weights))
+        all_slots = set(slots)
         later_trainings = {
             slot: self._digesting_models[slot, checksum]
             for slot in all_slots
@@ -146,13 +140,11 @@ class DistillationOracle(VectorOracle):
             if checksum not in self._consensus_sources:
                 return Verdict([*violations, f"round {round_number}: no op of this run made its consensus"], False)
             checksum, updates = self._consensus_sources[checksum]
-            if (len(updates), sum(examples(update.slot) for update in updates)) != (
-                record["updates"],
-                record["examples"],
-            ):
+            example_count = sum(examples(update.slot) for update in updates)
+            if (len(updates), example_count) != (record["updates"], record["examples"]):
                 violations.append(
                     f"round {round_number}: the history says {record['updates']} updates; "
-                    f"{sorted(each.slot for each in updates)} are in it"
+                    f"{sorted(update.slot for update in updates)} are in it"
                 )
             for slot, trainings, _ in updates:
                 if trainings[-1] != (round_number, checksum):
@@ -172,4 +164,6 @@ def _checksum(value: Arrays) -> int:
 
 
 def _trainings_of(model: Arrays | None) -> Trainings:
-    return () if model is None else tuple((round_number, name) for round_number, name in model["past"].tolist())
+    if model is None:
+        return ()
+    return tuple((round_number, checksum) for round_number, checksum in model["past"].tolist())

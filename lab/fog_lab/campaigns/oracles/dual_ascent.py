@@ -26,7 +26,8 @@ from fog_learning.job.sections import JobFile
 from fog_learning.research.fmtl.ops.dual_ascent import EPSILON, ascend, batch_rows
 from fog_sim.standins.shares_ops import examples
 
-CLASSES, FEATURES = 3, 4
+CLASSES = 3
+FEATURES = 4
 TOLERANCE: Final = 1e-9
 
 
@@ -84,30 +85,30 @@ class DualAscentOracle(VectorOracle):
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
         """Follow the history from the first state to the result."""
-        states, all_slots = self._initial_states, frozenset(slots)
+        states = self._initial_states
+        all_slots = frozenset(slots)
         for record in status["history"]:
             counted = all_slots - set(record["absent"])
             states = {
-                each.after
-                for each in self._closings[record["round"]]
-                if each.before in states and each.slots == counted
+                closing.after
+                for closing in self._closings[record["round"]]
+                if closing.before in states and closing.slots == counted
             }
             if not states:
                 return Verdict(
                     [*self.violations, f"round {record['round']}: no closing has taken slots {sorted(counted)}"], False
                 )
-        violations = (
-            []
-            if any(relation == weights for _, relation in states)
-            else ["the result is not the Ω that the history leads to"]
-        )
-        return Verdict([*self.violations, *violations], not any(record["absent"] for record in status["history"]))
+        violations = list(self.violations)
+        if not any(relation == weights for _, relation in states):
+            violations.append("the result is not the Ω that the history leads to")
+        return Verdict(violations, not any(record["absent"] for record in status["history"]))
 
     def _ascend(
         self, call: Arrays, previous_state: Arrays | None, slot: int, round_number: int, steps: int
     ) -> OpResult:
         """Run a node's local ascent on made-up rows. Its duals and their sum stay on the node as the output `own`."""
-        rng, count = np.random.default_rng([3, slot]), examples(slot)
+        rng = np.random.default_rng([3, slot])
+        count = examples(slot)
         x = np.column_stack([rng.normal(size=(count, FEATURES)), np.ones(count)])
         targets = np.eye(CLASSES)[(x[:, :CLASSES].argmax(1) + slot % 2) % CLASSES]
         zeros = {"duals": np.zeros(targets.shape), "sum": np.zeros(call["sum"].shape)}
@@ -118,34 +119,24 @@ class DualAscentOracle(VectorOracle):
         )
         metrics = ascend(self.job.loss, call, local_state, rows, x[rows], targets[rows], batches)
         probabilities = targets - local_state["duals"]
-        if (
-            max(
-                np.abs(local_state["duals"].T @ x - local_state["sum"]).max(),
-                -probabilities.min(),
-                np.abs(probabilities.sum(1) - 1).max(),
-            )
-            > TOLERANCE
-        ):
+        # Duals are feasible if targets - duals is a probability distribution in each row.
+        sum_error = np.abs(local_state["duals"].T @ x - local_state["sum"]).max()
+        negativity = -probabilities.min()
+        normalisation_error = np.abs(probabilities.sum(1) - 1).max()
+        if max(sum_error, negativity, normalisation_error) > TOLERANCE:
             self.violations.append(f"round {round_number}: the sum of slot {slot} is not that of feasible duals")
-        self._entropies[local_state["sum"].tobytes()] = -float(
-            np.vdot(probabilities, np.log(np.maximum(probabilities, EPSILON)))
-        )
-        self._ascents[local_state["sum"].tobytes()].append(
-            TracedAscent(slot, round_number, self.encode(call), warm_start)
-        )
-        return {"weights": Arrays({"sum": local_state["sum"].copy()}), "own": local_state}, {
-            **metrics,
-            "examples": float(count),
-            "steps": float(steps),
-        }
+        sum_key = local_state["sum"].tobytes()
+        self._entropies[sum_key] = -float(np.vdot(probabilities, np.log(np.maximum(probabilities, EPSILON))))
+        self._ascents[sum_key].append(TracedAscent(slot, round_number, self.encode(call), warm_start))
+        outputs = {"weights": Arrays({"sum": local_state["sum"].copy()}), "own": local_state}
+        return outputs, {**metrics, "examples": float(count), "steps": float(steps)}
 
     def _check_calls(self, state: Mapping[str, Any], calls: Mapping[str, Arrays]) -> None:
         sums = state["sums"]["sums"]
         self._calls[self._state_key(state)] = {int(slot): self.encode(call) for slot, call in calls.items()}
         for slot, model in enumerate(self._models(sums, state["relation"])):
-            if np.abs(calls[str(slot)]["model"] - model).max() > TOLERANCE or not np.array_equal(
-                calls[str(slot)]["sum"], sums[slot]
-            ):
+            call = calls[str(slot)]
+            if np.abs(call["model"] - model).max() > TOLERANCE or not np.array_equal(call["sum"], sums[slot]):
                 self.violations.append(f"slot {slot} is called with a model that is not that of the counted sums")
 
     def _check_closing(self, inputs: Mapping[str, Any], outputs: Mapping[str, Any]) -> None:
@@ -153,17 +144,21 @@ class DualAscentOracle(VectorOracle):
 
         Its input `argument` lists the slots that answered, and `like` is the call for a slot that has none of its own.
         """
-        before, old_sums, new_sums = self._state_key(inputs), inputs["sums"]["sums"], outputs["sums"]["sums"]
-        calls, default_call, slots = self._calls[before], self.encode(inputs["like"]), frozenset(inputs["argument"])
+        before = self._state_key(inputs)
+        old_sums = inputs["sums"]["sums"]
+        new_sums = outputs["sums"]["sums"]
+        calls = self._calls[before]
+        default_call = self.encode(inputs["like"])
+        slots = frozenset(inputs["argument"])
         ascents_by_slot = [
             [
-                each
-                for each in self._ascents[new_sums[slot].tobytes()]
-                if (each.slot, each.call) == (slot, calls.get(slot, default_call))
+                ascent
+                for ascent in self._ascents[new_sums[slot].tobytes()]
+                if (ascent.slot, ascent.call) == (slot, calls.get(slot, default_call))
             ]
             for slot in slots
         ]
-        round_numbers = set.intersection(*({each.round for each in ascents} for ascents in ascents_by_slot))
+        round_numbers = set.intersection(*({ascent.round for ascent in ascents} for ascents in ascents_by_slot))
         if not round_numbers or any(
             not np.array_equal(old_sums[slot], new_sums[slot]) for slot in range(len(old_sums)) if slot not in slots
         ):
@@ -176,27 +171,23 @@ class DualAscentOracle(VectorOracle):
         warm_start = (
             round_numbers
             and len(old_sums) == len(new_sums)
-            and all(each.warm_start for ascents in ascents_by_slot for each in ascents)
+            and all(ascent.warm_start for ascents in ascents_by_slot for ascent in ascents)
         )
-        if (
-            warm_start
-            and self._dual_objective(new_sums, inputs["relation"])
-            < self._dual_objective(old_sums, inputs["relation"]) - TOLERANCE
-        ):
-            self.violations.append(f"round {min(round_numbers)}: the dual objective has fallen")
+        if warm_start:
+            new_objective = self._dual_objective(new_sums, inputs["relation"])
+            old_objective = self._dual_objective(old_sums, inputs["relation"])
+            if new_objective < old_objective - TOLERANCE:
+                self.violations.append(f"round {min(round_numbers)}: the dual objective has fallen")
 
     def _models(self, sums: Array, relation: Arrays) -> Array:
         """Return each slot's linear model, as it follows from the sums and Ω."""
         method = self.job.method
-        return np.tensordot(
-            np.linalg.inv(2 * method["coupling"] * relation["omega"] + 2 * method["ridge"] * np.eye(len(sums))), sums, 1
-        )
+        regulariser = 2 * method["coupling"] * relation["omega"] + 2 * method["ridge"] * np.eye(len(sums))
+        return np.tensordot(np.linalg.inv(regulariser), sums, 1)
 
     def _dual_objective(self, sums: Array, relation: Arrays) -> float:
-        return (
-            sum(self._entropies.get(each.tobytes(), 0.0) for each in sums)
-            - float(np.vdot(sums, self._models(sums, relation))) / 2
-        )
+        entropy = sum(self._entropies.get(slot_sum.tobytes(), 0.0) for slot_sum in sums)
+        return entropy - float(np.vdot(sums, self._models(sums, relation))) / 2
 
     def _state_key(self, values: Mapping[str, Any]) -> tuple[bytes, bytes]:
         return values["sums"]["sums"].tobytes(), self.encode(values["relation"])

@@ -72,7 +72,8 @@ class ErrorFeedbackOracle:
     """
 
     def __init__(self, form: VectorLayout, late_rounds: int) -> None:
-        self._form, self._late_rounds = form, late_rounds
+        self._form = form
+        self._late_rounds = late_rounds
         self.updates: dict[int, EncodingRecord] = {}
         """By the digest of the update."""
         self._by_residual: dict[int, EncodingRecord] = {}
@@ -112,7 +113,8 @@ class ErrorFeedbackOracle:
             return Arrays.decode(blobs[ref.digest])
 
         if residual.values is not None:
-            residual_value, checkpoints = decode_ref(residual.values), self._saved_residuals.setdefault(task, {})
+            residual_value = decode_ref(residual.values)
+            checkpoints = self._saved_residuals.setdefault(task, {})
             checkpoints.pop(digest_of(residual_value), None)
             retained_updates = [
                 (digest_of(decode_ref(sent.coded)), sent.round, sent.in_residual) for sent in residual.sent_updates
@@ -142,26 +144,33 @@ class ErrorFeedbackOracle:
             for digest, times in counted.items()
             if times > 1
         ]
-        unclaimed, lost_norms, overtaken = set(counted), [], 0
+        unclaimed = set(counted)
+        lost_norms = []
+        overtaken = 0
         for task, checkpoints in self._saved_residuals.items():
             newer_chain_counted = False
             for age, chain in enumerate(self._residual_chains(checkpoints)):
                 counted_in_chain = unclaimed & {encoding.coded for encoding in chain}
                 unclaimed -= counted_in_chain
-                last, on_final_branch = checkpoints[chain[-1].new_residual], chain[-1].base in bases
-                if age and not on_final_branch:
+                last = checkpoints[chain[-1].new_residual]
+                on_final_branch = chain[-1].base in bases
+                ended_by_lost_disk = age > 0
+                if ended_by_lost_disk and not on_final_branch:
                     # The sender lost its disk and the root rolled back, so no task can name the stranded updates.
                     last = last._replace(stranded=chain[-1].round)
                 violations += self._balance_violations(task, chain, last, counted_in_chain, on_final_branch)
-                lost_norms += [[encoding.residual_norm for encoding in chain]] if age else []
-                overtaken += newer_chain_counted and bool(counted_in_chain)
-                newer_chain_counted |= bool(counted_in_chain)
+                if ended_by_lost_disk:
+                    lost_norms.append([encoding.residual_norm for encoding in chain])
+                if counted_in_chain:
+                    if newer_chain_counted:
+                        overtaken += 1
+                    newer_chain_counted = True
         violations += [
             f"{self._describe_update(digest)} is counted, and no checkpoint holds its residual" for digest in unclaimed
         ]
-        return violations + (
-            [] if receipts is None else _unreported_loss_violations(receipts, lost_norms, overtaken, root_lost_norms)
-        )
+        if receipts is not None:
+            violations += _unreported_loss_violations(receipts, lost_norms, overtaken, root_lost_norms)
+        return violations
 
     def _residual_chains(self, checkpoints: Mapping[int, SavedResidual]) -> Iterator[list[EncodingRecord]]:
         """Yield a sender's chains of residuals, the newest chain first."""
@@ -185,6 +194,7 @@ class ErrorFeedbackOracle:
         `on_final_branch` means that the last update was based on an ancestor of the final weights. The sender has then
         been told the fate of every update that can no longer count.
         """
+        # A counted update that is in the residual must leave it, and an uncounted one that is outside must enter it.
         unconfirmed = [
             (digest, round_number, -1 if is_in_residual else 1)
             for digest, round_number, is_in_residual in last.retained_updates
@@ -202,26 +212,19 @@ class ErrorFeedbackOracle:
             and not self._is_in_residual.get(encoding.coded)
         ]
         computed = sum(encoding.computed for encoding in chain) - sum(encoding.decoded for encoding in stranded)
-        error = float(
-            np.linalg.norm(computed - residual - sum(self.updates[digest].decoded for digest in counted))
-            / np.linalg.norm(computed)
-        )
-        violations = (
-            [f"{task}, rounds {chain[0].round} to {chain[-1].round}: the test oracle is off by {error:.3g}"]
-            if error > TOLERANCE
-            else []
-        )
+        counted_sum = sum(self.updates[digest].decoded for digest in counted)
+        error = float(np.linalg.norm(computed - residual - counted_sum) / np.linalg.norm(computed))
+        violations = []
+        if error > TOLERANCE:
+            violations.append(
+                f"{task}, rounds {chain[0].round} to {chain[-1].round}: the test oracle is off by {error:.3g}"
+            )
         if on_final_branch:
-            wrong_digests = [
-                digest for digest, round_number, _ in unconfirmed if round_number < chain[-1].round - self._late_rounds
-            ]
-            violations += [
-                (
-                    f"{self._describe_update(digest)} is "
-                    f"{'counted and' if digest in counted else 'neither counted nor'} returned"
-                )
-                for digest in wrong_digests
-            ]
+            oldest_open_round = chain[-1].round - self._late_rounds
+            for digest, round_number, _ in unconfirmed:
+                if round_number < oldest_open_round:
+                    fate = "counted and" if digest in counted else "neither counted nor"
+                    violations.append(f"{self._describe_update(digest)} is {fate} returned")
         return violations
 
     def _describe_update(self, digest: int) -> str:
@@ -247,6 +250,7 @@ def _unreported_loss_violations(
                 f"the senders {len(lost_norms)}, of which it must know {overtaken}"
             )
         ]
+    # A choice takes one norm from each chain whose loss was reported, and 0 from the others.
     choices = (
         choice for choice in product(*([0.0, *norms] for norms in lost_norms)) if np.count_nonzero(choice) == losses
     )

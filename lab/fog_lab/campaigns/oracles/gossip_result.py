@@ -24,7 +24,7 @@ MAX_RECENT_MODELS: Final = 6
 def flatten(model: Any) -> Array:
     """Return a model's values as one vector. The model is a list of numbers, or a mapping of arrays."""
     parts = [model[name] for name in sorted(model)] if isinstance(model, Mapping) else [model]
-    return np.concatenate([np.ravel(each) for each in parts]).astype(float)
+    return np.concatenate([np.ravel(part) for part in parts]).astype(float)
 
 
 def fingerprint_metrics(model: Any) -> dict[str, float]:
@@ -62,7 +62,7 @@ class GossipResultOracle:
         """Compare a finished job's result with the peers' models. `evaluate` returns the metrics of a model."""
         # A peer is named after its slot, the number of its part of the data. "part" says what became of its model:
         # "silent" if it did not arrive in time, and "refused" if it was invalid.
-        peer_outcomes = {f"peer-{each['slot']}": each["part"] for each in status.get("peer_models", ())}
+        peer_outcomes = {f"peer-{model['slot']}": model["part"] for model in status.get("peer_models", ())}
         violations = [
             f"the result lacks the model of {peer} as {outcome}"
             for peer, outcome in peer_outcomes.items()
@@ -74,18 +74,14 @@ class GossipResultOracle:
                 *violations,
                 f"the result is said to hold the models of {averaged_peers}, and {sorted(self._examples)} have trained",
             ]
-        if not self._is_mean(
-            flatten(result), averaged_peers, unfinished_count=len(peer_outcomes) - status["history"][-1]["updates"]
-        ):
+        unfinished_count = len(peer_outcomes) - status["history"][-1]["updates"]
+        if not self._is_mean(flatten(result), averaged_peers, unfinished_count):
             violations.append(f"the result is not the weighted mean of the last models of {averaged_peers}")
         if status["spec"]["evaluation"]["where"] != "none":
             expected = {name: value for name, value in evaluate(result).items() if name != "loss"}
             reported = {name: status["metrics"].get(name, np.nan) for name in expected}
-            violations += (
-                []
-                if np.allclose([*reported.values()], [*expected.values()], 0, TOLERANCE)
-                else [f"the result has {expected}, and the status says {reported}"]
-            )
+            if not np.allclose([*reported.values()], [*expected.values()], rtol=0, atol=TOLERANCE):
+                violations.append(f"the result has {expected}, and the status says {reported}")
         return violations
 
     def _is_mean(self, result: Array, averaged_peers: list[str], unfinished_count: int) -> bool:

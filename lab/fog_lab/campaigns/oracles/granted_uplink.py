@@ -24,9 +24,8 @@ class GrantedUplinkOracle(StarOracle):
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
         """Verify the job as usual, skipping rounds without updates, which must leave the weights unchanged."""
-        return super().verify(
-            {**status, "history": [record for record in status["history"] if record["updates"]]}, weights, slots
-        )
+        rounds_with_updates = [record for record in status["history"] if record["updates"]]
+        return super().verify({**status, "history": rounds_with_updates}, weights, slots)
 
     def grant_violations(
         self, verdict: Verdict, log: Sequence[GrantUse], rules: SchedulerModel, fault_free: bool
@@ -43,8 +42,8 @@ class GrantedUplinkOracle(StarOracle):
             "had a grant and no error, and is not counted": error_free - verdict.counted if fault_free else set(),
         }
         violations = [
-            f"slot {slot} in round {round_number} {what}"
-            for what, pairs in offenders.items()
+            f"slot {slot} in round {round_number} {offence}"
+            for offence, pairs in offenders.items()
             for slot, round_number in sorted(pairs)
         ]
         return [*violations, *budget_violations(log, rules)]
@@ -57,11 +56,12 @@ def budget_violations(log: Sequence[GrantUse], rules: SchedulerModel) -> list[st
     """
     violations = []
     for use in log:
-        seconds, joules = use.candidate.down_s + use.candidate.train_s + use.send_s, use.candidate.train_j + use.send_j
-        if (
-            seconds > (rules.time_s or math.inf) * ROUNDING_MARGIN
-            or joules > (rules.energy_j or math.inf) * ROUNDING_MARGIN
-        ):
+        # `candidate` has the node's costs of downloading and training, as the scheduler knew them.
+        seconds = use.candidate.down_s + use.candidate.train_s + use.send_s
+        joules = use.candidate.train_j + use.send_j
+        max_seconds = (rules.time_s or math.inf) * ROUNDING_MARGIN
+        max_joules = (rules.energy_j or math.inf) * ROUNDING_MARGIN
+        if seconds > max_seconds or joules > max_joules:
             violations.append(
                 f"slot {use.grant.slot} took {seconds:.4g} s and {joules:.4g} J in round {use.round}, "
                 "which is over a budget"

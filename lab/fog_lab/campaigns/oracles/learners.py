@@ -56,7 +56,8 @@ class LearnerOracle(LearnerBackend):
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         if self.job.strategy is not UNSET and self._method.op(op).strategy and task == self._method.root:
             inputs = {**inputs, "strategy": traced_learner.TracedStrategy()}
-        if task and task.partition("-")[0] not in self._roles:
+        role, _, _ = task.partition("-")
+        if task and role not in self._roles:
             try:
                 return self._backend_without_code.run(op, task, inputs, params)
             except Refused:
@@ -68,7 +69,8 @@ class LearnerOracle(LearnerBackend):
         if self._last_models is not None and task:
             self._last_models.record_op(op, task, (outputs, metrics))
         if op == "train" and task:
-            slot, round_number = int(params["slot"]), int(params["round"])
+            slot = int(params["slot"])
+            round_number = int(params["round"])
             rounds, training_ids = inputs["own"]["trainings"].T.tolist() if "own" in inputs else ([], [])
             if rounds and rounds[-1] >= round_number:
                 self.violations.append(
@@ -80,7 +82,8 @@ class LearnerOracle(LearnerBackend):
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
         """Check the metrics in the history, and that each counted training built on its slot's previous one."""
-        violations, history = list(self.violations), status["history"]
+        violations = list(self.violations)
+        history = status["history"]
         counted: dict[int, list[tuple[int, int]]] = {slot: [] for slot in slots}
         for record in history:
             training_ids = {
@@ -116,22 +119,22 @@ class LearnerOracle(LearnerBackend):
     def _metric_violations(self, record: Mapping[str, Any], training_ids: Mapping[int, int]) -> list[str]:
         violations = [
             f"the metric of slot {slot} names no training"
-            for slot, name in training_ids.items()
-            if (slot, name) not in self._prior_trainings
+            for slot, training_id in training_ids.items()
+            if (slot, training_id) not in self._prior_trainings
         ]
         if record.get("loss") is not None:
             violations.append("it has a loss, and the Learner reports none")
-        total = sum(map(traced_learner.examples, training_ids))
-        if self.job.method.get("period") and 0 < total < record["examples"]:
+        total_examples = sum(map(traced_learner.examples, training_ids))
+        if self.job.method.get("period") and 0 < total_examples < record["examples"]:
             # With `period`, a cluster runs several inner rounds per round, and reports only the last one's metrics.
             return violations
-        if total != record["examples"]:
+        if total_examples != record["examples"]:
             return [
                 *violations,
                 f"it has {record['examples']} examples, and metrics of the slots {sorted(training_ids)}",
             ]
         # Each training also reports its slot's number as a metric, to test how metrics are averaged.
-        mean = sum(slot * traced_learner.examples(slot) for slot in training_ids) / max(1, total)
+        mean = sum(slot * traced_learner.examples(slot) for slot in training_ids) / max(1, total_examples)
         if training_ids and not math.isclose(record["train_slot"], mean, abs_tol=1e-9):
             violations.append(f"its metric is {record['train_slot']}, and the weighted mean is {mean}")
         return violations

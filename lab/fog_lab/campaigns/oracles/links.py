@@ -66,14 +66,16 @@ class RepeatCounter:
 
     def record(self, packet: Packet) -> None:
         payload = packet.event.payload
-        if len(payload) < MIN_REPEAT_BYTES or not (route := topics.parse(packet.event.topic)).kind.startswith(
-            topics.BULK
-        ):
+        if len(payload) < MIN_REPEAT_BYTES:
+            return
+        route = topics.parse(packet.event.topic)
+        if not route.kind.startswith(topics.BULK):  # only bulk topics carry the chunks of models
             return
         seen = self._seen.setdefault(route.target if self._by_receiver else "", set())
         runs = [run for run in payload.split(RUN_SEPARATOR) if len(run) >= MIN_RUN_BYTES]
         self.total_bytes += len(payload)
-        if (repeated := sum(len(run) for run in runs if hash(run) in seen)) >= MIN_REPEAT_BYTES:
+        repeated = sum(len(run) for run in runs if hash(run) in seen)
+        if repeated >= MIN_REPEAT_BYTES:
             self.repeated_bytes += repeated
         seen.update(map(hash, runs))
 
@@ -82,20 +84,23 @@ class RepeatOracle:
     """Watches both directions of a node's link. A message that an outage has cut short may be sent again."""
 
     def __init__(self, node: str, link: BadLink) -> None:
-        self._node, self._link = node, link
-        self.up, self.down = RepeatCounter(by_receiver=True), RepeatCounter(by_receiver=False)
-        link.up.on_delivered, link.down.on_delivered = self.up.record, self.down.record
+        self._node = node
+        self._link = link
+        self.up = RepeatCounter(by_receiver=True)
+        self.down = RepeatCounter(by_receiver=False)
+        link.up.on_delivered = self.up.record
+        link.down.on_delivered = self.down.record
 
     def violations(self) -> list[str]:
-        violations, rates, breaks = [], self._link.schedule.link, self._link.break_count
+        violations = []
+        rates = self._link.schedule.link
+        breaks = self._link.break_count
         for direction, counter, bytes_per_s in (
             ("sent", self.up, rates.up_bytes_s),
             ("received", self.down, rates.down_bytes_s),
         ):
-            allowed = round(
-                breaks * max(MIN_BREAK_COST_BYTES, BREAK_COST_S * bytes_per_s)
-                + ALLOWED_REPEAT_SHARE * counter.total_bytes
-            )
+            bytes_per_break = max(MIN_BREAK_COST_BYTES, BREAK_COST_S * bytes_per_s)
+            allowed = round(breaks * bytes_per_break + ALLOWED_REPEAT_SHARE * counter.total_bytes)
             if counter.repeated_bytes > allowed:
                 violations.append(
                     f"bytes twice: {self._node} {direction} {counter.total_bytes} B, "

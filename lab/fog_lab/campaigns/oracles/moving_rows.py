@@ -42,7 +42,8 @@ class MovingRowsOracle(SharesOracle):
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size)
-        rng, others = Random(job.seed), [-1, *range(roster_size), *range(roster_size)]
+        rng = Random(job.seed)
+        others = [-1, *range(roster_size), *range(roster_size)]
         self.destinations = [
             [rng.choice([slot, *others]) for _ in range(ROWS_PER_INTERVAL)] for slot in range(roster_size)
         ]
@@ -61,15 +62,13 @@ class MovingRowsOracle(SharesOracle):
         return {"weights": []}, {"bytes": 0}
 
     def _plan_rows(self, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> tuple[dict[str, Any], Metrics]:
-        return {f"flows{slot}": [] for slot in range(len(self.destinations))}, {
-            "saving": 0,
-            "discard": 0,
-            **dict.fromkeys(COST_COMPONENTS, 0),
-        }
+        flows: dict[str, Any] = {f"flows{slot}": [] for slot in range(len(self.destinations))}
+        return flows, {"saving": 0, "discard": 0, **dict.fromkeys(COST_COMPONENTS, 0)}
 
     def _receive_rows(self, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> tuple[dict[str, Any], Metrics]:
-        """Divide the rows of the intervals `first` to `last` into the outputs `kept`, and to{slot} for each receiver."""
-        slot, intervals = int(params["slot"]), range(int(params["first"]), int(params["last"]) + 1)
+        """Divide the rows of the intervals `first` to `last` into the outputs `kept` and, per receiver, to{slot}."""
+        slot = int(params["slot"])
+        intervals = range(int(params["first"]), int(params["last"]) + 1)
         destinations = self.destinations[slot] if "flows" in inputs else [slot] * ROWS_PER_INTERVAL
         rows = [
             (f"{slot}.{interval}.{k}", destination)
@@ -77,13 +76,13 @@ class MovingRowsOracle(SharesOracle):
             for k, destination in enumerate(destinations)
         ]
         outputs: dict[str, Any] = {"kept": [row for row, destination in rows if destination == slot]}
-        outputs |= {
-            f"to{to}": [row for row, destination in rows if destination == to]
-            for to in sorted({destination for _, destination in rows} - {slot, -1})
-        }
+        receivers = sorted({destination for _, destination in rows} - {slot, -1})
+        for receiver in receivers:
+            outputs[f"to{receiver}"] = [row for row, destination in rows if destination == receiver]
         self.arrived |= {row for value in outputs.values() for row in value}
         counts = {f"rows{name.removeprefix('to')}": len(value) for name, value in outputs.items() if name != "kept"}
-        kept, discarded = len(outputs["kept"]), sum(destination < 0 for _, destination in rows)
+        kept = len(outputs["kept"])
+        discarded = sum(destination < 0 for _, destination in rows)
         return outputs, {
             "arrived": len(rows),
             "kept": kept,
@@ -102,11 +101,15 @@ class MovingRowsOracle(SharesOracle):
         They are the slot's `kept` rows since the interval `first`, and the rows of each transfer from{name} that
         arrived at their sender in the intervals since{name} to last{name}, but before this one.
         """
-        current_interval, first = int(params["interval"]), int(params["first"])
-        self.trainings.add((int(params["slot"]), (current_interval - 1) // self.intervals + 1))
+        current_interval = int(params["interval"])
+        first = int(params["first"])
+        round_number = (current_interval - 1) // self.intervals + 1
+        self.trainings.add((int(params["slot"]), round_number))
         rows = [row for row in inputs["kept"] if first <= _interval_of(row) <= current_interval]
-        for name in (name.removeprefix("from") for name in inputs if name.startswith("from")):
-            since, last = int(params[f"since{name}"]), min(int(params[f"last{name}"]), current_interval - 1)
+        transfer_names = [name.removeprefix("from") for name in inputs if name.startswith("from")]
+        for name in transfer_names:
+            since = int(params[f"since{name}"])
+            last = min(int(params[f"last{name}"]), current_interval - 1)
             rows += [row for row in inputs[f"from{name}"] if since <= _interval_of(row) <= last]
         self.processed |= set(rows)
         return {"weights": inputs["weights"] + rows}, {"examples": params.get("examples", 0) + len(rows), "loss": 0.0}
@@ -129,7 +132,9 @@ class MovingRowsOracle(SharesOracle):
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
         """Check the rows of a finished job."""
-        violations, learned, history = list(self.violations), self.decode(weights), status["history"]
+        violations = list(self.violations)
+        learned = self.decode(weights)
+        history = status["history"]
         if duplicates := self.duplicate_rows(learned):
             violations.append(f"{len(duplicates)} rows are twice in the model: {', '.join(duplicates[:4])}")
         last_due_interval = (len(history) - MAX_PROCESSING_ROUNDS) * self.intervals
@@ -151,7 +156,8 @@ class CodedMovingRowsOracle(MovingRowsOracle):
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size)
-        self.method, intervals = method_of(job), range(1, job.train.rounds * self.intervals + 1)
+        self.method = method_of(job)
+        intervals = range(1, job.train.rounds * self.intervals + 1)
         self.rows = [
             f"{slot}.{interval}.{k}"
             for slot in range(roster_size)
@@ -179,9 +185,9 @@ class CodedMovingRowsOracle(MovingRowsOracle):
         # With all example counts set to 1, the server's weighted mean becomes a plain sum.
         if op == "apply_sum" and inputs.get("sum") is not None:
             inputs = {**inputs, "sum": Arrays({**inputs["sum"], EXAMPLE_COUNT_KEY: np.ones(())})}
-        return run_numpy_op(
-            self, self.method.op(op), task, inputs, {**params, "n": 1} if op == "accumulate_coded" else params
-        )
+        if op == "accumulate_coded":
+            params = {**params, "n": 1}
+        return run_numpy_op(self, self.method.op(op), task, inputs, params)
 
     def encode(self, value: Any) -> bytes:
         # The prefix tells tensors from lists of rows.
@@ -195,4 +201,5 @@ class CodedMovingRowsOracle(MovingRowsOracle):
 
 
 def _interval_of(row: str) -> int:
-    return int(row.split(".")[1])
+    _slot, interval, _k = row.split(".")
+    return int(interval)

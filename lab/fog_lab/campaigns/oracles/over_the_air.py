@@ -36,13 +36,14 @@ class OverTheAirOracle(VectorOracle):
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
         """Rebuild the model round by round from the slots that the history names, and compare it with the result."""
-        core, station, cell = self.world.coordinator.core, self.world.station, self.world.links.cell
+        core = self.world.coordinator.core
+        station = self.world.station
+        cell = self.world.links.cell
         assert core and station and station.air and cell and cell.air
-        air, records = station.air, [item.record for item in core.job_table[status["job"]].history.rounds_after(0)]
-        min_gain, max_power_w = (
-            cell.air.cutoff * cell.radius_m**-cell.path_loss,
-            dbm_to_watts(cell.up_dbm) * cell.blocks * (1 + TOLERANCE),
-        )
+        air = station.air
+        records = [closed_round.record for closed_round in core.job_table[status["job"]].history.rounds_after(0)]
+        min_gain = cell.air.cutoff * cell.radius_m**-cell.path_loss
+        max_power_w = dbm_to_watts(cell.up_dbm) * cell.blocks * (1 + TOLERANCE)
         violations = [
             f"slot {slot} trained in round {round_number}, below the cutoff"
             for slot, round_number in self.trainings
@@ -53,19 +54,22 @@ class OverTheAirOracle(VectorOracle):
             for transmission in air.log
             if max(transmission.radiated_j.values()) > max_power_w * transmission.seconds
         ]
+        # Each is (round, *slots that sent). `radiated_j` holds the energy of each sender by its slot.
         transmissions = {(transmission.round, *transmission.radiated_j) for transmission in air.log}
-        model, all_counted = self.initial_arrays(), True
+        model = self.initial_arrays()
+        all_counted = True
         for record in records:
             counted = Slots.from_bits(record.slots).members
-            all_counted &= set(counted) == {
+            slots_above_cutoff = {
                 slot for slot in slots if slot in air.channel.nodes and _gain(air, slot, record.round) >= min_gain
             }
+            all_counted &= set(counted) == slots_above_cutoff
             if counted and (record.round, *counted) not in transmissions:
                 violations.append(f"round {record.round}: slots {list(counted)} are counted, and never sent together")
-            model = self._next_model(model, counted, record.round, air, dbm_to_watts(cell.up_dbm)) if counted else model
-        if (
-            error := max(float(np.abs(tensor - model[name]).max()) for name, tensor in self.decode(weights).items())
-        ) > TOLERANCE:
+            if counted:
+                model = self._next_model(model, counted, record.round, air, dbm_to_watts(cell.up_dbm))
+        error = max(float(np.abs(tensor - model[name]).max()) for name, tensor in self.decode(weights).items())
+        if error > TOLERANCE:
             violations.append(f"the final weights are {error:.3g} away from those of the history")
         violations += [task["note"] for task in status["tasks"] if "refused" in task["note"]]
         return Verdict(violations, all_counted)
@@ -77,21 +81,24 @@ class OverTheAirOracle(VectorOracle):
 
         eta is the largest amplitude scale at which every sender stays within the power limit.
         """
-        trained, total = {slot: self.train_step(model, slot, round_number) for slot in slots}, sum(map(examples, slots))
+        trained = {slot: self.train_step(model, slot, round_number) for slot in slots}
+        total_examples = sum(map(examples, slots))
         result = Arrays(
             {
-                name: np.sum([examples(slot) * trained[slot][name] for slot in slots], axis=0) / total
+                name: np.sum([examples(slot) * trained[slot][name] for slot in slots], axis=0) / total_examples
                 for name in (*SHAPES, BUFFER_NAME)
             }
         )
         # Each complex symbol carries two values.
         symbols = sum(model[name].size for name in SHAPES) // 2
-        squares = {
+        squared_norms = {
             slot: sum(np.square(examples(slot) * (trained[slot][name] - model[name])).sum() for name in SHAPES)
             for slot in slots
         }
-        eta = min(math.sqrt(max_power_w * symbols * _gain(air, slot, round_number) / squares[slot]) for slot in slots)
-        noise = air.channel.noise(round_number, symbols).view(np.float64) / (eta * total)
+        eta = min(
+            math.sqrt(max_power_w * symbols * _gain(air, slot, round_number) / squared_norms[slot]) for slot in slots
+        )
+        noise = air.channel.noise(round_number, symbols).view(np.float64) / (eta * total_examples)
         for name in sorted(SHAPES):
             result[name] += noise[: model[name].size].reshape(SHAPES[name])
             noise = noise[model[name].size :]

@@ -52,7 +52,8 @@ class PersonalisedOracle(StarOracle):
     def run(
         self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]
     ) -> tuple[dict[str, Any], Metrics]:
-        op_spec, local_state = self._method.op(op), list(inputs["own"].values) if "own" in inputs else []
+        op_spec = self._method.op(op)
+        local_state = list(inputs["own"].values) if "own" in inputs else []
         if op == "adapt":
             return {"weights": inputs["weights"]}, {}
         if op_spec.tells == "rating":
@@ -65,19 +66,20 @@ class PersonalisedOracle(StarOracle):
             return {}, {"accuracy": 1 / len(self._evaluations), "loss": 1.0, "examples": 1.0}
         if not op_spec.steps(params):
             return super().run(op, task, inputs, params)
-        slot, round_number = int(params["slot"]), int(params["round"])
+        slot = int(params["slot"])
+        round_number = int(params["round"])
         if slot < self.job.held_out:
             self.violations.append(f"slot {slot} is held out, and trains in round {round_number}")
-        if local_state and local_state[-2] >= round_number:
+        earlier_rounds = local_state[::2]
+        if earlier_rounds and earlier_rounds[-1] >= round_number:
             self.violations.append(
-                f"slot {slot} begins round {round_number} with a state that has the rounds {local_state[::2]}"
+                f"slot {slot} begins round {round_number} with a state that has the rounds {earlier_rounds}"
             )
         outputs, metrics = super().run("train", task, inputs, params)
-        return outputs | (
-            {"own": Value(array("q", [*local_state, round_number, inputs["weights"].values[0]]))}
-            if self._keeps_state
-            else {}
-        ), metrics
+        if self._keeps_state:
+            new_state = Value(array("q", [*local_state, round_number, inputs["weights"].values[0]]))
+            outputs = outputs | {"own": new_state}
+        return outputs, metrics
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
         """Trace the result back to its updates, and check the evaluations that the status shows.
@@ -93,11 +95,12 @@ class PersonalisedOracle(StarOracle):
                     f"slot {slot} is held out, "
                     f"and is shown with {slot_status['rounds']} and the evaluation {slot_status['rating']}"
                 )
-            for each in slot_status["adapted"]:
-                evaluation = self._evaluations[round(1 / each["rating"]) - 1]
-                if evaluation[:3] != (slot, each["steps"], self.decode(weights).values[0]):
+            for adaptation in slot_status["adapted"]:
+                evaluation = self._evaluations[round(1 / adaptation["rating"]) - 1]
+                evaluated = (evaluation.slot, evaluation.steps, evaluation.weights)
+                if evaluated != (slot, adaptation["steps"], self.decode(weights).values[0]):
                     violations.append(
-                        f"the evaluation of slot {slot} after {each['steps']} steps is that of {evaluation[:3]}"
+                        f"the evaluation of slot {slot} after {adaptation['steps']} steps is that of {evaluated}"
                     )
                 expected = {
                     (update.round, update.base)
@@ -134,15 +137,18 @@ class PersonalisedBufferedOracle(BufferedOracle):
     def run(
         self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]
     ) -> tuple[dict[str, Any], Metrics]:
-        op_spec, local_rounds = self._method.op(op), inputs["own"]["turns"].tolist() if "own" in inputs else []
+        op_spec = self._method.op(op)
+        local_rounds = inputs["own"]["turns"].tolist() if "own" in inputs else []
         if op == "adapt":
             return {"weights": inputs["weights"]}, {}
         if op_spec.tells == "rating":
             self._evaluations.append((int(params["slot"]), int(params.get("adapt_steps", -1)), local_rounds))
-            return {}, super().run("evaluate_local", task, inputs, params)[1] | {"accuracy": 1 / len(self._evaluations)}
+            _, metrics = super().run("evaluate_local", task, inputs, params)
+            return {}, metrics | {"accuracy": 1 / len(self._evaluations)}
         if not op_spec.steps(params):
             return super().run(op, task, inputs, {**params, "layers": ""})  # the small model has no layers to select
-        slot, local_round = int(params["slot"]), int(params["round"])
+        slot = int(params["slot"])
+        local_round = int(params["round"])
         if slot < self.job.held_out:
             self.violations += (f"slot {slot} is held out, and trains",)
         # `task` is empty while `verify` replays the history.
@@ -151,9 +157,9 @@ class PersonalisedBufferedOracle(BufferedOracle):
                 f"slot {slot} begins turn {local_round} with a state that has the turns {local_rounds}",
             )
         outputs, metrics = super().run("train", task, inputs, params)
-        return outputs | (
-            {"own": Arrays({"turns": np.array([*local_rounds, local_round])})} if task and self._keeps_state else {}
-        ), metrics
+        if task and self._keeps_state:
+            outputs = outputs | {"own": Arrays({"turns": np.array([*local_rounds, local_round])})}
+        return outputs, metrics
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
         """Verify the job as `fedavg`, and check that each slot adapted the result with all its counted rounds."""
@@ -166,9 +172,9 @@ class PersonalisedBufferedOracle(BufferedOracle):
                 for slot, local_round, _ in record["order"]
                 if slot == slot_status["slot"] and self._keeps_state
             }
-            for each in slot_status["adapted"]:
-                slot, steps, local_rounds = self._evaluations[round(1 / each["rating"]) - 1]
-                if (slot, steps) != (slot_status["slot"], each["steps"]) or expected - set(local_rounds):
+            for adaptation in slot_status["adapted"]:
+                slot, steps, local_rounds = self._evaluations[round(1 / adaptation["rating"]) - 1]
+                if (slot, steps) != (slot_status["slot"], adaptation["steps"]) or expected - set(local_rounds):
                     violations.append(
                         f"slot {slot_status['slot']} shows the evaluation of slot {slot} after {steps} steps, "
                         f"with the turns {local_rounds}"

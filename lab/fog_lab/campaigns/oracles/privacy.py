@@ -119,13 +119,16 @@ class PrivacyOracle(VectorOracle):
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
         assert self.world is not None
-        history, dp, slots = status["history"], self.job.privacy.dp, list(slots)
-        for record in history if self.job.privacy.secure else ():
-            unmasked_examples = sum(examples(slot) for slot in slots if (record["round"], slot) in self._unmasked_sums)
-            self._require(
-                record["examples"] <= unmasked_examples,
-                f"round {record['round']} counts examples that were in no secure sum",
-            )
+        history = status["history"]
+        dp = self.job.privacy.dp
+        slots = list(slots)
+        if self.job.privacy.secure:
+            for record in history:
+                unmasked_slots = [slot for slot in slots if (record["round"], slot) in self._unmasked_sums]
+                self._require(
+                    record["examples"] <= sum(map(examples, unmasked_slots)),
+                    f"round {record['round']} counts examples that were in no secure sum",
+                )
         for task in status["tasks"]:
             if dp and task["slot"] >= 0:
                 entries = self.world.nodes[task["node"]].disk.ledgers.read(self.job.data.name) or []
@@ -137,10 +140,10 @@ class PrivacyOracle(VectorOracle):
                     }
                 )
                 self._require(
-                    training_counts <= Counter(each.round for each in entries),
+                    training_counts <= Counter(entry.round for entry in entries),
                     f"the ledger of {task['node']} lacks trainings",
                 )
-                evaluations = sum(each.purpose != "training" for each in entries)
+                evaluations = sum(entry.purpose != "training" for entry in entries)
                 self._require(
                     len(self._evaluated_models[task["slot"]]) <= evaluations,
                     f"the ledger of {task['node']} lacks evaluations",
@@ -163,7 +166,8 @@ class PrivacyOracle(VectorOracle):
         The input `mechanism` holds DP-SGD's sampling rate and the key from which its noise is drawn.
         """
         mechanism = inputs.get("mechanism")
-        self._training_counts[slot, round_number] += mechanism is None or mechanism.rate > 0
+        reads_rows = mechanism is None or mechanism.rate > 0
+        self._training_counts[slot, round_number] += 1 if reads_rows else 0
         if self.job.privacy.per_row_dp:
             self._require(
                 mechanism and mechanism.key not in self._used_noise_keys,
@@ -182,8 +186,12 @@ class PrivacyOracle(VectorOracle):
         The input `argument` is (request, the member's update), and `log` is the member's secret state on its disk. A
         masked update is the output `masked`, and any other answer is the output `result`.
         """
-        request, answer, saved = inputs["argument"][0], outputs.get("result"), load_state(inputs["log"])
-        attempt, subject = request.attempt, f"slot {slot} in round {request.attempt[0]}"
+        request, update = inputs["argument"]
+        answer = outputs.get("result")
+        saved = load_state(inputs["log"])
+        attempt = request.attempt
+        round_number = attempt[0]
+        subject = f"slot {slot} in round {round_number}"
         if isinstance(answer, KeyOffer):
             self._mask_keys[slot, attempt] = answer.keys.mask_key
             self._require(saved.offer == answer, f"{subject} sends keys that it has not saved")
@@ -195,17 +203,11 @@ class PrivacyOracle(VectorOracle):
                 saved.held_shares and load_masked_update(inputs["log"]) == sent,
                 f"{subject} sends masked bytes that it has not saved",
             )
-            self._require(
-                self._masked_updates.setdefault(self._mask_keys[slot, attempt], (sent, _weight_change(inputs, inputs)))[
-                    0
-                ]
-                == sent,
-                f"{subject} uses a mask twice",
-            )
-            if self._mask_keys[slot, attempt] not in self._metrics:
-                self._metrics[self._mask_keys[slot, attempt]] = set(metric_names(inputs["argument"][1])) & set(
-                    request.scale.metrics
-                )
+            mask_key = self._mask_keys[slot, attempt]
+            first_sent, _ = self._masked_updates.setdefault(mask_key, (sent, _weight_change(inputs, inputs)))
+            self._require(first_sent == sent, f"{subject} uses a mask twice")
+            if mask_key not in self._metrics:
+                self._metrics[mask_key] = set(metric_names(update)) & set(request.scale.metrics)
         elif isinstance(answer, RevealedShares):
             self._require(saved.revealed_shares == answer, f"{subject} gives shares without saving its answer")
             for owner, share in answer.shares.items():
@@ -213,23 +215,25 @@ class PrivacyOracle(VectorOracle):
                     self._revealed_shares.setdefault((slot, self._mask_keys[owner, attempt]), share) == share,
                     f"{subject} gives both shares of slot {owner}",
                 )
-            revealing_slots = self._revealing_slots[sum_id := (attempt, request.counted_slots)]
+            sum_id = (attempt, request.counted_slots)
+            revealing_slots = self._revealing_slots[sum_id]
             self._require(
                 revealing_slots or self._is_replicated(head, self._mask_keys[slot, attempt]),
-                f"round {attempt[0]}: shares are given before the sum has a replica",
+                f"round {round_number}: shares are given before the sum has a replica",
             )
             revealing_slots.add(slot)
-            for owner in request.counted_slots if len(revealing_slots) >= self._thresholds[slot, attempt] else ():
-                self._require(
-                    self._unmasked_sums.setdefault((attempt[0], owner), sum_id) == sum_id,
-                    f"two sums of round {attempt[0]} can be opened",
-                )
+            if len(revealing_slots) >= self._thresholds[slot, attempt]:
+                for owner in request.counted_slots:
+                    self._require(
+                        self._unmasked_sums.setdefault((round_number, owner), sum_id) == sum_id,
+                        f"two sums of round {round_number} can be opened",
+                    )
             contributors = Counter(
                 name for owner in request.counted_slots for name in self._metrics[self._mask_keys[owner, attempt]]
             )
             for name, count in contributors.items():
                 self._require(
-                    count >= MIN_GROUP_SIZE, f"round {attempt[0]}: a sum with {name} of {count} node(s) can be opened"
+                    count >= MIN_GROUP_SIZE, f"round {round_number}: a sum with {name} of {count} node(s) can be opened"
                 )
 
     def _is_replicated(self, head: str, key: bytes) -> bool:
@@ -238,7 +242,8 @@ class PrivacyOracle(VectorOracle):
 
     def watch_checkpoints(self, world: Simulation) -> None:
         """Record every checkpoint that reaches a disk."""
-        self.world, previous_callback = world, world.on_checkpoint
+        self.world = world
+        previous_callback = world.on_checkpoint
 
         def on_saved(node: str, record: CheckpointRecord, replica: bool) -> None:
             self._checkpoints[record.task].append((node, record.machine))
@@ -259,7 +264,8 @@ class FewEvaluatorsOracle(PrivacyOracle):
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         if op == "evaluate_local" and int(params["slot"]) >= MIN_GROUP_SIZE:
             return {}, {}
-        if op == "answer_head" and params["slot"] == 0 and isinstance(request := inputs["argument"][0], MaskRequest):
+        request = inputs["argument"][0] if op == "answer_head" and params["slot"] == 0 else None
+        if isinstance(request, MaskRequest):
             round_number = request.attempt[0]
             if round_number % 3 == 0 and round_number > self._last_dropout_round:
                 self._last_dropout_round = round_number
@@ -270,6 +276,5 @@ class FewEvaluatorsOracle(PrivacyOracle):
 def _weight_change(new: Mapping[str, Any], old: Mapping[str, Any]) -> Array:
     """Return `new["weights"]` minus `old["like"]`, the round's initial weights, as one vector."""
     template = old.get("like", {})
-    return np.concatenate(
-        [np.empty(0), *((new["weights"][name].astype(float) - template[name]).ravel() for name in sorted(template))]
-    )
+    changes = [(new["weights"][name].astype(float) - template[name]).ravel() for name in sorted(template)]
+    return np.concatenate([np.empty(0), *changes])

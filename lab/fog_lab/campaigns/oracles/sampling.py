@@ -27,10 +27,10 @@ def sampling_violations(
         draws = sorted((random_draw(job.seed, round_number, slot), slot) for slot in range(slots))
         # If examples arrive over time, all slots train in the last round, so that no example is left unused.
         all_must_train = job.data.arrive is not None and round_number == job.train.rounds
-        sampled_slots = sorted(
-            slot for _, slot in draws[: slots if all_must_train else job.participation.sample_size(slots)]
-        )
-        if (trained := [slot for slot in range(slots) if (slot, round_number) in trainings]) != sampled_slots:
+        sample_size = slots if all_must_train else job.participation.sample_size(slots)
+        sampled_slots = sorted(slot for _, slot in draws[:sample_size])
+        trained = [slot for slot in range(slots) if (slot, round_number) in trainings]
+        if trained != sampled_slots:
             violations.append(f"round {round_number}: slots {trained} trained, the seed chooses {sampled_slots}")
         if record["absent"]:
             violations.append(

@@ -45,9 +45,8 @@ class SharedRowsOracle(StarOracle):
                 return {name: Value(array("q", owners)) for name, (owners, _) in sets.items()}, {}
             case "train":
                 slot = int(params["slot"])
-                self.used_owners[slot, int(params["round"])] = set(
-                    inputs["shared"].values if "shared" in inputs else ()
-                ) - {slot}
+                shared_owners = inputs["shared"].values if "shared" in inputs else ()
+                self.used_owners[slot, int(params["round"])] = set(shared_owners) - {slot}
         return super().run(op, task, inputs, params)
 
     def sharing_violations(self, status: Mapping[str, Any], policies: Mapping[str, RowPolicies]) -> list[str]:
@@ -58,14 +57,12 @@ class SharedRowsOracle(StarOracle):
         slots = {task["node"]: task["slot"] for task in status["tasks"] if task["slot"] >= 0}
         keeper = next(task["node"] for task in status["tasks"] if task["task"] == KEEPER_ROLE)
 
+        def sharing_node(node: str) -> SharingNode:
+            return SharingNode(node, "", policies.get(node, RowPolicies()).to_terms(may_see_samples=True))
+
         def may_move(owner: str, receiver: str) -> bool:
-            return not row_refusal(
-                True,
-                *(
-                    SharingNode(node, "", policies.get(node, RowPolicies()).to_terms(True))
-                    for node in (owner, receiver)
-                ),
-            )
+            job_allows_sharing = True
+            return not row_refusal(job_allows_sharing, sharing_node(owner), sharing_node(receiver))
 
         violations = []
         for node, slot in slots.items():
@@ -77,9 +74,10 @@ class SharedRowsOracle(StarOracle):
                 if owner != node and may_move(owner, node) and (may_move(owner, keeper) or not keeper_may_send)
             }
             used_owners = self.used_owners.get((slot, status["history"][-1]["round"]))
-            if used_owners is not None and not (
-                used_owners == expected_owners if keeper_may_send else used_owners <= expected_owners
-            ):
+            if used_owners is None:
+                continue
+            is_correct = used_owners == expected_owners if keeper_may_send else used_owners <= expected_owners
+            if not is_correct:
                 violations.append(
                     f"{node} trained on rows of the slots {sorted(used_owners)}, its due are {sorted(expected_owners)}"
                 )

@@ -59,8 +59,10 @@ class SplitTrainingOracle(StandinBackend):
 
         slots = [name[-1] for name in inputs if name[-1].isdigit()]
         match op:
-            case "init" | "split_init" | "split_join":
-                return unchanged("local", "trunk") if op == "split_init" else unchanged("weights"), {}
+            case "init" | "split_join":
+                return unchanged("weights"), {}
+            case "split_init":
+                return unchanged("local", "trunk"), {}
             case "samples":
                 return unchanged("samples"), {"examples": 10.0}
             case "train_union":
@@ -76,32 +78,32 @@ class SplitTrainingOracle(StandinBackend):
                 return unchanged("grads", *(f"cut{slot}" for slot in slots)), {}
             case "front_backward":
                 return unchanged("gradient"), {}
-            case "split_apply" | "trunk_update":
-                return {"local" if op == "split_apply" else "trunk": [steps_taken + 1], "opt": [0]}, {}
+            case "split_apply":
+                return {"local": [steps_taken + 1], "opt": [0]}, {}
+            case "trunk_update":
+                return {"trunk": [steps_taken + 1], "opt": [0]}, {}
             case "trunk_evaluate":
                 return unchanged("features"), {}
             case "front_evaluate" if params["batch"] < HELD_OUT_BATCHES:
                 return unchanged("rows", "outputs"), {}
-            case _:
-                return unchanged("outputs") if op == "front_evaluate" else {}, {
-                    "accuracy": steps_taken / 1000,
-                    "loss": 1.0,
-                    "examples": 8.0,
-                }
+            case _:  # the end of an evaluation
+                outputs = unchanged("outputs") if op == "front_evaluate" else {}
+                return outputs, {"accuracy": steps_taken / 1000, "loss": 1.0, "examples": 8.0}
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
         """Check a finished job."""
-        violations, history = list(self.violations), status["history"]
-        if (steps_taken := self.decode(weights).values[0]) != len(history) * self._round_steps:
+        violations = list(self.violations)
+        history = status["history"]
+        steps_taken = self.decode(weights).values[0]
+        if steps_taken != len(history) * self._round_steps:
             violations.append(f"the result has {steps_taken} steps")
         for record in history:
-            if (
-                record["accuracy"] is not None
-                and round(1000 * record["accuracy"]) != record["round"] * self._round_steps
-            ):
+            if record["accuracy"] is None:
+                continue
+            evaluated_steps = round(1000 * record["accuracy"])
+            if evaluated_steps != record["round"] * self._round_steps:
                 violations.append(
-                    f"round {record['round']} has the evaluation of the model after "
-                    f"{round(1000 * record['accuracy'])} steps"
+                    f"round {record['round']} has the evaluation of the model after {evaluated_steps} steps"
                 )
         if all(record["accuracy"] is None for record in history):
             violations.append("no round was evaluated")

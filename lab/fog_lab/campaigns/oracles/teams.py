@@ -46,7 +46,9 @@ class MarlTeamOracle:
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         self._backend = open_backend("torch", job, slots, roster_size, device="cpu", threads=1)
-        self._job, self._plan, self._slots = job, team_plan(job), dict(slots)
+        self._job = job
+        self._plan = team_plan(job)
+        self._slots = dict(slots)
         self.violations: list[str] = []
         self._open_episodes: dict[int, tuple[int, list[Array]]] = {}
         """Identity of an open environment -> (its round, the actions so far)."""
@@ -84,11 +86,11 @@ class MarlTeamOracle:
             self._check_replay(task, inputs["replay"], int(params["first"]))
             self._rounds_in_training[outputs["practice"]] = (*earlier_rounds, int(params["round"]))
         if "practice" in outputs and outputs["practice"].is_finished:
-            rounds = self._rounds_by_optimizer[_tensor_bytes(outputs["opt"])] = self._rounds_in_training[
-                outputs["practice"]
-            ]
-            if list(rounds) != sorted(set(rounds)) or int(outputs["opt"]["#steps"]) != len(rounds) * self._plan.updates:
-                self.violations.append(f"{task} has {int(outputs['opt']['#steps'])} updates of the rounds {rounds}")
+            rounds = self._rounds_in_training[outputs["practice"]]
+            self._rounds_by_optimizer[_tensor_bytes(outputs["opt"])] = rounds
+            optimizer_steps = int(outputs["opt"]["#steps"])
+            if list(rounds) != sorted(set(rounds)) or optimizer_steps != len(rounds) * self._plan.updates:
+                self.violations.append(f"{task} has {optimizer_steps} updates of the rounds {rounds}")
         return outputs, metrics
 
     def on_checkpoint(self, task: str, machine: Any, blobs: Mapping[str, memoryview]) -> None:
@@ -102,17 +104,17 @@ class MarlTeamOracle:
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
         """Check a finished job, given its status and its final weights."""
         # In the reference run, `numbers` holds a round's metrics, and `own` each agent's final network.
-        history, reference = status["history"], _undisturbed_run(msgspec.json.encode(self._job))
+        history = status["history"]
+        reference = _undisturbed_run(msgspec.json.encode(self._job))
         violations = [
-            f"{total} is not the sum of the rounds' {each}"
-            for total, each in (("updates_so_far", "updates"), ("transitions_so_far", "examples"))
-            if [record[total] for record in history] != list(accumulate(record[each] for record in history))
+            f"{total} is not the sum of the rounds' {per_round}"
+            for total, per_round in (("updates_so_far", "updates"), ("transitions_so_far", "examples"))
+            if [record[total] for record in history] != list(accumulate(record[per_round] for record in history))
         ]
         rounds = tuple(record["round"] for record in history if record["updates"])
-        all_counted = [record["replay"] for record in history] == [
-            record.numbers["replay"] for record in reference.history
-        ]
-        all_counted = all_counted and all(
+        replay_sizes = [record["replay"] for record in history]
+        expected_replay_sizes = [record.numbers["replay"] for record in reference.history]
+        all_counted = replay_sizes == expected_replay_sizes and all(
             learned == rounds for network, learned in self._last_checkpoints.values() if network
         )
         if all_counted:
@@ -135,31 +137,27 @@ class MarlTeamOracle:
         if not is_last_step:
             return
         observed = [environment.first_observed, *(step.observed for step in environment.steps)]
-        observations, states = (
-            np.stack([each.observations for each in observed]),
-            np.stack([each.state for each in observed]),
-        )
-        rewards, all_actions = np.stack([step.team for step in environment.steps]), np.stack(actions)
-        by_task = {slot: (observations[:, :, slot], all_actions[:, :, slot]) for slot in range(self._plan.slots)} | {
-            -1: (states, 0 * rewards)
-        }
-        self._played_episodes[round_number].append(
-            {
-                slot: tuple(
-                    np.concatenate(column[:, : self._plan.episodes])
-                    for column in (task_observations[:-1], task_observations[1:], task_actions, rewards)
-                )
-                for slot, (task_observations, task_actions) in by_task.items()
-            }
-        )
+        observations = np.stack([snapshot.observations for snapshot in observed])
+        states = np.stack([snapshot.state for snapshot in observed])
+        rewards = np.stack([step.team for step in environment.steps])
+        all_actions = np.stack(actions)
+        by_task = {slot: (observations[:, :, slot], all_actions[:, :, slot]) for slot in range(self._plan.slots)}
+        by_task[-1] = (states, 0 * rewards)  # the mixing network sees the global state, and takes no actions
+        play = {}
+        for slot, (task_observations, task_actions) in by_task.items():
+            columns = (task_observations[:-1], task_observations[1:], task_actions, rewards)
+            play[slot] = tuple(np.concatenate(column[:, : self._plan.episodes]) for column in columns)
+        self._played_episodes[round_number].append(play)
 
     def _check_replay(self, task: str, replay: Any, first: int) -> None:
         """Check that a replay buffer, from the transition `first` on, holds the same plays as those of other tasks."""
-        transitions_per_round, slot = self._plan.episodes * self._plan.environment.steps, self._slots.get(task, -1)
-        if replay.end_id != transitions_per_round * replay.cursor[0]:
-            self.violations.append(f"{task} has transitions up to {replay.end_id} after round {replay.cursor[0]}")
+        transitions_per_round = self._plan.episodes * self._plan.environment.steps
+        slot = self._slots.get(task, -1)
+        last_round = replay.cursor[0]
+        if replay.end_id != transitions_per_round * last_round:
+            self.violations.append(f"{task} has transitions up to {replay.end_id} after round {last_round}")
             return
-        for round_number in range(first // transitions_per_round + 1, replay.cursor[0] + 1):
+        for round_number in range(first // transitions_per_round + 1, last_round + 1):
             ids = np.arange(
                 max(first, (round_number - 1) * transitions_per_round), round_number * transitions_per_round
             )
@@ -172,9 +170,9 @@ class MarlTeamOracle:
                     for column, stored in zip(episodes[slot], rows, strict=False)
                 )
             }
-            consistent = self._consistent_episodes[replay.cursor, round_number] = (
-                matching & self._consistent_episodes.get((replay.cursor, round_number), matching)
-            )
+            key = (replay.cursor, round_number)
+            consistent = matching & self._consistent_episodes.get(key, matching)
+            self._consistent_episodes[key] = consistent
             if not consistent:
                 self.violations.append(
                     f"{task} draws other transitions of round {round_number} than "

@@ -32,10 +32,13 @@ class TracedLearner(Learner):
         return {"w": np.random.normal(size=128).astype(np.float32)}
 
     def train(self, weights: Arrays, round: Round) -> tuple[Arrays, dict[str, float]]:
-        slot, state = self.context.slot, round.state
+        slot = self.context.slot
+        state = round.state
         gradient = weights["w"] - slot - np.random.normal(size=128).astype(np.float32)
         if "drift" in round.extras:
-            gradient, round.extras["drift"] = gradient + round.config["pull"] * round.extras["drift"], gradient
+            local_gradient = gradient
+            gradient = local_gradient + round.config["pull"] * round.extras["drift"]
+            round.extras["drift"] = local_gradient
         state["momentum"] = 0.5 * state.get("momentum", np.zeros_like(gradient)) + gradient
         earlier_trainings = state.get("trainings", np.zeros((0, 2), np.uint32))
         training_id = zlib.crc32(
@@ -61,8 +64,11 @@ class TracedStrategy(Strategy):
         return {"drift": state.get("drift", np.zeros_like(weights["w"]))}
 
     def aggregate(self, weights: Arrays, updates: Updates, state: Arrays) -> Arrays:
-        if (steps := int(state.get("steps", 0))) != updates.round - 1:
+        steps = int(state.get("steps", 0))
+        if steps != updates.round - 1:
             raise ValueError(f"round {updates.round} begins with the state of round {steps}")
-        state["steps"], state["drift"] = np.array(updates.round), updates.mean_extras()["drift"]
+        mean_gradient = updates.mean_extras()["drift"]
+        state["steps"] = np.array(updates.round)
+        state["drift"] = mean_gradient
         state["momentum"] = 0.5 * state.get("momentum", 0) + updates.mean()["w"] - weights["w"]
         return {"w": weights["w"] + state["momentum"]}

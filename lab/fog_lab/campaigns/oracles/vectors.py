@@ -35,19 +35,16 @@ class VectorOracle(SharesOracle):
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size)
-        self.method, self.dtype = method_of(job), np.dtype(job.train.dtype)
+        self.method = method_of(job)
+        self.dtype = np.dtype(job.train.dtype)
         self.form = VectorLayout(self.initial_arrays(), self.untrained_tensors)
         """Converts between the model's trained tensors and one flat vector."""
 
     def initial_arrays(self) -> Arrays:
         rng = np.random.default_rng(0)
-        return Arrays(
-            {
-                name: rng.normal(0, 0.1, shape).astype(self.dtype)
-                for name, shape in {**SHAPES, BUFFER_NAME: (2,)}.items()
-            },
-            frozen=True,
-        )
+        shapes = {**SHAPES, BUFFER_NAME: (2,)}
+        tensors = {name: rng.normal(0, 0.1, shape).astype(self.dtype) for name, shape in shapes.items()}
+        return Arrays(tensors, frozen=True)
 
     def dtype_of(self, name: str) -> np.dtype[Any]:
         return self.dtype
@@ -60,19 +57,17 @@ class VectorOracle(SharesOracle):
 
     def train_step(self, weights: Arrays, slot: int, round_number: int) -> Arrays:
         vector = self.form.flatten(weights)
-        step = 0.1 * (self.optimum(slot) - vector) + np.random.default_rng([2, slot, round_number]).normal(
-            0, 0.01, len(vector)
-        )
+        noise = np.random.default_rng([2, slot, round_number]).normal(0, 0.01, len(vector))
+        step = 0.1 * (self.optimum(slot) - vector) + noise
         return self.form.unflatten((vector + step).astype(self.dtype), {BUFFER_NAME: (weights[BUFFER_NAME] + slot) / 2})
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         if op == "train":
-            slot, round_number = int(params["slot"]), int(params["round"])
+            slot = int(params["slot"])
+            round_number = int(params["round"])
             self.trainings.add((slot, round_number))
-            return {"weights": self.train_step(inputs["weights"], slot, round_number)}, {
-                "examples": float(examples(slot)),
-                "loss": 1.0,
-            }
+            weights = self.train_step(inputs["weights"], slot, round_number)
+            return {"weights": weights}, {"examples": float(examples(slot)), "loss": 1.0}
         if op == "evaluate":
             return super().run(op, task, {"weights": self.form.flatten(inputs["weights"]).tolist()}, params)
         return run_numpy_op(self, self.method.op(op), task, inputs, params)
