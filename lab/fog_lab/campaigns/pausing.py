@@ -66,8 +66,8 @@ class LostPauseOperator:
         self._wait_until(is_pause_due, limit_s)
         if not world.coordinator.request("job.pause", job=self._job).exit_code:
             # The journal is emptied once, replaced by the older one, or emptied twice.
-            replacement_journals: list[_Journal] = rng.choice(([{}], [{}], [older_journal], [{}, {}]))
-            for journal in replacement_journals:
+            journal_sequences: list[list[_Journal]] = [[{}], [{}], [older_journal], [{}, {}]]
+            for journal in rng.choice(journal_sequences):
                 self._wait(rng.choice((0.1, 2.0, 10.0)))
                 if self._wait_until(self._job_state, limit_s) and self._job_state() == PAUSED:
                     self._replace_journal(journal)
