@@ -29,7 +29,7 @@ from fog_coordinator.registry.result_files import ResultFiles
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_warnings import record_warnings
 from fog_learning.core.backend import Backend
-from fog_learning.core.registry import method_of, personalised_model_terms
+from fog_learning.core.registry import method_of, personalised_model_policy
 from fog_learning.job.sections import Budgets, JobFile, job_spec
 from fog_sim.costs import OpenBackend, torch_backend
 from fog_sim.direct_calls import DirectTasks
@@ -138,7 +138,7 @@ def run_on(world: Simulation, job: JobFile, on_round: Callable[[int, int], None]
 def submit_result(world: Simulation, job: JobFile, run: LocalRun) -> None:
     """Give the result of `run_on` to the fleet's coordinator, which then answers as for any finished job."""
     coordinator = world.coordinator
-    collection_policy = personalised_model_terms(job)
+    collection_policy = personalised_model_policy(job)
     assert coordinator.core is not None
 
     def store_model(model: Any) -> StoredFile:
@@ -195,7 +195,7 @@ def _start_job(world: Simulation, job: JobFile) -> Job:
 
 def _personalised_model(job: JobFile, tasks: DirectTasks, peer: Peer, root: str, finish: Finish) -> Ref | None:
     """Return a task's personalised model, or None if the job collects none. An op may have to build it first."""
-    if (collection_policy := personalised_model_terms(job)) is None:
+    if (collection_policy := personalised_model_policy(job)) is None:
         return None
     global_model = None
     if collection_policy.derived_from_shared and "weights" in finish.refs:

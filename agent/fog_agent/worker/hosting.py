@@ -46,7 +46,7 @@ from fog_learning.core.backend import Backend, OpResult, OpRunner
 from fog_learning.core.class_counts import COUNT_PREFIX, is_class_count
 from fog_learning.core.method import Role
 from fog_learning.core.op import CONSUME_PARAM, Op
-from fog_learning.core.registry import method_of, personalised_model_terms
+from fog_learning.core.registry import method_of, personalised_model_policy
 from fog_learning.job.sections import JobFile
 from fog_learning.models.groups import MODEL_GROUP_PARAM
 from fog_learning.validation.job_reader import resolve_method
@@ -136,7 +136,7 @@ def program_of(job: JobFile, withhold: tuple[Statistic, ...] = ()) -> Program:
     `withhold` lists what the node's policy keeps on the node. Its value "own_model" means the personalised model.
     """
     method = method_of(job)
-    policy = personalised_model_terms(job)
+    policy = personalised_model_policy(job)
     collection_policy = None if policy is None else replace(policy, withheld="own_model" in withhold)
     # fog_learning.migrations describes the checkpoint formats.
     needs_newer_format = job.compression is not None and (job.rounds is not None or method.name == "fog")

@@ -915,7 +915,7 @@ NAMES: Final[dict[str, str | Kept | Gone]] = {
         "fog_learning.methods",
         "fog_learning.core.registry",
         "GROUP:ENTRY_POINT_GROUP METHODS Methods:MethodRegistry OF_JOBS:JOB_GAUGES method_of "
-        "own_terms:personalised_model_terms plan_of",
+        "own_terms:personalised_model_policy plan_of",
     ),
     "fog_learning.methods.OF_DATA": "fog_learning.features.basics.DATASET_ONLY_KEYS",
     **_moved("fog_learning.methods", "fog_learning.validation.job_reader", "resolve_method rounds_of"),

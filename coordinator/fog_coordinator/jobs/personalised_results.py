@@ -17,7 +17,7 @@ from fog_common.wire.control.personalised_models import MissingModelReason, over
 from fog_common.wire.tensors import Buffer, layout
 from fog_coordinator.registry.model_card import build_model_card
 from fog_coordinator.state.jobs.job_table import JobEntry
-from fog_learning.core.registry import personalised_model_terms
+from fog_learning.core.registry import personalised_model_policy
 from fog_learning.models import is_custom_model, resolve_model
 from fog_learning.models.groups import job_for_group
 
@@ -40,7 +40,7 @@ def validate_personalised_models(
         A model or a reason for each slot. The reason is "silent" if nothing was reported, and "unfit" if the model is
             invalid or did not arrive. The result is empty for a job that collects no personalised models.
     """
-    if (settings := personalised_model_terms(entry.file)) is None:
+    if (settings := personalised_model_policy(entry.file)) is None:
         return {}
     groups = {assignment.slot: assignment.model or "" for assignment in entry.job.assignments if assignment.slot >= 0}
     models = {slot: reported.get(slot, "silent") for slot in sorted(groups)}

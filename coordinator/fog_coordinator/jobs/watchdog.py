@@ -24,7 +24,7 @@ from fog_coordinator.state.jobs.job_table import JobEntry
 from fog_coordinator.state.jobs.worker_reports import worker_of
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import NodeTable
-from fog_learning.core.registry import personalised_model_terms
+from fog_learning.core.registry import personalised_model_policy
 
 SWEEPS_PER_FULL_CHECK: Final = 10
 """After this many sweeps every placed job is reconciled in full, even if nothing has changed."""
@@ -75,7 +75,7 @@ class Watchdog:
                 and now >= job.cancel_by
                 and not has_root_finished(job, fleet_state.node_table)
             ):
-                personalisation = personalised_model_terms(entry.file)
+                personalisation = personalised_model_policy(entry.file)
                 # A job that collects personalised models from its nodes needs longer to deliver.
                 extra_wait_s = 0.0 if personalisation is None else personalisation.wait_s
                 if now >= job.cancel_by + extra_wait_s:

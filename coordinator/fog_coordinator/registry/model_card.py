@@ -19,7 +19,7 @@ from fog_coordinator.state.jobs.job_table import JobEntry
 from fog_coordinator.state.jobs.privacy_spent import job_privacy, lineage_account
 from fog_learning.core.anomaly_scores import THRESHOLD
 from fog_learning.core.model_card import job_card
-from fog_learning.core.registry import personalised_model_terms
+from fog_learning.core.registry import personalised_model_policy
 from fog_learning.data.scaling import scale_from_moments
 from fog_learning.job.views import FULL_VIEW
 
@@ -56,7 +56,7 @@ def build_model_card(entry: JobEntry, kept_round: int = 0, final_records: Iterab
         privacy=privacy,
         lineage=lineage_account(entry, privacy) if job.inherited_privacy or file.privacy.dp else UNSET,
         # In a job with personalised models, an empty owner marks the weights that all nodes share.
-        owner=UNSET if personalised_model_terms(file) is None else "",
+        owner=UNSET if personalised_model_policy(file) is None else "",
         threshold=_anomaly_threshold(entry, kept_round, final_records) if file.finds_anomalies else UNSET,
     )
 

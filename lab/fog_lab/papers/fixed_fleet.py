@@ -24,7 +24,7 @@ from fog_common.runtime.machine import Peer, RoundRecord
 from fog_common.wire.byte_counters import SENT_COUNTER_BY_USE, ByteUse
 from fog_common.wire.control.messages import DesiredJob, Placement, Profile, TaskState
 from fog_common.wire.facts import NodeLink
-from fog_learning.core.registry import personalised_model_terms
+from fog_learning.core.registry import personalised_model_policy
 from fog_learning.models.groups import model_group_of
 from fog_learning.validation.job_reader import job_from, resolve_method, rounds_of
 from fog_sim.cell import Cell, Terminal
@@ -157,7 +157,7 @@ class FixedFleet:
         if cell is not None and self.station is not None:
             spec = with_link_grants(spec, cell.model)
         self.job = job_from(spec, "the experiment's job")
-        if self.job.own_models is None and personalised_model_terms(self.job) is not None:
+        if self.job.own_models is None and personalised_model_policy(self.job) is not None:
             # Keep personalised models (`own_models`) on their nodes, so that only the bytes of training are counted.
             spec = {**spec, "own_models": {"to": "nowhere"}}
             self.job = job_from(spec)

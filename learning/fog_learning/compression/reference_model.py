@@ -20,7 +20,7 @@ from fog_learning.compression.change_log import ChangeLog, CodedChange, HeldMode
 from fog_learning.compression.messages import MAX_KEPT_CHANGES, ModelDelivery
 from fog_learning.job.compression_scheme import Scheme
 
-MAX_TRAIL_MODELS: Final = 4
+MAX_REPLICA_LOG_MODELS: Final = 4
 """A `ReplicaChangeLog` takes a new snapshot once its changes are as large as this many models."""
 MAX_REPLICA_LOG_PAGES: Final = 64
 """It also takes a new snapshot once its changes fill this many pages (bundles of changes)."""
@@ -145,7 +145,7 @@ class ReplicaChangeLog(Struct):
         self.digest = reference.current.digest
         if (
             change is None
-            or self.size_bytes + change.size_bytes > MAX_TRAIL_MODELS * self.model_bytes
+            or self.size_bytes + change.size_bytes > MAX_REPLICA_LOG_MODELS * self.model_bytes
             or len(self.pages) >= MAX_REPLICA_LOG_PAGES
         ):
             self.snapshot = reference.current

@@ -147,7 +147,7 @@ def plan_of(job: JobFile) -> tuple[Method, Struct]:
     return method, config.convert(settings, method.plan, key="method")
 
 
-def personalised_model_terms(job: JobFile) -> CollectionPolicy | None:
+def personalised_model_policy(job: JobFile) -> CollectionPolicy | None:
     """Return how the job collects the personalised models of its nodes, or None if it does not."""
     method, plan = plan_of(job)
     # In the names of job keys and descriptor fields, "own" means personalised.

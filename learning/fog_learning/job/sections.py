@@ -820,7 +820,7 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
         return self.loss == "reconstruction"
 
     @property
-    def shape_said(self) -> bool:
+    def states_model_shape(self) -> bool:
         """Whether the job states the shape of its model. A regression has one output unless it states more."""
         has_input_shape = "input_shape" in self.model or self.model.get("name") == "pretrained"
         return has_input_shape and (self.regression or self.finds_anomalies or "classes" in self.model)

@@ -75,9 +75,14 @@ def missing_shape_reason(job: JobFile) -> str | None:
     """Return a message if the model's shape cannot be known, and otherwise None.
 
     That happens if each node has its own files (`data.local`), the data set is not a well-known one, the job does not
-    state the shape (`shape_said`), and the model is not a stored one from the registry.
+    state the shape (`states_model_shape`), and the model is not a stored one from the registry.
     """
-    if job.data.local and known_shape(job.data.name) is None and not job.shape_said and "registry" not in job.model:
+    if (
+        job.data.local
+        and known_shape(job.data.name) is None
+        and not job.states_model_shape
+        and "registry" not in job.model
+    ):
         if is_pretrained(job.model) or (job.data.image and job.data.image.size):
             keys = "model.classes"
         elif job.regression or job.finds_anomalies:

@@ -173,7 +173,7 @@ def _resolve_model_spec(job: JobFile, method: Method) -> ModelSpec | None:
     dataset_shape = None
     if method.reads_data:
         dataset_shape = known_shape(job.data.name, job.regression, job.data.view(job.data.default_view_slot))
-    if dataset_shape is None and not job.shape_said:  # nor does the job file state the shape
+    if dataset_shape is None and not job.states_model_shape:  # nor does the job file state the shape
         return None
     specs = []
     for group in ("", *(job.models or ())):  # "" stands for the job's main model

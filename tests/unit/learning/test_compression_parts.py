@@ -17,7 +17,7 @@ from fog_learning.compression.error_feedback import Residual
 from fog_learning.compression.follower import ModelFollower
 from fog_learning.compression.messages import MAX_KEPT_CHANGES, ModelDelivery, UpdateId
 from fog_learning.compression.receipts import ReceiptTracker
-from fog_learning.compression.reference_model import MAX_TRAIL_MODELS, ReferenceModel, ReplicaChangeLog
+from fog_learning.compression.reference_model import MAX_REPLICA_LOG_MODELS, ReferenceModel, ReplicaChangeLog
 from fog_learning.job.compression_scheme import Scheme
 
 FIRST = ({"reference": Handle("w1")}, {"digest": 1.0, "bytes": 1000.0})
@@ -68,7 +68,7 @@ def test_a_replica_change_log_restarts_when_its_changes_outgrow_the_model():
         advance(reference, 250)
         change_log.add(reference)
         starts.append(change_log.snapshot and change_log.snapshot.digest)
-        assert len(change_log.changes) == reference.current.digest - (starts[-1] or 1) <= 4 * MAX_TRAIL_MODELS
+        assert len(change_log.changes) == reference.current.digest - (starts[-1] or 1) <= 4 * MAX_REPLICA_LOG_MODELS
     assert list(dict.fromkeys(starts)) == [None, 18, 35]
 
 

@@ -101,7 +101,7 @@ def model_spec(
     if not method_of(job).reads_data:
         return resolve_model(job.model, None, None, allow_models)
     catalogue_shape = known_shape(job.data.name, job.regression, job.data.view(job.data.default_view_slot))
-    if catalogue_shape is None and job.shape_said:  # the job's file states the shape
+    if catalogue_shape is None and job.states_model_shape:  # the job's file states the shape
         return resolve_model(job.model, None, 1 if job.regression else None, allow_models)
     return resolve_model(job.model, *(catalogue_shape or shape_of_slot(job.data.default_view_slot)), allow_models)
 
