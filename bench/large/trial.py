@@ -77,7 +77,7 @@ def measure(fleet: Any, client: Any, spec: dict[str, Any]) -> dict[str, Any]:
             if status["state"] == "failed" or now > until:
                 raise SystemExit(f"the job did not finish: {status['why'] or status['line']}")
         time.sleep(0.02)
-    settings = str(fleet.lan / "fogctl-operator.yaml")
+    settings = str(fleet.folder / "lan" / "fogctl-operator.yaml")
     command = [
         sys.executable,
         "-P",

@@ -56,7 +56,7 @@ def measure(values: int, nodes: int, dropped: int) -> dict[str, float]:
             ]
         )
     node_lists = {Key.ACTIVE_NODE_ID_LIST: live_nodes, Key.DEAD_NODE_ID_LIST: dropped_nodes}
-    revealed = [dict(zip(*run_stage(client._unmask_op, node, node_lists).values(), strict=True)) for node in live_nodes]
+    revealed = [dict(zip(*run_stage(client._unmask, node, node_lists).values(), strict=True)) for node in live_nodes]
 
     started_at = time.process_time()
     total = [*map(bytes_to_ndarray, masked[0])]
