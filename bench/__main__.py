@@ -174,23 +174,18 @@ def format_table(results: dict[str, Any]) -> str:
     for name, result in results.items():
         comparison, bound, description = BOUNDS[name]
         value = float(result["value"])
-        verdict = (
-            ""
-            if not comparison
-            else "ok"
-            if (value <= bound if comparison == "at most" else value >= bound)
-            else "MISSED"
-        )
-        lines.append(
-            f"{name:<17} {value:>8.3f}   {f'{comparison} {bound:g}' if comparison else '':<14} "
-            f"{verdict:<7} {description}"
-        )
-        parts = ", ".join(
-            f"{key} {part:.4g}" if isinstance(part, float) else f"{key} {part}"
-            for key, part in result.items()
+        bound_text = verdict = ""
+        if comparison:
+            bound_text = f"{comparison} {bound:g}"
+            is_met = value <= bound if comparison == "at most" else value >= bound
+            verdict = "ok" if is_met else "MISSED"
+        lines.append(f"{name:<17} {value:>8.3f}   {bound_text:<14} {verdict:<7} {description}")
+        details = ", ".join(
+            f"{key} {detail:.4g}" if isinstance(detail, float) else f"{key} {detail}"
+            for key, detail in result.items()
             if key != "value"
         )
-        lines.append(f"{'':<17} {parts}")
+        lines.append(f"{'':<17} {details}")
     return "\n".join(lines) + "\n"
 
 

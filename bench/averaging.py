@@ -38,9 +38,9 @@ def measure() -> dict[str, Any]:
 
 def _measure_worst_size() -> dict[str, Any]:
     ratios = {parameters: _throughput_ratio(parameters) for parameters in SIZES}
-    worst = min(SIZES, key=lambda parameters: ratios[parameters]["value"])
-    parts = {f"ratio_{parameters // 1_000_000}m": entry["value"] for parameters, entry in ratios.items()}
-    return {**ratios[worst], "parameters": worst, **parts}
+    worst_size = min(SIZES, key=lambda parameters: ratios[parameters]["value"])
+    details = {f"ratio_{parameters // 1_000_000}m": result["value"] for parameters, result in ratios.items()}
+    return {**ratios[worst_size], "parameters": worst_size, **details}
 
 
 def _throughput_ratio(parameters: int) -> dict[str, float]:

@@ -21,7 +21,7 @@ import numpy as np
 
 from bench.rounds import JOB, NODES
 from bench.roundtime import running_job
-from fog_agent.worker.threads import keep_freed_memory
+from fog_common.system.heap import keep_freed_memory
 from fog_learning.compression.codecs.coding import decode, encode
 from fog_learning.compression.codecs.positions import write_positions
 from fog_learning.core.arrays import Array
@@ -83,16 +83,17 @@ def _codec_cpu_shares(job: dict[str, Any]) -> dict[str, float]:
     A round's CPU time is that of all processes of a live fleet. The details named `*_ops_ms` cover all ops (named
     tensor computations) of compression, including the codecs that they call.
     """
-    shares, parts = {}, {}
+    shares, details = {}, {}
     for codec in LIVE_ROUND_CODECS:
-        name, spec = next(iter(codec)), {**job, "compression": {"up": codec}}
+        name = next(iter(codec))
+        spec = {**job, "compression": {"up": codec}}
         with running_job(NODES, spec) as live:
             round_s = sum(live.measure_rounds().cpu_s.values())
         with ProcessPoolExecutor(1, get_context("spawn"), keep_freed_memory) as child:
             codecs_s, ops_s = child.submit(_round_cpu_seconds, spec).result()
         shares[name] = codecs_s / round_s
-        parts |= {f"{name}_ms": 1e3 * codecs_s, f"{name}_ops_ms": 1e3 * ops_s, f"{name}_round_ms": 1e3 * round_s}
-    return _with_max_value(shares) | parts
+        details |= {f"{name}_ms": 1e3 * codecs_s, f"{name}_ops_ms": 1e3 * ops_s, f"{name}_round_ms": 1e3 * round_s}
+    return _with_max_value(shares) | details
 
 
 def _round_cpu_seconds(spec: dict[str, Any]) -> tuple[float, float]:
@@ -106,24 +107,27 @@ def _round_cpu_seconds(spec: dict[str, Any]) -> tuple[float, float]:
     from fog_sim.links import PRESETS
     from fog_sim.world import Simulation
 
-    seconds = np.zeros(2)
+    seconds = np.zeros(2)  # of the two groups of functions: the codecs and the ops
 
-    def timed(function: Callable[..., Any], part: int, *arguments: Any) -> Any:
+    def timed(function: Callable[..., Any], group: int, *arguments: Any) -> Any:
         started_at = time.thread_time()
         result = function(*arguments)
-        seconds[part] += time.thread_time() - started_at
+        seconds[group] += time.thread_time() - started_at
         return result
 
     def job_seconds(rounds: int) -> Array:
-        simulation, before = Simulation(NODES, PRESETS["lan"], torch_backend, seed=1), seconds.copy()
+        simulation = Simulation(NODES, PRESETS["lan"], torch_backend, seed=1)
+        before = seconds.copy()
         simulation.run(simulation.submit({**spec, "train": {**spec["train"], "rounds": rounds}}), 1e4)
         return seconds - before
 
-    for part, names in enumerate(
-        ([f"{encode.__module__}:{name}" for name in ("encode", "decode")], [op.function for op in OPS])
-    ):
-        for module, name in (each.split(":") for each in names):
-            setattr(import_module(module), name, partial(timed, getattr(import_module(module), name), part))
+    codec_functions = [f"{encode.__module__}:{name}" for name in ("encode", "decode")]
+    op_functions = [op.function for op in OPS]
+    for group, qualified_names in enumerate((codec_functions, op_functions)):
+        for qualified_name in qualified_names:
+            module_name, name = qualified_name.split(":")
+            module = import_module(module_name)
+            setattr(module, name, partial(timed, getattr(module, name), group))
     # The first job pays for imports. The difference between the other two leaves out the start of a job.
     _, short, long = map(job_seconds, (WARMUP_ROUNDS, WARMUP_ROUNDS, WARMUP_ROUNDS + TIMED_ROUNDS))
     codecs_s, ops_s = (long - short) / TIMED_ROUNDS
@@ -147,15 +151,11 @@ def _ms_per_million_values(values: Array, scheme: Scheme) -> float:
 def _codec_and_copy_seconds(values: Array, scheme: Scheme) -> tuple[float, float]:
     """Return the median seconds of encoding plus decoding, and of a copy into allocated memory, run alternately."""
     target, reference = np.empty_like(values), values[::-1].copy()
-    pairs = [
-        (
-            _cpu_seconds(
-                lambda: decode(encode(values, SHAPES, scheme, last_change=reference), SHAPES, last_change=reference)
-            ),
-            _cpu_seconds(lambda: np.copyto(target, values)),
-        )
-        for _ in range(REPEATS)
-    ]
+
+    def encode_and_decode() -> Array:
+        return decode(encode(values, SHAPES, scheme, last_change=reference), SHAPES, last_change=reference)
+
+    pairs = [(_cpu_seconds(encode_and_decode), _cpu_seconds(lambda: np.copyto(target, values))) for _ in range(REPEATS)]
     return median(codec_s for codec_s, _ in pairs), median(copy_s for _, copy_s in pairs)
 
 

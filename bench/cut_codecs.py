@@ -68,12 +68,10 @@ def measure_training(method: str, codec: CutCodec, seed: int) -> tuple[float, fl
         "seed": seed,
     }
     name = simulation.submit(job | {"method": job["method"] | {"wire": msgspec.to_builtins(codec)}})
-    accuracy, step = (
-        simulation.run(name, LIMIT_S)["metrics"]["accuracy"],
-        simulation.coordinator.ask(ReadJob(name)).step_bytes,
-    )
-    assert step is not None and step.tensors is not None
-    return float(accuracy), step.tensors
+    accuracy = simulation.run(name, LIMIT_S)["metrics"]["accuracy"]
+    step_bytes = simulation.coordinator.ask(ReadJob(name)).step_bytes
+    assert step_bytes is not None and step_bytes.tensors is not None
+    return float(accuracy), step_bytes.tensors
 
 
 def measure_serving(seed: int) -> Iterator[tuple[str, tuple[float, float]]]:
@@ -81,14 +79,10 @@ def measure_serving(seed: int) -> Iterator[tuple[str, tuple[float, float]]]:
 
     The model is trained uncut, and exported as one ONNX file per block.
     """
-    files, dataset = (
-        ExitSetup(data="mnist", model=SMALL_CNN, nodes=2, rounds=5).train_and_export(seed),
-        load_dataset("mnist", {}, os.environ),
-    )
-    names, blocks = (
-        list(files.export.blocks),
-        [ProbeSession(files.contents[file.digest]) for file in files.export.blocks.values()],
-    )
+    files = ExitSetup(data="mnist", model=SMALL_CNN, nodes=2, rounds=5).train_and_export(seed)
+    dataset = load_dataset("mnist", {}, os.environ)
+    block_names = list(files.export.blocks)
+    blocks = [ProbeSession(files.contents[file.digest]) for file in files.export.blocks.values()]
 
     def run_blocks(sessions: list[ProbeSession], rows: Array) -> Array:
         for session in sessions:
@@ -96,12 +90,13 @@ def measure_serving(seed: int) -> Iterator[tuple[str, tuple[float, float]]]:
         return rows
 
     for cut in SERVED_CUTS:
-        end, tensor = names.index(cut) + 1, files.export.borders[cut].tensor
-        batches = [run_blocks(blocks[:end], rows) for rows in np.array_split(dataset.test_x, 100)]
+        cut_index = block_names.index(cut) + 1
+        tensor = files.export.borders[cut].tensor
+        batches = [run_blocks(blocks[:cut_index], rows) for rows in np.array_split(dataset.test_x, 100)]
         for codec in map(cut_codec_name, CODECS):
             sent = [pack_rows(rows, codec) for rows in batches]
             answers = np.concatenate(
-                [run_blocks(blocks[end:], unpack_rows(rows, tensor, codec)).argmax(1) for rows in sent]
+                [run_blocks(blocks[cut_index:], unpack_rows(rows, tensor, codec)).argmax(1) for rows in sent]
             )
             yield f"{cut}, {codec}", (float((answers == dataset.test_y).mean()), len(sent[0].data) / sent[0].count)
 

@@ -56,12 +56,15 @@ COLUMNS: Final = (
 
 def measure(example: str) -> bool:
     """Print one table row per precision, and return whether the float32 export is within MAX_DIFFERENCE of torch."""
-    job, simulation = load_job(EXAMPLES / f"{example}.yaml"), Simulation(4, PRESETS["lan"], torch_backend, seed=1)
-    dataset, store = load_dataset(job.data.name, {}, os.environ), simulation.coordinator.files
+    job = load_job(EXAMPLES / f"{example}.yaml")
+    simulation = Simulation(4, PRESETS["lan"], torch_backend, seed=1)
+    dataset = load_dataset(job.data.name, {}, os.environ)
+    store = simulation.coordinator.files
     simulation.run(simulation.submit(job_spec(job)), 36_000.0)
     version = simulation.coordinator.ask(ReadModel(job.name)).version
     source = b"".join(with_model_card(memoryview(load_file(store, version.source)), version.card))
-    batches, within_bound = np.array_split(dataset.test_x.astype(np.float32), 100), True
+    batches = np.array_split(dataset.test_x.astype(np.float32), 100)
+    within_bound = True
     with tempfile.TemporaryDirectory() as folder, torch.no_grad():
         Path(folder, "result").write_bytes(source)
         module = fog_learning.load(Path(folder, "result"))
@@ -85,10 +88,12 @@ def measure(example: str) -> bool:
             simulation.kernel.run(simulation.kernel.now + 10.0)  # the coordinator checks the files
             export = simulation.coordinator.ask(ReadModel(job.name)).version.exports[precision]
             content, points_lost = load_file(store, export.whole), f"{100 * export.lost['accuracy']:.2f}"
-        cpu_s, run = time.process_time() - started_at, partial(runtime_session(content).run, None)
+        cpu_s = time.process_time() - started_at
+        run = partial(runtime_session(content).run, None)
         outputs = np.concatenate([run({"input": batch})[0] for batch in batches])
         row_s = np.median(timeit.repeat(partial(run, {"input": batches[0][:1]}), number=1, repeat=2000))
-        accuracy, difference = (outputs.argmax(1) == dataset.test_y).mean(), np.abs(outputs - expected).max()
+        accuracy = (outputs.argmax(1) == dataset.test_y).mean()
+        difference = np.abs(outputs - expected).max()
         _print_row(
             example,
             precision,
@@ -99,7 +104,8 @@ def measure(example: str) -> bool:
             points_lost,
             f"{difference:.1e}",
         )
-        within_bound &= precision != "float32" or bool(difference <= MAX_DIFFERENCE)
+        if precision == "float32":
+            within_bound = bool(difference <= MAX_DIFFERENCE)
     return within_bound
 
 
@@ -120,7 +126,8 @@ def main() -> int:
     _print_row(*COLUMNS)
     _print_row(*["---"] * len(COLUMNS))
     try:
-        return 0 if min(map(measure, examples)) else 1
+        within_bounds = [measure(example) for example in examples]
+        return 0 if all(within_bounds) else 1
     except FogError as error:
         raise SystemExit(f"bench: {error}") from None
 

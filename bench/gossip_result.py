@@ -56,10 +56,13 @@ def measure(data: str, peers: int, rounds: int, seed: int) -> dict[str, Any]:
     peer_accuracies = sorted(
         round(backend.run("evaluate", "", {"weights": model}, {})[1]["accuracy"], 3) for model in models
     )
-    result, *arrays = (Arrays.decode(backend.encode(model)) for model in (run.weights, *models))
-    examples = [backend.count_rows(slot) for slot in range(peers)]
+    result, *all_peer_weights = (Arrays.decode(backend.encode(model)) for model in (run.weights, *models))
+    example_counts = [backend.count_rows(slot) for slot in range(peers)]
     means = {
-        name: np.average([each[name].astype(float) for each in arrays], axis=0, weights=examples) for name in result
+        name: np.average(
+            [peer_weights[name].astype(float) for peer_weights in all_peer_weights], axis=0, weights=example_counts
+        )
+        for name in result
     }
     distance = max(float(np.abs(result[name] - mean).max()) for name, mean in means.items())
     return {"seed": seed, "peers": peer_accuracies, "result": round(run.numbers["accuracy"], 3), "distance": distance}

@@ -31,15 +31,18 @@ from foglearn.submission import submit
 def make_jpeg(width: int, height: int) -> bytes:
     """Return a JPEG with about as many bytes per pixel as a camera's."""
     grain = np.random.default_rng(0).integers(64, 192, (height // 4, width // 4, 3), np.uint8)
-    Image.fromarray(grain).resize((width, height)).save(file := io.BytesIO(), "JPEG", quality=80)
+    file = io.BytesIO()
+    Image.fromarray(grain).resize((width, height)).save(file, "JPEG", quality=80)
     return file.getvalue()
 
 
 def write_photos(folder: Path, count: int, width: int, height: int) -> None:
     """Write two classes, landscape and portrait. The photos of a class are hard links to one file."""
     for label, size in enumerate(((width, height), (height, width))):
-        (class_folder := folder / str(label)).mkdir(parents=True)
-        (first := class_folder / "first.jpg").write_bytes(make_jpeg(*size))
+        class_folder = folder / str(label)
+        class_folder.mkdir(parents=True)
+        first = class_folder / "first.jpg"
+        first.write_bytes(make_jpeg(*size))
         for index in range(1, count // 2):
             os.link(first, class_folder / f"{index}.jpg")
 
@@ -66,14 +69,17 @@ def peak_mb(folder: Path, model: dict[str, Any]) -> float:
     options = {"datasets": {"set": str(folder)}}
     with LocalFleet(folder.with_suffix(".fleet"), 1, agent_options=options) as fleet, fleet.client() as client:
         fleet.wait_for_nodes(client, 2)
-        name, peak = submit(client, job | {"evaluation": {"where": "federated"}}).job, 0
+        name = submit(client, job | {"evaluation": {"where": "federated"}}).job
+        peak_kib = 0
         while (status := brief_status(client, name)).state not in ENDED_STATES:
+            # Take 40 samples between status requests. Without a worker, pid 0 only makes the loop wait.
             for pid in (fleet.workers_of("agent-1") or [0]) * 40:
                 with suppress(OSError, IndexError):
-                    peak = max(peak, int(re.findall(r"RssAnon:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())[0]))
+                    process_status = Path(f"/proc/{pid}/status").read_text()
+                    peak_kib = max(peak_kib, int(re.findall(r"RssAnon:\s+(\d+)", process_status)[0]))
                 time.sleep(0.005)
     assert status.state == FINISHED, status.line
-    return peak * 1024 / 1e6
+    return peak_kib * 1024 / 1e6
 
 
 def main() -> None:

@@ -47,7 +47,8 @@ def measure(method: str, up: Any, partition: str, target: float, seed: int, roun
         **({} if up == "none" else {"compression": {"up": up}}),
     }
     simulation = Simulation(FLEETS[method], SLOW_FLEET, torch_backend, seed=seed)
-    name, target_round = simulation.submit(job), None
+    name = simulation.submit(job)
+    target_round = None
     while target_round is None:
         status = simulation.run(name, 1.0)
         target_round = next(
@@ -87,12 +88,8 @@ def main() -> None:
     options = parser.parse_args()
     for seed in options.seeds:
         for up in options.up:
-            print(  # noqa: T201
-                json.dumps(
-                    measure(options.method, yaml.decode(up), options.partition, options.target, seed, options.rounds)
-                ),
-                flush=True,
-            )
+            result = measure(options.method, yaml.decode(up), options.partition, options.target, seed, options.rounds)
+            print(json.dumps(result), flush=True)  # noqa: T201
 
 
 if __name__ == "__main__":

@@ -57,10 +57,13 @@ def measure() -> dict[str, dict[str, Any]]:
             fleet.client(60.0) as client,
         ):
             fleet.wait_for_nodes(client, 2, TIMEOUT_S)
-            changes = ["learner.arguments.data=photos", f"learner.arguments.epochs={EPOCHS}", f"train.rounds={EPOCHS}"]
-            job = client.ask(
-                SubmitJob(ship_projects(client, read_job_spec(PROJECT / "job.yaml", overrides=changes)))
-            ).job
+            overrides = [
+                "learner.arguments.data=photos",
+                f"learner.arguments.epochs={EPOCHS}",
+                f"train.rounds={EPOCHS}",
+            ]
+            spec = ship_projects(client, read_job_spec(PROJECT / "job.yaml", overrides=overrides))
+            job = client.ask(SubmitJob(spec)).job
             _wait_for_round(client, job, 1)
             command = [
                 sys.executable,
@@ -78,12 +81,12 @@ def measure() -> dict[str, dict[str, Any]]:
                     for _ in range(WARMUP_ROUNDS):
                         _wait_for_epoch(script)
                     plain_future = pool.submit(_measure_plain_script, script)
-                    parts, plain_s = _measure_federated(fleet, client, job), plain_future.result()
+                    federated_s = _measure_federated(fleet, client, job)
+                    plain_s = plain_future.result()
                 finally:
                     script.kill()
-    return {
-        "learner_cpu_ratio": {"value": (parts["learner_s"] + parts["worker_s"]) / plain_s, "plain_s": plain_s, **parts}
-    }
+    ratio = (federated_s["learner_s"] + federated_s["worker_s"]) / plain_s
+    return {"learner_cpu_ratio": {"value": ratio, "plain_s": plain_s, **federated_s}}
 
 
 def _cpu_seconds(pids: Iterable[int]) -> float:
@@ -123,7 +126,7 @@ def _measure_federated(fleet: LocalFleet, client: Client, job: str) -> dict[str,
         "worker_s": [worker.pid],
         "server_s": fleet.workers_of(CLOUD_NODE),
     }
-    first = _wait_for_round(client, job, max(WARMUP_ROUNDS, brief_status(client, job).round + 1))
-    before = {name: _cpu_seconds(each) for name, each in pids.items()}
-    rounds = _wait_for_round(client, job, first + ROUNDS) - first
-    return {name: (_cpu_seconds(each) - before[name]) / rounds for name, each in pids.items()}
+    first_round = _wait_for_round(client, job, max(WARMUP_ROUNDS, brief_status(client, job).round + 1))
+    before = {name: _cpu_seconds(group_pids) for name, group_pids in pids.items()}
+    rounds = _wait_for_round(client, job, first_round + ROUNDS) - first_round
+    return {name: (_cpu_seconds(group_pids) - before[name]) / rounds for name, group_pids in pids.items()}

@@ -71,15 +71,15 @@ def inject_faults(fleet: LocalFleet, client: Client, job: str) -> _Status:
 
     Return the job's status two rounds later. Raise the errors of `wait_for_status`.
     """
-    node = nodes_by_task(wait_for_status(client, job, "round 3", lambda status: status["round"] >= 3))["agent-0"]
+    running = wait_for_status(client, job, "round 3", lambda status: status["round"] >= 3)
+    node = nodes_by_task(running)["agent-0"]
     fleet.kill(node)
     wait_for_status(client, job, "the agent is missed", lambda status: "agent-0" not in nodes_by_task(status))
     fleet.start_agent(node)
-    wait_two_rounds(
-        client,
-        job,
-        wait_for_status(client, job, "the agent is back", lambda status: nodes_by_task(status).get("agent-0") == node),
+    restarted = wait_for_status(
+        client, job, "the agent is back", lambda status: nodes_by_task(status).get("agent-0") == node
     )
+    wait_two_rounds(client, job, restarted)
     client.request("node.drain", node=CLOUD_NODE)
     moved = wait_for_status(
         client,
@@ -92,10 +92,8 @@ def inject_faults(fleet: LocalFleet, client: Client, job: str) -> _Status:
 
 def _fogctl(*arguments: str) -> tuple[_Status, float]:
     """Run a fogctl command, and return the data of its JSON output and its duration in seconds."""
-    started_at, command = (
-        time.monotonic(),
-        [sys.executable, "-c", "from fogctl.app import main; raise SystemExit(main())", *arguments, "--json"],
-    )
+    started_at = time.monotonic()
+    command = [sys.executable, "-c", "from fogctl.app import main; raise SystemExit(main())", *arguments, "--json"]
     output = subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout
     return json.loads(output)["data"], time.monotonic() - started_at
 
@@ -123,11 +121,15 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--job", type=Path, default=EXAMPLE)
     parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE")
     options = parser.parse_args(arguments)
-    spec, sets = read_job_spec(options.job, overrides=options.set), [f"--set={text}" for text in options.set]
-    live, demo_s = _fogctl("demo", "--job", str(options.job), "--broker", "mosquitto", *sets)
-    with_faults, (simulated, _) = _run_with_faults(spec), _fogctl("sim", str(options.job), *sets)
-    updates, violations = int(live["step_bytes"]["steps"]), team_violations(with_faults, spec["train"]["rounds"])
-    updates_per_s, equality_text = updates / live["wall_s"], "equal in all rounds, and equal networks"
+    spec = read_job_spec(options.job, overrides=options.set)
+    set_arguments = [f"--set={text}" for text in options.set]
+    live, demo_s = _fogctl("demo", "--job", str(options.job), "--broker", "mosquitto", *set_arguments)
+    with_faults = _run_with_faults(spec)
+    simulated, _ = _fogctl("sim", str(options.job), *set_arguments)
+    updates = int(live["step_bytes"]["steps"])
+    violations = team_violations(with_faults, spec["train"]["rounds"])
+    updates_per_s = updates / live["wall_s"]
+    equality_text = "equal in all rounds, and equal networks"
     checks = [
         (
             _returns_and_digests(live) == _returns_and_digests(simulated),

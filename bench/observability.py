@@ -91,7 +91,9 @@ def scrape(nodes: int = 1000, times: int = 15) -> dict[str, Any]:
             )
 
     exporter = MetricsExporter(core)
-    seconds, size, series = [], 0, 0
+    seconds = []
+    size = 0
+    series = 0
 
     def answer_scrape(request: ScrapeRequest) -> None:
         request.answer(ScrapeResult(exporter.collect(4.0, connected=True, rejected={}), ()))
@@ -107,7 +109,8 @@ def scrape(nodes: int = 1000, times: int = 15) -> dict[str, Any]:
             seconds.append(time.perf_counter() - started_at)
         finally:
             pages.close()
-        size, series = len(text), sum(not line.startswith(b"#") for line in text.splitlines())
+        size = len(text)
+        series = sum(not line.startswith(b"#") for line in text.splitlines())
     return {
         "value": statistics.median(seconds),
         "max": max(seconds),
@@ -143,7 +146,8 @@ class TimeSlicedFleet:
     def __init__(self, fleet: LocalFleet, client: Client, url: str, scrape_every_s: float) -> None:
         """`url` is the metrics page to scrape while the job runs, or empty for none."""
         self._fleet, self._client, self._url, self._scrape_every_s = fleet, client, url, scrape_every_s
-        self._job, self._workers = "", list[int]()
+        self._job = ""
+        self._workers = list[int]()
         self._since_scrape_s = 0.0
         """How long the job has run since the last scrape."""
 
@@ -212,12 +216,12 @@ def overhead(min_comparisons: int = 50, backend: str = "torch", scrape_every_s: 
         def run_pair(name: str) -> list[Comparison]:
             for side, sliced_fleet in fleets.items():
                 sliced_fleet.start(f"{name}-{side}")
-            plan = slice_schedule(COMPARISONS_PER_PAIR)
+            schedule = slice_schedule(COMPARISONS_PER_PAIR)
             time.sleep(1.5 * MIN_PAUSE_S)  # a pause marks the start of the first slice
-            for side, seconds in plan:
+            for side, seconds in schedule:
                 fleets[side].run_slice(seconds)
             slice_rounds = {side: iter(sliced_fleet.finish()) for side, sliced_fleet in fleets.items()}
-            return group_comparisons([(side, next(slice_rounds[side], [])) for side, _ in plan])
+            return group_comparisons([(side, next(slice_rounds[side], [])) for side, _ in schedule])
 
         return estimate_overhead(run_pair, min_comparisons)
 
@@ -227,7 +231,7 @@ Comparison = dict[str, list[float]]
 
 
 def slice_schedule(comparisons: int) -> list[TimeSlice]:
-    """Return three slices per comparison: off, on, off, then on, off, on, and so on. The middle one is twice as long."""
+    """Return three slices per comparison: off, on, off, then on, off, on. The middle one is twice as long."""
     schedule: list[TimeSlice] = []
     for number in range(comparisons):
         outer, inner = ("on", "off") if number % 2 else ("off", "on")
@@ -247,7 +251,7 @@ def split_into_slices(seconds: list[float]) -> list[list[float]]:
             slices.append([])
         elif slices:
             slices[-1].append(duration_s)
-    return [each[2:] for each in slices]
+    return [durations[2:] for durations in slices]
 
 
 def group_comparisons(slice_rounds: list[tuple[str, list[float]]]) -> list[Comparison]:
@@ -257,10 +261,8 @@ def group_comparisons(slice_rounds: list[tuple[str, list[float]]]) -> list[Compa
     """
     if not all(rounds for _, rounds in slice_rounds):
         return []
-    return [
-        {first[0]: first[1] + last[1], middle[0]: middle[1]}
-        for first, middle, last in zip(*[iter(slice_rounds)] * 3, strict=True)
-    ]
+    triples = zip(*[iter(slice_rounds)] * 3, strict=True)
+    return [{outer: first + last, inner: middle} for (outer, first), (inner, middle), (_, last) in triples]
 
 
 def estimate_overhead(
@@ -272,11 +274,14 @@ def estimate_overhead(
     """
     changes: list[float] = []
     seconds: dict[str, list[float]] = {"on": [], "off": []}
-    deadline, pair_count, discarded = clock() + TIME_BUDGET_S, 0, 0
+    deadline = clock() + TIME_BUDGET_S
+    pair_count = 0
+    discarded = 0
     while len(changes) < min_comparisons or not (is_interval_narrow(changes) or clock() >= deadline):
         comparisons = run_pair(f"race-{pair_count}")
         pair_count += 1
-        discarded += not comparisons
+        if not comparisons:
+            discarded += 1
         if discarded > MAX_DISCARDED_PAIRS:
             raise SystemExit(
                 f"bench: {discarded} of {pair_count} pairs of jobs could not be told apart by their pauses; "
@@ -313,9 +318,9 @@ def median_interval(values: list[float]) -> tuple[float, float]:
     Its ends are order statistics, whose ranks follow from the binomial distribution.
     """
     n, ordered = len(values), sorted(values)
-    below, k = 0.0, 0
-    while below + math.comb(n, k) / 2**n <= 0.025:
-        below += math.comb(n, k) / 2**n
+    tail_probability, k = 0.0, 0
+    while tail_probability + math.comb(n, k) / 2**n <= 0.025:
+        tail_probability += math.comb(n, k) / 2**n
         k += 1
     return ordered[k - 1], ordered[n - k]
 
@@ -361,10 +366,8 @@ def byte_counters(rounds: int = 20, backend: str = "torch") -> dict[str, Any]:
             }
             job = client.request("job.submit", spec=spec)["job"]
             _wait_for_status(client, job, lambda status: status["state"] == "finished")
-            our_counts, broker_counts = (
-                _wait_until_stable(lambda: _scraped_byte_counts(fleet.metrics_url)),
-                _broker_byte_counts(fleet),
-            )
+            our_counts = _wait_until_stable(lambda: _scraped_byte_counts(fleet.metrics_url))
+            broker_counts = _broker_byte_counts(fleet)
     counts = {
         "received": {"ours": our_counts["sent"], "mosquitto": broker_counts["received"]},
         "sent": {"ours": our_counts["received"], "mosquitto": broker_counts["sent"]},
@@ -392,7 +395,8 @@ def _wait_until_stable(read_counts: Callable[[], dict[str, float]], timeout_s: f
 
     The workers' last reports arrive after the last round. From then on there are only heartbeats, which are small.
     """
-    before, deadline = read_counts(), time.monotonic() + timeout_s
+    before = read_counts()
+    deadline = time.monotonic() + timeout_s
     while time.monotonic() < deadline:
         time.sleep(2.5)
         after = read_counts()
@@ -457,5 +461,5 @@ def measure() -> dict[str, dict[str, Any]]:
 
 if __name__ == "__main__":
     for chosen in sys.argv[1:] or MEASUREMENTS:
-        name, figure = MEASUREMENTS[chosen]
-        sys.stdout.write(json.dumps({name: figure()}, indent=1) + "\n")
+        name, measurement = MEASUREMENTS[chosen]
+        sys.stdout.write(json.dumps({name: measurement()}, indent=1) + "\n")

@@ -81,13 +81,12 @@ def verdict_cells(plan: PlanReport | None) -> tuple[str, ...]:
     if plan is None or plan.measured is None or plan.error is None:
         return "-", "-", "-", "-", "no prediction is made"
     step = plan.predicted
-    verdict = (
-        "dominated by messaging"
-        if step.dominated_by_messaging
-        else f"within {MAX_RELATIVE_ERROR:.0%}"
-        if abs(plan.error) <= MAX_RELATIVE_ERROR
-        else MISSED
-    )
+    if step.dominated_by_messaging:
+        verdict = "dominated by messaging"
+    elif abs(plan.error) <= MAX_RELATIVE_ERROR:
+        verdict = f"within {MAX_RELATIVE_ERROR:.0%}"
+    else:
+        verdict = MISSED
     return (
         f"{1e3 * step.step_s:.1f}",
         f"{step.messaging_s / step.step_s:.0%}",
@@ -99,9 +98,11 @@ def verdict_cells(plan: PlanReport | None) -> tuple[str, ...]:
 
 def _random_data(folder: Path) -> dict[str, str]:
     """Write each custom data set with 1 000 training and 200 test examples, and return the files by name."""
-    rng, ids = np.random.default_rng(0), np.arange(1200)
+    rng = np.random.default_rng(0)
+    ids = np.arange(1200)
     for name, shape in CUSTOM_DATA_SHAPES.items():
-        x, y = rng.normal(size=(len(ids), *shape)).astype(np.float32), ids % 4
+        x = rng.normal(size=(len(ids), *shape)).astype(np.float32)
+        y = ids % 4
         np.savez(
             folder / name,
             x_train=x[:1000],

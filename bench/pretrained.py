@@ -43,10 +43,10 @@ def write_jpegs(source: Path, folder: Path) -> None:
     for part, count in (("train", 1500), ("test", 500)):
         arrays = np.load(next(source.glob(f"*{part}*.npz")))
         for index, (pixels, label) in enumerate(zip(arrays["x"][:count], arrays["y"], strict=False)):
-            (class_folder := folder / part / str(label)).mkdir(parents=True, exist_ok=True)
-            Image.fromarray(pixels.transpose(1, 2, 0)).resize(SIZES[index % len(SIZES)]).save(
-                class_folder / f"{index}.jpg", quality=90
-            )
+            class_folder = folder / part / str(label)
+            class_folder.mkdir(parents=True, exist_ok=True)
+            image = Image.fromarray(pixels.transpose(1, 2, 0)).resize(SIZES[index % len(SIZES)])
+            image.save(class_folder / f"{index}.jpg", quality=90)
 
 
 def measure(source: Path, folder: Path) -> dict[str, float]:
@@ -54,7 +54,9 @@ def measure(source: Path, folder: Path) -> dict[str, float]:
     paths = {"jpegs": str(folder / "jpegs")}
     with LocalFleet(folder / "fleet", 3, agent_options={"datasets": paths}) as fleet, fleet.client(60.0) as client:
         fleet.wait_for_nodes(client, 4)
-        job, cpu_s_by_pid, preparing_s = Job(client, submit(client, JOB, log=print).job, False), {}, 0.0
+        job = Job(client, submit(client, JOB, log=print).job, False)
+        cpu_s_by_pid = {}
+        preparing_s = 0.0
         while (status := brief_status(client, job.name)).state not in ENDED_STATES:
             for pid in (pid for node in fleet.tiers_and_sites() for pid in fleet.workers_of(node)):
                 with suppress(psutil.Error):
@@ -63,30 +65,31 @@ def measure(source: Path, folder: Path) -> dict[str, float]:
                 preparing_s = sum(cpu_s_by_pid.values())
             client.process_next_event(client.now() + 0.5)
         assert status.state == FINISHED, status.line
-        status, history = job.status(), job.history()
+        status = job.status()
+        history = job.history()
 
     def features(node: str, slot: int) -> tuple[np.ndarray, np.ndarray]:
         """Return the features and labels of a slot (one node's numbered part of the training data).
 
         The server has the slot -1, which gives the test data.
         """
-        rows = TorchBackend(
-            job_from(status.spec), {}, 3, paths, feature_cache=folder / "fleet" / node / "features.sqlite"
-        ).rows
+        feature_cache = folder / "fleet" / node / "features.sqlite"
+        rows = TorchBackend(job_from(status.spec), {}, 3, paths, feature_cache=feature_cache).rows
         x, y = (rows.train(slot) if slot >= 0 else rows.test()).take(slice(None))
         return x.numpy(), y.numpy()
 
-    parts = {task.slot: features(task.node, task.slot) for task in status.tasks}
-    test = parts.pop(-1)
-    central = LogisticRegressionCV(max_iter=2000).fit(*map(np.concatenate, zip(*parts.values(), strict=True)))
-    seconds = np.diff([each["wall_s"] for each in history], prepend=0).tolist()
+    features_by_slot = {task.slot: features(task.node, task.slot) for task in status.tasks}
+    test = features_by_slot.pop(-1)
+    train_x, train_y = map(np.concatenate, zip(*features_by_slot.values(), strict=True))
+    baseline = LogisticRegressionCV(max_iter=2000).fit(train_x, train_y)
+    round_seconds = np.diff([record["wall_s"] for record in history], prepend=0).tolist()
     return {
         "accuracy": status.metrics["accuracy"],
-        "central_accuracy": central.score(*test),
+        "central_accuracy": baseline.score(*test),
         "round_bytes": (history[-1]["bytes"] - history[0]["bytes"]) / (len(history) - 1),
         "all_rounds_cpu_s": sum(cpu_s_by_pid.values()) - preparing_s,
-        "first_round_s": seconds[0],
-        "longest_later_round_s": max(seconds[1:]),
+        "first_round_s": round_seconds[0],
+        "longest_later_round_s": max(round_seconds[1:]),
     }
 
 

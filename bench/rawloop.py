@@ -74,7 +74,9 @@ def _store_chunk(buffer: bytearray, payload: bytes) -> int:
 def run_node(port: int, name: str, size: int, ca: str) -> None:
     """Send back each complete broadcast, until an empty message arrives."""
     client, inbox = _client(port, name, "raw/down", ca)
-    buffer, received_chunks, chunks = bytearray(size), 0, _chunk_count(size)
+    buffer = bytearray(size)
+    received_chunks = 0
+    chunks = _chunk_count(size)
     client.publish("raw/up/hello", name, qos=1)
     while True:
         _, payload = inbox.get()
@@ -115,7 +117,8 @@ def measure(
         weights = memoryview(bytes(size))
         buffers = {f"raw/up/{name}": bytearray(size) for name in names}
         pids = [os.getpid(), *(process.pid for process in processes), *extra_pids]
-        seconds, cpu_s = [], 0.0
+        seconds = []
+        cpu_s = 0.0
         for round_number in range(rounds + warmup):
             if round_number == warmup:
                 cpu_s = cpu_seconds(pids)

@@ -92,7 +92,7 @@ class BrokerByteMeter:
         self._bus.close()
 
     def read(self) -> int:
-        """Return a count that was taken after this call began. That is the second to arrive, as the first may be older."""
+        """Return a count that was taken after this call began: the second to arrive, as the first may be older."""
         while not self._events.empty():
             self._events.get()
         counts: list[int] = []

@@ -75,10 +75,12 @@ class RunningJob:
     def measure_rounds(self, skip: int = 3, rounds: int = 10) -> RoundTiming:
         """Skip `skip` rounds, and then time at least `rounds` rounds."""
         first = self._wait_for_round(self._last_checkpoint_round() + skip)
-        started_at, before = time.perf_counter(), self._cpu_seconds()
+        started_at = time.perf_counter()
+        before = self._cpu_seconds()
         time.sleep(MIN_SAMPLE_S)
         last = self._wait_for_round(first + rounds)
-        after, lasted_s = self._cpu_seconds(), time.perf_counter() - started_at
+        after = self._cpu_seconds()
+        lasted_s = time.perf_counter() - started_at
         seconds = [later - earlier for earlier, later in itertools.pairwise(self._round_end_times(first, last))]
         return RoundTiming(
             median(seconds), {kind: (after[kind] - before[kind]) / lasted_s * mean(seconds) for kind in after}
@@ -118,10 +120,9 @@ class RunningJob:
 
     def _last_checkpoint_round(self) -> int:
         """Return the server's newest round, read from its disk. Asking the coordinator would add to the CPU time."""
-        return max(
-            (int(path.stem) for path in (self._fleet.folder / CLOUD_NODE / "jobs" / self._job).glob("saves/*/*.save")),
-            default=0,
-        )
+        job_folder = self._fleet.folder / CLOUD_NODE / "jobs" / self._job
+        # A checkpoint is stored as saves/TASK/ROUND.save.
+        return max((int(path.stem) for path in job_folder.glob("saves/*/*.save")), default=0)
 
     def _wait_for_round(self, round_number: int) -> int:
         return next(
@@ -134,10 +135,8 @@ class RunningJob:
         """Return when the rounds from `first` to `last` ended, in seconds on the job's clock."""
         ends: list[float] = []
         for _ in self._poll_until_timeout():
-            ends += [
-                record["wall_s"]
-                for record in self._client.request("job.status", job=self._job, after=first - 1 + len(ends))["history"]
-            ]
+            status = self._client.request("job.status", job=self._job, after=first - 1 + len(ends))
+            ends += [record["wall_s"] for record in status["history"]]
             if len(ends) > last - first:
                 break
         return ends[: last - first + 1]

@@ -73,7 +73,8 @@ def measure_rounds() -> dict[str, dict[str, Any]]:
     timings: dict[str, list[RoundTiming]] = {name: [] for name in FLEETS}
     raw_ratios: list[float] = []
     with ExitStack() as fleets:
-        jobs, raw_s = {}, fleets.enter_context(_raw_loops())
+        jobs = {}
+        raw_round_s = fleets.enter_context(_raw_loops())
         for name, fleet_class in FLEETS.items():
             jobs[name] = fleets.enter_context(running_job(NODES, JOB, fleet_class=fleet_class))
             jobs[name].freeze()
@@ -83,21 +84,20 @@ def measure_rounds() -> dict[str, dict[str, Any]]:
                 job.thaw()
                 timings[name].append(job.measure_rounds())
                 job.freeze()
-            raw_ratios.append(raw_s(True) / raw_s(False))
+            raw_ratios.append(raw_round_s(True) / raw_round_s(False))
     plain = timings.pop("plain")
     normalised_ratios = [
         secure.wall_s / baseline.wall_s / raw
         for secure, baseline, raw in zip(timings["secure"], plain, raw_ratios, strict=True)
     ]
-    raw = {
+    secure_raw_ratio = {
         "value": median(normalised_ratios),
         "least": min(normalised_ratios),
         "most": max(normalised_ratios),
         "bare_tls_ratio": median(raw_ratios),
     }
-    return {f"{name}_ratio": _compare_timings(each, plain) for name, each in timings.items()} | {
-        "secure_raw_ratio": raw
-    }
+    ratios = {f"{name}_ratio": _compare_timings(samples, plain) for name, samples in timings.items()}
+    return ratios | {"secure_raw_ratio": secure_raw_ratio}
 
 
 @contextmanager
@@ -121,7 +121,8 @@ def bare_broker() -> Iterator[tuple[Broker, int, str]]:
     Its queues are unlimited, because the raw loop does not retransmit lost messages.
     """
     with tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder:
-        files, port = Identities(Path(folder), "bench").issue("broker", "broker", [HOST]), free_port()
+        files = Identities(Path(folder), "bench").issue("broker", "broker", [HOST])
+        port = free_port()
         lines = (
             f"max_queued_messages 0\nmax_queued_bytes 0\nlistener {port} {HOST}\ncertfile {files.certificate}\n"
             f"keyfile {files.key}\n"
@@ -138,11 +139,11 @@ def _compare_timings(timings: list[RoundTiming], plain: list[RoundTiming]) -> di
     cpu = [
         sum(ours.cpu_s.values()) / sum(baseline.cpu_s.values()) for ours, baseline in zip(timings, plain, strict=True)
     ]
-    extra_cpu_ms = {
-        f"more_{kind}_ms": 1e3
-        * (median(timing.cpu_s[kind] for timing in timings) - median(timing.cpu_s[kind] for timing in plain))
-        for kind in plain[0].cpu_s
-    }
+    extra_cpu_ms = {}
+    for kind in plain[0].cpu_s:
+        ours_s = median(timing.cpu_s[kind] for timing in timings)
+        plain_s = median(timing.cpu_s[kind] for timing in plain)
+        extra_cpu_ms[f"more_{kind}_ms"] = 1e3 * (ours_s - plain_s)
     ms = {
         "ours_ms": 1e3 * median(timing.wall_s for timing in timings),
         "plain_ms": 1e3 * median(timing.wall_s for timing in plain),

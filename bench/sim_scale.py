@@ -74,9 +74,8 @@ def measure() -> dict[str, dict[str, Any]]:
 
 def median_run(nodes: int, rounds: int, backend: str) -> dict[str, float]:
     repeats = next((count for max_nodes, count in REPEATS.items() if nodes <= max_nodes), 1)
-    return sorted((in_fresh_process(nodes, rounds, backend) for _ in range(repeats)), key=lambda run: run["cpu_s"])[
-        repeats // 2
-    ]
+    runs = [in_fresh_process(nodes, rounds, backend) for _ in range(repeats)]
+    return sorted(runs, key=lambda run: run["cpu_s"])[repeats // 2]
 
 
 def in_fresh_process(nodes: int, rounds: int, backend: str) -> dict[str, float]:
@@ -106,9 +105,12 @@ def write_rows(folder: Path, nodes: int) -> None:
 def _measure_simulation(nodes: int, rounds: int, backend: str, data: str) -> dict[str, float]:
     _simulate(2, 2, backend)
     os.environ["FOGLEARN_DATA"] = data
-    baseline_bytes, started_at, cpu_before = psutil.Process().memory_info().rss, time.monotonic(), time.process_time()
+    baseline_bytes = psutil.Process().memory_info().rss
+    started_at = time.monotonic()
+    cpu_before = time.process_time()
     simulation = _simulate(nodes, rounds, backend)
-    cpu_s, peak_bytes = time.process_time() - cpu_before, 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    cpu_s = time.process_time() - cpu_before
+    peak_bytes = 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     return {
         "node_round_ms": 1e3 * cpu_s / nodes / rounds,
         "cpu_s": cpu_s,

@@ -42,8 +42,9 @@ def compare_with_live(rounds: int = ROUNDS) -> dict[str, dict[str, Any]]:
     """Return the simulator's relative errors in bytes (`sim_bytes`) and in the median round time (`sim_round`)."""
     spec = read_job_spec(DIGITS)
     spec["train"] = {**spec["train"], "rounds": rounds}
-    ((first, seconds, checkpoint_seconds), (middle, _, _), (last, _, _)), rtt_s = _run_live(spec)
-    model = calibrate_fleet(spec, rounds, seconds, checkpoint_seconds, rtt_s)
+    runs, rtt_s = _run_live(spec)
+    (first, op_seconds, checkpoint_seconds), (middle, _, _), (last, _, _) = runs
+    model = calibrate_fleet(spec, rounds, op_seconds, checkpoint_seconds, rtt_s)
     calibrating_s = statistics.fmean([_round_s(first), _round_s(last)])
     model = with_overhead(spec, model, calibrating_s)
     simulated = _run_simulated(spec, model)
@@ -52,7 +53,7 @@ def compare_with_live(rounds: int = ROUNDS) -> dict[str, dict[str, Any]]:
     simulated_s, live_s = (_round_s(status) for status in (simulated, middle))
     return {
         "sim_bytes": {
-            "value": sum(abs(each) for each in byte_differences.values()) / first["bytes"]["total"],
+            "value": sum(abs(difference) for difference in byte_differences.values()) / first["bytes"]["total"],
             **{f"live_{plane}": first["bytes"][plane] for plane in PLANES},
             **{f"apart_{plane}": byte_differences[plane] for plane in PLANES},
             "apart_tensors": simulated["bytes"]["ideal"] - first["bytes"]["ideal"],
@@ -94,8 +95,9 @@ def with_overhead(spec: dict[str, Any], model: Fleet, round_s: float) -> Fleet:
         )
 
     short_spec = {**spec, "train": {**spec["train"], "rounds": 2 * WARMUP_ROUNDS}}
-    base_round_s, probe_s = _round_s(_run_simulated(short_spec, model_with(0.0))), 0.01
-    slope = (_round_s(_run_simulated(short_spec, model_with(probe_s))) - base_round_s) / probe_s
+    base_round_s = _round_s(_run_simulated(short_spec, model_with(0.0)))
+    test_overhead_s = 0.01
+    slope = (_round_s(_run_simulated(short_spec, model_with(test_overhead_s))) - base_round_s) / test_overhead_s
     return model_with(max(0.0, (round_s - base_round_s) / slope))
 
 
@@ -136,8 +138,8 @@ def _round_trip(client: Client, times: int = 50) -> float:
     durations = []
     for _ in range(times):
         started_at = time.monotonic()
-        id = client.send_echo("bench")
-        durations.append(client.wait_for_echoes({id}, {id}, 5.0)[id] - started_at)
+        echo_id = client.send_echo("bench")
+        durations.append(client.wait_for_echoes({echo_id}, {echo_id}, 5.0)[echo_id] - started_at)
     return statistics.median(durations)
 
 

@@ -52,7 +52,10 @@ class ResponseTimer:
         """The round of each node's latest update, to which its following chunks belong."""
 
     def __call__(self, event: BusEvent) -> None:
-        if not isinstance(event, Received) or not (route := topics.parse(event.topic)).kind.startswith(topics.BULK):
+        if not isinstance(event, Received):
+            return
+        route = topics.parse(event.topic)
+        if not route.kind.startswith(topics.BULK):  # not a message between a job's tasks
             return
         now = time.monotonic()
         if event.payload[0] == frames.CHUNK_MAGIC:
@@ -71,9 +74,9 @@ class ResponseTimer:
     def seconds(self, nodes: list[str]) -> float:
         """Return the median response time of these nodes, over the rounds after the warm-up."""
         return median(
-            at - self.called_at[key]
-            for key, at in self.answered_at.items()
-            if key[0] in nodes and key[1] > WARMUP_ROUNDS
+            answered_at - self.called_at[node, round_number]
+            for (node, round_number), answered_at in self.answered_at.items()
+            if node in nodes and round_number > WARMUP_ROUNDS
         )
 
 
@@ -97,13 +100,15 @@ def measure(up: Any, steps: int, rounds: int, slow_node: str) -> tuple[float, fl
         Proxy() as proxy,
         LocalFleet(Path(folder), NODES, start_agents=False) as fleet,
     ):
-        broker, notes = fleet.broker_config, [""]
+        broker = fleet.broker_config
+        notes = [""]
         link = proxy.link(slow_node, broker.host, broker.port)
         link.shape(rate_bytes_s=RATE_BYTES_S)
         for node in (CLOUD_NODE, *fleet.agents):
-            fleet.start_agent(
-                node, **({"broker": {"host": broker.host, "port": link.port}} if node == slow_node else {})
-            )
+            if node == slow_node:
+                fleet.start_agent(node, broker={"host": broker.host, "port": link.port})
+            else:
+                fleet.start_agent(node)
         timer = ResponseTimer(fleet.agents)
         bus = MqttBus(broker, "bench-clock", timer)
         bus.subscribe(f"{topics.PREFIX}/{fleet.fleet}/#", qos=0)
@@ -118,9 +123,8 @@ def measure(up: Any, steps: int, rounds: int, slow_node: str) -> tuple[float, fl
                     return {}
 
                 fleet.wait_for_nodes(client, NODES + 1)
-                closed_at = [
-                    record["wall_s"] for record in run(fleet, client, spec, 900.0, collect_notes)[1]["history"]
-                ]
+                _, status = run(fleet, client, spec, 900.0, collect_notes)
+                closed_at = [record["wall_s"] for record in status["history"]]
         finally:
             bus.close()
     others = [node for node in fleet.agents if node != slow_node]
@@ -149,7 +153,10 @@ def main() -> int:
         *(note for *_, note in results.values() if note),
     ):
         write_line(line)
-    return int("auto" in results and results["auto"][0] > MAX_SLOWDOWN * results["auto"][1])
+    if "auto" not in results:
+        return 0
+    slow_s, others_s, _, _ = results["auto"]
+    return int(slow_s > MAX_SLOWDOWN * others_s)
 
 
 if __name__ == "__main__":

@@ -41,11 +41,12 @@ JOB: Final[dict[str, Any]] = {
 
 def measure() -> dict[str, dict[str, float]]:
     """Return the results by name. Each `value` is a median over the samples. Raise DataError without MNIST."""
-    (wall, cpu), (one_node_wall, one_cpu) = compare(NODES), compare(1)
+    wall, cpu = compare(NODES)
+    one_node_wall, one_node_cpu = compare(1)
     return {
         "split_ratio": wall,
         "split_cpu_ratio": cpu,
-        "split_one_node": one_node_wall | {"cpu_ratio": one_cpu["value"]},
+        "split_one_node": one_node_wall | {"cpu_ratio": one_node_cpu["value"]},
     }
 
 
@@ -59,23 +60,24 @@ def compare(nodes: int, repeats: int = REPEATS) -> tuple[dict[str, float], dict[
     spawn = get_context("spawn")
     with (
         _only_mnist(),
-        ProcessPoolExecutor(1, spawn) as first,
-        ProcessPoolExecutor(1, spawn) as second,
+        ProcessPoolExecutor(1, spawn) as plain_process,
+        ProcessPoolExecutor(1, spawn) as tuned_process,
         running_job(nodes, JOB, warmup=2) as job,
     ):
         for _ in range(repeats):
             ours.append(job.measure_rounds(skip=1, rounds=2))
             with job.frozen():
-                plain.append(_measure_unsplit(first, nodes, tuned=False))
-                tuned.append(_measure_unsplit(second, nodes, tuned=True))
+                plain.append(_measure_unsplit(plain_process, nodes, tuned=False))
+                tuned.append(_measure_unsplit(tuned_process, nodes, tuned=True))
     live = [StepTime(timing.wall_s / ROUND_STEPS, sum(timing.cpu_s.values()) / ROUND_STEPS) for timing in ours]
     fastest = list(map(min, plain))
     wall, cpu = {}, {}
-    for name, reference in {
+    references = {
         "value": fastest,
         "to_one_thread": [times[0] for times in plain],
         "to_tuned": list(map(min, tuned)),
-    }.items():
+    }
+    for name, reference in references.items():
         wall[name] = median(
             unsplit_step.wall_s / step.wall_s for step, unsplit_step in zip(live, reference, strict=True)
         )

@@ -100,17 +100,17 @@ def main() -> None:
     )
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
-        earlier_checkout, file = Path(folder).resolve(), Path(folder, "data.csv")
+        earlier_checkout = Path(folder).resolve()
+        file = Path(folder, "data.csv")
         archive = subprocess.check_output(["git", "-C", ROOT, "archive", options.against, "common", "learning"])
         subprocess.run(["tar", "-xC", earlier_checkout], input=archive, check=True)
         for index, mb in enumerate(options.mb):
             write_table(file, mb)
-            readings = [
-                [read(file, checkout) for checkout in ((ROOT,) if index else (ROOT, earlier_checkout))]
-                for _ in range(options.turns)
-            ]
+            is_compared = index == 0
+            checkouts = (ROOT, earlier_checkout) if is_compared else (ROOT,)
+            readings = [[read(file, checkout) for checkout in checkouts] for _ in range(options.turns)]
             ours = report(f"{mb:g} MB", [reading[0] for reading in readings])
-            if not index:
+            if is_compared:
                 theirs = report(f"{mb:g} MB by {options.against}", [reading[1] for reading in readings])
                 if readings[0][0]["digest"] != readings[0][1]["digest"]:
                     raise SystemExit("the two commits read different data sets")

@@ -26,23 +26,28 @@ def train(job: JobFile) -> tuple[int, float]:
 
     Return the number of updates, and the mean return of the last round's evaluation episodes.
     """
-    plan, batch_size, rounds = team_plan(job), job.train.batch_size, job.train.rounds
-    environment, rng = open_environment(plan.environment, plan.agents), np.random.default_rng(job.seed)
-    spaces, exploring_episodes = environment.spaces, plan.episodes
+    plan = team_plan(job)
+    batch_size = job.train.batch_size
+    rounds = job.train.rounds
+    environment = open_environment(plan.environment, plan.agents)
+    rng = np.random.default_rng(job.seed)
+    spaces = environment.spaces
+    exploring_episodes = plan.episodes
     torch.manual_seed(job.seed)
     widths = [*spaces.observation, *job.model["hidden"], spaces.actions]
     networks = nn.ModuleList(
         nn.Sequential(*[layer for pair in pairwise(widths) for layer in (nn.Linear(*pair), nn.ReLU())][:-1])
         for _ in range(plan.agents)
     )
-    targets, adam = deepcopy(networks), torch.optim.Adam(networks.parameters(), lr=job.train.lr, fused=True)
+    targets = deepcopy(networks)
+    adam = torch.optim.Adam(networks.parameters(), lr=job.train.lr, fused=True)
     observations, next_observations = torch.empty(2, plan.agents, plan.replay, *spaces.observation)
-    actions, (rewards, discounts) = (
-        torch.empty(plan.agents, plan.replay, 1, dtype=torch.int64),
-        torch.empty(2, plan.replay),
-    )
+    actions = torch.empty(plan.agents, plan.replay, 1, dtype=torch.int64)
+    rewards, discounts = torch.empty(2, plan.replay)
     evaluation_seeds = rng.integers(2**31, size=plan.rated_episodes).tolist()
-    stored_transitions, updates_done, evaluated_return = 0, 0, 0.0
+    stored_transitions = 0
+    updates_done = 0
+    evaluated_return = 0.0
     for round_number in range(1, rounds + 1):
         for _ in range(plan.updates if stored_transitions >= batch_size else 0):
             ids = torch.randint(min(stored_transitions, plan.replay), (batch_size,))
@@ -54,20 +59,18 @@ def train(job: JobFile) -> tuple[int, float]:
                     ]
                 ).sum(0)
             agent_batches = zip(networks, observations.index_select(1, ids), actions.index_select(1, ids), strict=True)
-            team_value = torch.cat([network(rows).gather(1, chosen) for network, rows, chosen in agent_batches], 1).sum(
-                1
-            )
+            agent_values = [network(rows).gather(1, chosen) for network, rows, chosen in agent_batches]
+            team_value = torch.cat(agent_values, 1).sum(1)
             adam.zero_grad()
-            nn.functional.mse_loss(team_value, rewards[ids] + discounts[ids] * best_next_value).backward()  # type: ignore[no-untyped-call]
+            nn.functional.mse_loss(team_value, rewards[ids] + discounts[ids] * best_next_value).backward()
             adam.step()
-            if (updates_done := updates_done + 1) % plan.target_every == 0:
+            updates_done += 1
+            if updates_done % plan.target_every == 0:
                 targets.load_state_dict(networks.state_dict())
         observed = environment.reset(rng.integers(2**31, size=exploring_episodes).tolist() + evaluation_seeds)
-        current, epsilon, evaluated_return = (
-            torch.tensor(observed.observations).swapaxes(0, 1),
-            plan.explore.epsilon(round_number, rounds),
-            0.0,
-        )
+        current = torch.tensor(observed.observations).swapaxes(0, 1)
+        epsilon = plan.explore.epsilon(round_number, rounds)
+        evaluated_return = 0.0
         for _ in range(spaces.steps):
             with torch.no_grad():
                 chosen_actions = torch.stack(
@@ -79,22 +82,14 @@ def train(job: JobFile) -> tuple[int, float]:
                 rng.integers(spaces.actions, size=shape),
                 where=rng.random(shape) < epsilon,
             )
-            step, replay_indices = (
-                environment.step(chosen_actions),
-                torch.arange(stored_transitions, stored_transitions + exploring_episodes) % plan.replay,
-            )
+            step = environment.step(chosen_actions)
+            replay_indices = torch.arange(stored_transitions, stored_transitions + exploring_episodes) % plan.replay
             before, current = current, torch.tensor(step.observed.observations).swapaxes(0, 1)
-            observations[:, replay_indices], next_observations[:, replay_indices] = (
-                before[:, :exploring_episodes],
-                current[:, :exploring_episodes],
-            )
-            actions[:, replay_indices, 0], rewards[replay_indices] = (
-                torch.from_numpy(chosen_actions[:exploring_episodes].T),
-                torch.tensor(step.team[:exploring_episodes]),
-            )
+            observations[:, replay_indices] = before[:, :exploring_episodes]
+            next_observations[:, replay_indices] = current[:, :exploring_episodes]
+            actions[:, replay_indices, 0] = torch.from_numpy(chosen_actions[:exploring_episodes].T)
+            rewards[replay_indices] = torch.tensor(step.team[:exploring_episodes])
             discounts[replay_indices] = plan.discount * torch.from_numpy(~step.terminated[:exploring_episodes])
-            stored_transitions, evaluated_return = (
-                stored_transitions + exploring_episodes,
-                evaluated_return + float(step.team[exploring_episodes:].mean()),
-            )
+            stored_transitions += exploring_episodes
+            evaluated_return += float(step.team[exploring_episodes:].mean())
     return updates_done, evaluated_return

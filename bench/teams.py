@@ -44,7 +44,8 @@ def measure(rounds: int = 11, repeats: int = 7) -> dict[str, dict[str, float]]:
     }
     for run in runs.values():
         run(_job(2))  # imports and first calls
-    job, updates = _job(rounds), set()
+    job = _job(rounds)
+    updates = set()
     seconds: dict[str, list[float]] = {name: [] for name in runs}
     for _ in range(repeats):
         for name, run in runs.items():

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 import torch
 from torch import Tensor
 
-from fog_agent.worker.threads import keep_freed_memory
+from fog_common.system.heap import keep_freed_memory
 from fog_learning.data.loading import load_dataset
 from fog_learning.models import resolve_model
 from fog_learning.models.build import build_module
@@ -42,7 +42,7 @@ def measure(rows: int, threads: int, tuned: bool) -> StepTime:
     module = build_module(resolve_model({"name": "cnn"}, tuple(x.shape[1:]), 10))
     if tuned:
         keep_freed_memory()
-        module = torch.nn.Sequential(*(layer for layer, _ in layers_of(module))).to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+        module = torch.nn.Sequential(*(layer for layer, _ in layers_of(module))).to(memory_format=torch.channels_last)
     optimiser = torch.optim.SGD(module.parameters(), lr=LR, momentum=MOMENTUM)
 
     def train(steps: int) -> StepTime:

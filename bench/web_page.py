@@ -90,15 +90,10 @@ def measure() -> dict[str, Any]:
                 page = context.new_page()
                 page.goto(f"{url}/#/{path}")
                 page.wait_for_function(condition, timeout=1000 * TIMEOUT_S)
-                return (
-                    float(
-                        page.evaluate(
-                            "new Promise(done => requestAnimationFrame(() => setTimeout(() => "
-                            "done(performance.now()))))"
-                        )
-                    )
-                    / 1000
+                painted_ms = page.evaluate(
+                    "new Promise(done => requestAnimationFrame(() => setTimeout(() => done(performance.now()))))"
                 )
+                return float(painted_ms) / 1000
 
             def measure_page_loads(path: str, condition: str, *command: str) -> dict[str, float]:
                 """Time LOADS loads of a page, and for comparison the fogctl `command` that shows the same."""
@@ -128,7 +123,8 @@ def _fogctl_ui(live: LiveFleet, token: str) -> Iterator[str]:
 
     The timings need it, because the server that counts requests shares its interpreter with all stand-in agents.
     """
-    (file := live.fleet.folder / "token").write_text(token)
+    file = live.fleet.folder / "token"
+    file.write_text(token)
     options = [
         "--port=0",
         f"--token-file={file}",
@@ -148,11 +144,10 @@ def _fogctl_ui(live: LiveFleet, token: str) -> Iterator[str]:
 
 def _measure_load(live: LiveFleet, pool: CountingPool) -> tuple[int, float]:
     """Return the requests to the coordinator and its CPU seconds, over a whole number of the web server's polls."""
-    process, started_at = (
-        psutil.Process(live.fleet.processes["coordinator"].pid),
-        (time.monotonic() // POLL_PERIOD_S + 3) * POLL_PERIOD_S,
-    )
+    process = psutil.Process(live.fleet.processes["coordinator"].pid)
+    started_at = (time.monotonic() // POLL_PERIOD_S + 3) * POLL_PERIOD_S
     time.sleep(started_at - time.monotonic())
     cpu_s = sum(process.cpu_times()[:2])
     time.sleep(WATCH_S)
-    return sum(started_at <= at < started_at + WATCH_S for at in pool.asked_at), sum(process.cpu_times()[:2]) - cpu_s
+    requests = sum(started_at <= at < started_at + WATCH_S for at in pool.asked_at)
+    return requests, sum(process.cpu_times()[:2]) - cpu_s

@@ -27,10 +27,8 @@ class Wiretap:
                 message = messages.decode(payload)
                 if isinstance(message, Heartbeat):
                     self._keyframes[topic] = payload
-                elif (
-                    isinstance(message, HeartbeatDelta)
-                    and message.data
-                    and (heartbeat := expand_heartbeat(message, self._keyframes.get(topic, b"")))
-                ):
-                    return messages.encode(heartbeat)
+                elif isinstance(message, HeartbeatDelta) and message.data:
+                    heartbeat = expand_heartbeat(message, self._keyframes.get(topic, b""))
+                    if heartbeat:
+                        return messages.encode(heartbeat)
         return payload

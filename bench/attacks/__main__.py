@@ -48,7 +48,8 @@ ATTACK_KINDS: Final = ("simulated", *ATTACKERS)
 
 def fuzz_simulated(first_seed: int, seconds: float) -> Iterator[str]:
     """Run simulated attacks with consecutive seeds for this long, and yield a line for each harm."""
-    seed, deadline = first_seed, time.monotonic() + seconds
+    seed = first_seed
+    deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
         yield from (f"simulated, seed {seed}: {text}" for text in run_attacked(seed, run_clean(seed)))
         yield from (f"compressed updates, seed {seed}: {text}" for text in run_with_forged_updates(seed))
@@ -72,7 +73,8 @@ def fuzz_live(folder: Path, job: str, first_seed: int, seconds: float, attackers
                 harness = harness or stack.enter_context(
                     AttackHarness(folder / f"{job}-{seed}", JOBS[job], **SHORT_TIMEOUT_OPTIONS)
                 )
-                corpus, started_at = record_corpus(harness, attacker_node), time.monotonic()
+                corpus = record_corpus(harness, attacker_node)
+                started_at = time.monotonic()
                 seed, harm = send_batches(harness, corpus, attacker_node, seed, started_at + remaining_s)
                 remaining_s -= time.monotonic() - started_at
                 harm = harm or check_after_attack(harness, attacker_node, attacker_node == attackers[-1])
@@ -93,16 +95,15 @@ def send_batches(
         own_frame = harness.frame_as_trainer(attacker_node) if attacker_node == MEMBER else None
         while time.monotonic() < deadline and not harm:
             rng = random.Random(f"{attacker_node}-{seed}")
-            own_frame = own_frame and own_frame.with_fields(view=harness.recorded_frame(harness.root)["view"])
+            if own_frame is not None:
+                # The view is the version number of the job's placement. Frames with an old one would be refused.
+                own_frame = own_frame.with_fields(view=harness.recorded_frame(harness.root)["view"])
             for sequence in range(seed * MESSAGES_PER_BATCH, (seed + 1) * MESSAGES_PER_BATCH):
                 recorded_message = corpus.sample(rng)
                 with contextlib.suppress(ValueError):
-                    attacker.publish(
-                        topic_with_sender(recorded_message.topic, attacker_node),
-                        mutate_payload(
-                            rng, rewrite_sender(attacker_node, recorded_message.payload, own_frame, sequence)
-                        ),
-                    )
+                    topic = topic_with_sender(recorded_message.topic, attacker_node)
+                    payload = rewrite_sender(attacker_node, recorded_message.payload, own_frame, sequence)
+                    attacker.publish(topic, mutate_payload(rng, payload))
             if not attacker.connected:  # the broker disconnects a client that sends too much
                 attacker = stack.enter_context(harness.attacker(attacker_node))
             harm = harness.find_harm() if attacker_node == OUTSIDER else "\n".join(harness.find_process_harm((MEMBER,)))
@@ -155,7 +156,8 @@ def run_campaign(
     The kinds of attack share `seconds` equally, and the jobs share the time of each live kind. Starting a fleet does
     not count.
     """
-    seconds_per_kind, attackers = seconds / len(kinds), tuple(node for kind, node in ATTACKERS.items() if kind in kinds)
+    seconds_per_kind = seconds / len(kinds)
+    attackers = tuple(node for kind, node in ATTACKERS.items() if kind in kinds)
     runs = [fuzz_simulated(seed, seconds_per_kind)] if "simulated" in kinds else []
     runs += [fuzz_live(folder, job, seed, seconds_per_kind / len(jobs), attackers) for job in jobs if attackers]
     findings = []

@@ -56,8 +56,9 @@ class ForgingBackend(VectorOracle):
         return outputs, metrics
 
     def _forge_update(self, honest_update: Arrays) -> Arrays:
-        """Return a full model, an uncompressed update, one with NaN buffers, a truncated one, or mostly a corrupt one."""
-        rng, zeros = self._rng, 0 * self.form.flatten(self.form.template)
+        """Return a corrupted update, or less often a full model or an uncompressed, NaN or truncated update."""
+        rng = self._rng
+        zeros = 0 * self.form.flatten(self.form.template)
         match rng.randrange(10):
             case 0:
                 return self.initial_arrays()
@@ -67,19 +68,15 @@ class ForgingBackend(VectorOracle):
                 return Arrays({**honest_update, BUFFER_NAME: np.full(rng.choice((2, 3)), np.nan, np.float32)})
             case 3:
                 return Arrays({PAYLOAD_TENSOR: honest_update[PAYLOAD_TENSOR][: rng.randrange(4)]})
-        return Arrays(
-            {
-                PAYLOAD_TENSOR: np.frombuffer(
-                    corrupt_bytes(rng, honest_update[PAYLOAD_TENSOR].tobytes(), rng.randrange(1, 4)), np.uint8
-                )
-            }
-        )
+        corrupted = corrupt_bytes(rng, honest_update[PAYLOAD_TENSOR].tobytes(), rng.randrange(1, 4))
+        return Arrays({PAYLOAD_TENSOR: np.frombuffer(corrupted, np.uint8)})
 
 
 def run_with_forged_updates(seed: int) -> list[str]:
     """Run the job, and return a sentence for each harm. The seed chooses codec, aggregation rule and forgeries."""
     section = COMPRESSION_SECTIONS[seed % len(COMPRESSION_SECTIONS)]
-    rule = "clipped" if seed // len(COMPRESSION_SECTIONS) % 2 and section["up"] != "sign" else "mean"
+    is_odd_pass = seed // len(COMPRESSION_SECTIONS) % 2 == 1  # through the list of sections
+    rule = "clipped" if is_odd_pass and section["up"] != "sign" else "mean"
 
     def backend(file: JobFile, slots: dict[str, int], roster_size: int) -> tuple[Any, OpCosts]:
         return ForgingBackend(seed, file, slots, roster_size), nominal_costs(file, 256)

@@ -54,5 +54,6 @@ def _message_kind(payload: bytes) -> tuple[str, ...]:
 def topic_with_sender(topic: str, sender: str) -> str:
     """Return the topic with another sender. The broker lets a client publish only under its own name."""
     parts = topic.split("/")
-    parts[4 if topics.parse(topic).plane in ("node", "ctl") else 6] = sender
+    sender_level = 4 if topics.parse(topic).plane in ("node", "ctl") else 6
+    parts[sender_level] = sender
     return "/".join(parts)

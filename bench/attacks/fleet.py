@@ -50,8 +50,8 @@ JOBS: Final[dict[str, dict[str, Any]]] = {
 """The sections of the honest jobs' files, by name.
 
 The method `fog` averages in a tree of clusters. In the mode `vertical`, nodes send their updates to the cluster's
-leader. In `d2d` (device to device), they reach a consensus among themselves. Its target error `shrink` is tiny because
-the checks expect exact means, even from a consensus that has lost a link.
+leader. In `d2d` (device to device), they reach a consensus among themselves. `shrink`, the disagreement that may
+remain, is tiny because the checks expect exact means, even from a consensus that has lost a link.
 """
 
 
@@ -89,9 +89,9 @@ class GuardedFleet(LocalFleet):
         )
 
     def _run_broker_init(self, port: int) -> None:
-        nodes = [f"{node}:edge:home" for node in (MEMBER, *HONEST_NODES, OUTSIDER)] + [
-            f"{node}:cloud:cloud" for node in (CLOUD_NODE, SPARE_CLOUD_NODE)
-        ]
+        # Each is NAME:TIER:SITE.
+        nodes = [f"{node}:edge:home" for node in (MEMBER, *HONEST_NODES, OUTSIDER)]
+        nodes += [f"{node}:cloud:cloud" for node in (CLOUD_NODE, SPARE_CLOUD_NODE)]
         arguments = [
             "broker",
             "init",
@@ -104,7 +104,8 @@ class GuardedFleet(LocalFleet):
         ]
         command = [sys.executable, "-c", "from fogctl.app import main; raise SystemExit(main())", *arguments]
         subprocess.run(command, check=True, capture_output=True, env=child_environment())
-        password_file, secret = self.lan / "passwords", mosquitto.new_password()
+        password_file = self.lan / "passwords"
+        secret = mosquitto.new_password()
         password_file.write_text(password_file.read_text() + f"{WATCHER_USER}:{mosquitto.hash_password(secret)}\n")
         acl_file = self.lan / "acl"
         acl_file.write_text(acl_file.read_text() + f"\nuser {WATCHER_USER}\ntopic read fog/v1/#\n")

@@ -19,6 +19,7 @@ from bench.attacks.forging import Frame, decode_message, pack
 from bench.attacks.raw_client import CapturedMessage, RawMqttClient
 from bench.chaos import truth
 from fog_common.errors import FogError
+from fog_common.transfer import frames
 from fog_common.wire import topics
 from fog_common.wire.api.states import ENDED_STATES
 
@@ -84,7 +85,9 @@ class AttackHarness:
         )
         self.kind = f"{topics.BULK}~{self.job}"
         """The last level of the topics that carry the job's frames."""
-        self.job_is_over, self._checked_round, self._expected_weight = False, 0, 0
+        self.job_is_over = False
+        self._checked_round = 0
+        self._expected_weight = 0
         self.wait_for_round_after(3)
         self.tasks: list[dict[str, Any]] = self.client.request("topology", job=self.job)["nodes"]
         """The job's tree of tasks (its server, cluster leaders and trainers), parents before children."""
@@ -120,9 +123,10 @@ class AttackHarness:
     def recorded_frame(self, sender: str, message_type: str = "", wait_for_next: bool = False) -> Frame:
         """Return the node's newest offer, or its next one with `wait_for_next`. An empty `message_type` matches any."""
         after = len(self.watcher.captured) if wait_for_next else 0
-        for received in () if wait_for_next else reversed(self.watcher.captured.copy()):
-            if frame := self._matching_frame(received, sender, message_type):
-                return frame
+        if not wait_for_next:
+            for received in reversed(self.watcher.captured.copy()):
+                if frame := self._matching_frame(received, sender, message_type):
+                    return frame
         received = self.watcher.wait_for_message(
             f"a message of {sender}",
             lambda received: self._matching_frame(received, sender, message_type) is not None,
@@ -140,14 +144,13 @@ class AttackHarness:
         )
 
     def _matching_frame(self, received: CapturedMessage, sender: str, message_type: str) -> Frame | None:
-        if not received.topic.endswith(f"/{sender}/{self.kind}") or received.payload[:1] != b"\xf6":
+        is_message_frame = received.payload[:1] == bytes([frames.MESSAGE_MAGIC])
+        if not received.topic.endswith(f"/{sender}/{self.kind}") or not is_message_frame:
             return None
         frame = Frame.from_payload(received.payload)
-        return (
-            frame
-            if frame.tag == "offer" and frame["body"] and (not message_type or frame.body["type"] == message_type)
-            else None
-        )
+        if frame.tag != "offer" or not frame["body"]:
+            return None
+        return frame if not message_type or frame.body["type"] == message_type else None
 
     def forge_frame(self, node: str, body: Any, **fields: Any) -> Frame:
         """Return a copy of the node's newest offer with this body, no tensors, and a number in a separate stream."""
@@ -211,12 +214,13 @@ class AttackHarness:
             ignored_node: A node of the job that has attacked. Its updates and processes do not count.
         """
         self.is_tainted = self.is_tainted or bool(ignored_node)
-        updates = len(SLOTS) - bool(ignored_node)
+        updates = len(SLOTS) - 1 if ignored_node else len(SLOTS)
         if problems := [f"{name} ended: {self.fleet.log(name)[-400:]}" for name in self.fleet.exited_daemons()]:
             return "\n".join(problems)
         try:
             start_round = self.status()["round"]
-            status = self.wait_for_round_after(self.wait_for_round_after(start_round + 1, updates)["round"], updates)
+            status = self.wait_for_round_after(start_round + 1, updates)
+            status = self.wait_for_round_after(status["round"], updates)
             problems += self._check_weights(status["round"] - 1)
         except (TimeoutError, FogError) as error:
             problems.append(f"the job does not go on: {error}")
@@ -280,11 +284,9 @@ class AttackHarness:
             max(0, self._baseline_message_count - 200),
         )
         sent_digest = Frame.from_payload(call.payload).body["weights"][1]
-        return (
-            []
-            if sent_digest == truth.uniform_weights_digest(self._expected_weight)
-            else [f"the weights of round {newest_round} are not those that follow from the history"]
-        )
+        if sent_digest != truth.uniform_weights_digest(self._expected_weight):
+            return [f"the weights of round {newest_round} are not those that follow from the history"]
+        return []
 
     def _called_round(self, received: CapturedMessage) -> int:
         """Return the number of the round that this message of the server opens, or 0 for any other message."""
@@ -313,15 +315,16 @@ class AttackHarness:
     def wait_for_end(self, job: str) -> dict[str, Any]:
         """Return the job's final status, or its current one if it has not ended within TIMEOUT_S."""
         deadline = time.monotonic() + TIMEOUT_S
-        while (status := self.client.request("job.status", job=job))[
-            "state"
-        ] not in ENDED_STATES and time.monotonic() < deadline:
+        while True:
+            status = self.client.request("job.status", job=job)
+            if status["state"] in ENDED_STATES or time.monotonic() >= deadline:
+                return status
             time.sleep(0.05)
-        return status
 
     def broadcast_bytes_received(self, node: str) -> int:
         """Return the payload bytes of broadcasts that the node's worker has received, as of a round after this call."""
-        topic_suffix, start_round = f"/coordinator/{node}/{topics.CONTROL}", self.status()["round"] + 2
+        topic_suffix = f"/coordinator/{node}/{topics.CONTROL}"
+        start_round = self.status()["round"] + 2
 
         def worker_reports(received: CapturedMessage) -> list[dict[str, Any]]:
             decoded = decode_message(received.payload) if received.topic.endswith(topic_suffix) else {}
@@ -339,7 +342,8 @@ class AttackHarness:
     def restart_broker(self) -> None:
         """Kill and restart the broker, as a service manager does when it needs too much memory."""
         self.fleet.restart_broker()
-        self.watcher, self._baseline_message_count = self._stack.enter_context(self.fleet.watcher()), 0
+        self.watcher = self._stack.enter_context(self.fleet.watcher())
+        self._baseline_message_count = 0
 
     def attacker(self, user: str = MEMBER) -> RawMqttClient:
         return self.fleet.login(user)

@@ -71,14 +71,15 @@ def mutate_value(rng: random.Random, value: Any, times: int = 1) -> Any:
     """
     for _ in range(times):
         path = _random_path(rng, value)
-        value = _replace_at(
-            value, path, rng.choice(_MUTATORS)(rng, _value_at(value, path), _value_at(value, _random_path(rng, value)))
-        )
+        mutator = rng.choice(_MUTATORS)
+        old = _value_at(value, path)
+        other = _value_at(value, _random_path(rng, value))
+        value = _replace_at(value, path, mutator(rng, old, other))
     return value
 
 
 def mutate_payload(rng: random.Random, payload: bytes) -> bytes:
-    """Return the payload, mostly mutated so that it still passes the checks of CRC and length, and sometimes as it is."""
+    """Return the payload, usually mutated in a way that still passes the checks of CRC and length."""
     roll = rng.random()
     if roll < 0.1 or not payload:
         return payload
@@ -86,13 +87,13 @@ def mutate_payload(rng: random.Random, payload: bytes) -> bytes:
         return corrupt_bytes(rng, payload)
     with contextlib.suppress(msgspec.MsgspecError, WireError, OverflowError, ValueError, RecursionError, TypeError):
         if payload[0] == frames.CHUNK_MAGIC:
-            header, content = frames.decode_chunk(payload), corrupt_bytes(rng, payload[frames.CHUNK_HEADER_BYTES :])
+            header = frames.decode_chunk(payload)
+            content = corrupt_bytes(rng, payload[frames.CHUNK_HEADER_BYTES :])
             field = rng.choice(header._fields)
-            number = (
-                rng.choice((0, 1, getattr(header, field) + 1, (1 << 20) - 1, (1 << 32) - 1))
-                if field != "window"
-                else rng.randrange(1 << 16)
-            )
+            if field == "window":  # the only field of 16 bits
+                number = rng.randrange(1 << 16)
+            else:
+                number = rng.choice((0, 1, getattr(header, field) + 1, (1 << 20) - 1, (1 << 32) - 1))
             return frames.encode_chunk(header._replace(**{field: number}), memoryview(content), zlib.crc32(content))
         if payload[0] != frames.MESSAGE_MAGIC:
             return pack(mutate_value(rng, msgspec.msgpack.decode(payload), rng.randrange(1, 4)))
@@ -102,9 +103,8 @@ def mutate_payload(rng: random.Random, payload: bytes) -> bytes:
         values = msgspec.msgpack.decode(content)
         body_indices = [index for index, part in enumerate(values) if isinstance(part, bytes) and part]
         if body_indices and rng.random() < 0.5:  # mutate only the body, and keep the frame valid
-            values[body_indices[0]] = pack(
-                mutate_value(rng, msgspec.msgpack.decode(values[body_indices[0]]), rng.randrange(1, 4))
-            )
+            body = msgspec.msgpack.decode(values[body_indices[0]])
+            values[body_indices[0]] = pack(mutate_value(rng, body, rng.randrange(1, 4)))
             return wrap_in_frame(pack(values))
         return wrap_in_frame(pack([values[0], *mutate_value(rng, values[1:], rng.randrange(1, 4))]))
     return corrupt_bytes(rng, payload)

@@ -1,4 +1,4 @@
-"""A plain MQTT client with which tests publish arbitrary payloads to their local broker, and record what they receive."""
+"""A plain MQTT client with which tests publish any payload to their local broker, and record what they receive."""
 
 from __future__ import annotations
 
@@ -87,9 +87,9 @@ class RawMqttClient:
         Those that it refuses are lost without an error, as are all after the connection has ended.
         """
         for start in range(0, len(payloads), 100):
-            for publication in [
-                self._client.publish(topic, payload, 1, retain) for payload in payloads[start : start + 100]
-            ]:
+            batch = payloads[start : start + 100]
+            publications = [self._client.publish(topic, payload, 1, retain) for payload in batch]
+            for publication in publications:
                 while self.connected and not publication.is_published():
                     publication.wait_for_publish(0.5)
 
@@ -120,7 +120,7 @@ class RawMqttClient:
                 self.refusal_reason = str(reason)
                 self._changed.notify_all()
         elif self._filters:
-            client.subscribe([(each, self._qos) for each in self._filters])
+            client.subscribe([(topic_filter, self._qos) for topic_filter in self._filters])
         else:
             self._set_ready()
 

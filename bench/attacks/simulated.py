@@ -38,9 +38,11 @@ class CleanRun(NamedTuple):
 
 def run_clean(seed: int) -> CleanRun:
     recorded: list[tuple[str, bytes]] = []
-    violations, weights = _run_job(
-        seed, lambda simulation: setattr(simulation.broker, "on_message", lambda *message: recorded.append(message))
-    )
+
+    def record_messages(simulation: Simulation) -> None:
+        simulation.broker.on_message = lambda topic, payload: recorded.append((topic, payload))
+
+    violations, weights = _run_job(seed, record_messages)
     assert not violations, violations
     return CleanRun(Corpus(recorded), weights)
 
@@ -66,9 +68,9 @@ def run_attacked(seed: int, clean_run: CleanRun) -> list[str]:
     except Exception as error:  # on a live fleet, this would have ended a process
         last_frame = traceback.extract_tb(error.__traceback__)[-1]
         return [f"{type(error).__name__}: {str(error)[:200]} ({Path(last_frame.filename).name}:{last_frame.lineno})"]
-    return violations or (
-        [] if weights == clean_run.weights else ["the final weights are not those of the run without the attack"]
-    )
+    if not violations and weights != clean_run.weights:
+        return ["the final weights are not those of the run without the attack"]
+    return violations
 
 
 def _run_job(seed: int, prepare: Any) -> tuple[list[str], bytes]:

@@ -51,7 +51,7 @@ MAX_DAEMON_MB: Final = 100.0
 STAR_JOB: Final[dict[str, Any]] = {"method": {"name": "fedavg"}}
 MULTI_SOURCE_JOB: Final[dict[str, Any]] = {
     "method": {"name": "fpl", "junction": {"before": "fc2"}, "round_steps": 2, "sources": {"wait_s": 8.0}},
-    "nodes": {"select": {"names": [f"agent-{round_number}" for round_number in range(1, AGENTS + 1)]}},
+    "nodes": {"select": {"names": [f"agent-{index}" for index in range(1, AGENTS + 1)]}},
 }
 """Flexible Parallel Learning (Malandrino and Chiasserini 2021), in which a junction layer joins the nodes' outputs."""
 TEAM_JOB: Final[dict[str, Any]] = {
@@ -77,7 +77,8 @@ class CaseRunner:
         """Submit a job, apply the schedule from its third round on, check the result, and repair the fleet."""
         fleet, client = self.fleet, self.client
         self._job_count += 1
-        name, (sections, root) = f"chaos-{self._job_count}", JOBS[case.job]
+        name = f"chaos-{self._job_count}"
+        sections, root = JOBS[case.job]
         spec = {"name": name, "model": {"name": "mlp", "hidden": [8, 8]}, "train": {"rounds": case.rounds}, **sections}
         if case.seed % 2 and case.job == "star":
             spec["stragglers"] = {"deadline_s": 600.0}
@@ -107,29 +108,28 @@ class CaseRunner:
         elif case.job == "team":
             # A learning agent that moves to another node loses its replay buffer, which changes the metrics.
             agent_moves = any(fault.kind == "drain" and fault.node != CLOUD_NODE for fault in case.schedule.faults)
-            violations += truth.team_violations(status, case.rounds) or (
-                [] if agent_moves else truth.team_mismatches(status["history"], spec)
-            )
+            violations += truth.team_violations(status, case.rounds)
+            if not violations and not agent_moves:
+                violations += truth.team_mismatches(status["history"], spec)
         elif case.job == "joined":
             violations += truth.multi_source_violations(status, case.rounds, MULTI_SOURCE_JOB["method"], SLOTS)
         else:
             violations += truth.star_violations(status, case.rounds, SLOTS)
         violations += self._changed_rounds
-        has_all_updates = status["state"] == "finished" and (
-            not truth.team_mismatches(status["history"], spec)
-            if case.job == "team"
-            else truth.has_all_updates(status, SLOTS)
-        )
+        if status["state"] != "finished":
+            has_all_updates = False
+        elif case.job == "team":
+            has_all_updates = not truth.team_mismatches(status["history"], spec)
+        else:
+            has_all_updates = truth.has_all_updates(status, SLOTS)
         try:
             fleet.heal_all(client)
             self._wait_for_workers_to_exit()
         except FogError as error:
             violations.append(f"the fleet did not come back: {error}")
-        recovery = (
-            recovery_metrics(watcher.closed_rounds, fault_at, ended_at)
-            if case.schedule.faults
-            else recovery_metrics(watcher.closed_rounds, _middle_round_time(watcher), ended_at)
-        )
+        if not case.schedule.faults:  # measure the control case as if a fault had hit it halfway
+            fault_at = _middle_round_time(watcher)
+        recovery = recovery_metrics(watcher.closed_rounds, fault_at, ended_at)
         return Outcome(
             case.name,
             case.seed,
@@ -145,9 +145,10 @@ class CaseRunner:
     # -- parts -----------------------------------------------------------------------------------
 
     def _run_schedule(self, schedule: Schedule, job: str, status: dict[str, Any]) -> dict[str, Any]:
-        """Inject and heal the faults at their times, wait for the job to end or time out, and return its last status."""
+        """Inject and heal the faults on time, wait for the job to end or time out, and return its last status."""
         order = itertools.count()
         started_at = time.monotonic()
+        # A heap of (due time, tie-breaker, function, fault).
         actions = [(started_at + fault.at, next(order), self.fleet.inject, fault) for fault in schedule.faults]
         actions += [
             (started_at + fault.at + fault.seconds, next(order), self.fleet.heal, fault) for fault in schedule.faults
@@ -227,8 +228,10 @@ def campaign_cases(first_seed: int, singles: int, mixed: int, only: set[str], te
     """
     for seed in range(first_seed, first_seed + singles):
         yield from (case for case in (team_cases if team else cases)(seed) if not only or case.name in only)
+    if team:
+        return
     nodes = [CLOUD_NODE, *(f"agent-{index}" for index in range(1, AGENTS + 1))]
-    for seed in () if team else range(first_seed, first_seed + mixed):
+    for seed in range(first_seed, first_seed + mixed):
         schedule = random_schedule(
             seed, nodes, horizon_s=6.0, faults=2 + seed % 3, max_duration_s=8.0, kinds=MIXED_FAULT_KINDS
         )
@@ -260,20 +263,16 @@ def main(arguments: list[str] | None = None) -> int:
         fleet.heal_all(client)
         runner = CaseRunner(fleet, client)
         memory_before = resident_mb_by_process(fleet)
-        for case in campaign_cases(
-            options.first,
-            options.singles,
-            options.mixed,
-            {kind for kind in options.only.split(",") if kind},
-            options.team,
-        ):
+        only = {kind for kind in options.only.split(",") if kind}
+        for case in campaign_cases(options.first, options.singles, options.mixed, only, options.team):
             if time.monotonic() - started_at > 60 * options.minutes:
                 cut_short = True
                 break
             outcomes.append(runner.run_case(case))
             sys.stdout.write(report.format_line(outcomes[-1], time.monotonic() - started_at) + "\n")
             sys.stdout.flush()
-        small_disks, memory_after = fleet.small_disks, resident_mb_by_process(fleet)
+        small_disks = fleet.small_disks
+        memory_after = resident_mb_by_process(fleet)
     real_s = time.monotonic() - started_at
     options.out.parent.mkdir(parents=True, exist_ok=True)
     options.out.write_text(
@@ -287,11 +286,9 @@ def main(arguments: list[str] | None = None) -> int:
         sys.stdout.write(f"VIOLATION more than {MAX_DAEMON_MB:g} MB resident: {', '.join(oversized)}\n")
     if cut_short:
         sys.stdout.write(f"cut short after {options.minutes:g} minutes and {len(outcomes)} schedules\n")
-    return (
-        1
-        if oversized or (cut_short and len(outcomes) < MIN_SCHEDULES) or any(outcome.violations for outcome in outcomes)
-        else 0
-    )
+    too_few_schedules = cut_short and len(outcomes) < MIN_SCHEDULES
+    has_violations = any(outcome.violations for outcome in outcomes)
+    return 1 if oversized or too_few_schedules or has_violations else 0
 
 
 if __name__ == "__main__":

@@ -201,7 +201,10 @@ class ChaosFleet(LocalFleet):
             if name in self.processes and self.processes[name].poll() is not None:
                 self.kill(name)  # it ended by itself, e.g. released after its drain
             if name not in self.processes:
-                self.start_coordinator() if name == "coordinator" else self.start_agent(name)
+                if name == "coordinator":
+                    self.start_coordinator()
+                else:
+                    self.start_agent(name)
             (self.folder / f"{name}.clock").write_text("0")
         for node in (CLOUD_NODE, *self.agents):
             self._signal(self._agent_and_worker_pids(node), signal.SIGCONT)

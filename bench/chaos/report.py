@@ -67,12 +67,16 @@ def format_table(outcomes: Sequence[Outcome], real_s: float, small_disks: bool) 
         recovery_times = sorted(outcome.figures.recover_s for outcome in matching if outcome.figures is not None)
         repeated_rounds = sum(outcome.figures.repeated_rounds for outcome in matching if outcome.figures is not None)
         fault_durations = {fault.seconds for outcome in matching for fault in outcome.schedule.faults[:1]}
-        duration_text = (
-            f"{fault_durations.pop():g}" if len(fault_durations) == 1 else "0.5–8" if fault_durations else ""
-        )
-        median, worst = (
-            (f"{statistics.median(recovery_times):.1f}", f"{recovery_times[-1]:.1f}") if recovery_times else ("", "")
-        )
+        if not fault_durations:
+            duration_text = ""
+        elif len(fault_durations) == 1:
+            duration_text = f"{fault_durations.pop():g}"
+        else:
+            duration_text = "0.5–8"  # the range of the random schedules
+        median = worst = ""
+        if recovery_times:
+            median = f"{statistics.median(recovery_times):.1f}"
+            worst = f"{recovery_times[-1]:.1f}"
         lines.append(
             f"| {name} | {duration_text} | {len(matching)} | {median} | {worst} | {repeated_rounds} | "
             f"{sum(outcome.whole for outcome in matching)} of {len(matching)} |"

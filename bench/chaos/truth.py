@@ -42,15 +42,18 @@ def expected_mean(value: int, round_number: int, members: Collection[int], tree:
     `value` is that of every weight before the round. The updates of the slots in `members` are averaged cluster by
     cluster. The result is (0, 0) if none of them is in the tree.
     """
-    parts = [
-        expected_mean(value, round_number, members, part)
-        if isinstance(part, tuple)
-        else (value + training_increment(part, round_number), examples(part))
-        for part in tree
-        if isinstance(part, tuple) or part in members
-    ]
-    total_examples = sum(each for _, each in parts)
-    return sum(each * trained for trained, each in parts) // max(1, total_examples), total_examples
+    weighted_sum = total_examples = 0
+    for child in tree:
+        if isinstance(child, tuple):
+            child_value, child_examples = expected_mean(value, round_number, members, child)
+        elif child in members:
+            child_value = value + training_increment(child, round_number)
+            child_examples = examples(child)
+        else:
+            continue
+        weighted_sum += child_examples * child_value
+        total_examples += child_examples
+    return weighted_sum // max(1, total_examples), total_examples
 
 
 def uniform_weights_digest(value: int) -> str:
@@ -100,11 +103,15 @@ def team_violations(status: Mapping[str, Any], rounds: int) -> list[str]:
     Its rounds must be complete and in order, no update or transition may count twice, and the last round must have an
     update.
     """
-    history, updates, transitions = status["history"], 0, 0
+    history = status["history"]
+    updates = 0
+    transitions = 0
     problems = _round_order_violations(history, rounds)
     for record in history:
-        updates, transitions = updates + record["updates"], transitions + record["examples"]
-        if (reported := (record["updates_so_far"], record["transitions_so_far"])) != (updates, transitions):
+        updates += record["updates"]
+        transitions += record["examples"]
+        reported = (record["updates_so_far"], record["transitions_so_far"])
+        if reported != (updates, transitions):
             problems.append(
                 f"round {record['round']} reports {reported} updates and transitions so far, "
                 f"the rounds have {(updates, transitions)}"
@@ -115,8 +122,10 @@ def team_violations(status: Mapping[str, Any], rounds: int) -> list[str]:
 def team_mismatches(history: Sequence[Mapping[str, Any]], spec: Mapping[str, Any]) -> list[str]:
     """Describe the first round whose metrics differ from those of the same job in one process, if there is one."""
     for record, expected in zip(history, _fault_free_history(json.dumps({**spec, "name": "team"})), strict=False):
-        if (metrics := {name: record.get(name) for name in expected.numbers}) != expected.numbers:
-            return [f"round {record['round']} has {metrics}, without faults {expected.numbers}"]
+        expected_metrics = expected.numbers
+        metrics = {name: record.get(name) for name in expected_metrics}
+        if metrics != expected_metrics:
+            return [f"round {record['round']} has {metrics}, without faults {expected_metrics}"]
     return []
 
 
@@ -127,11 +136,9 @@ def _fault_free_history(spec: str) -> tuple[RoundRecord, ...]:
 
 def _round_order_violations(history: Sequence[Mapping[str, Any]], rounds: int) -> list[str]:
     round_numbers = [record["round"] for record in history]
-    return (
-        []
-        if round_numbers == list(range(1, rounds + 1))
-        else [f"closed rounds {round_numbers[:3]}…{round_numbers[-3:]}, expected 1 to {rounds}"]
-    )
+    if round_numbers != list(range(1, rounds + 1)):
+        return [f"closed rounds {round_numbers[:3]}…{round_numbers[-3:]}, expected 1 to {rounds}"]
+    return []
 
 
 def has_all_updates(status: Mapping[str, Any], slots: Sequence[int]) -> bool:

@@ -73,15 +73,15 @@ class CheckpointWatcher:
                 ]
             except (OSError, ValueError):
                 continue
-            for label, written_ns in sorted(entries):
-                if (node, label, written_ns) in self._seen:
+            for round_number, written_ns in sorted(entries):
+                if (node, round_number, written_ns) in self._seen:
                     continue
-                self._seen.add((node, label, written_ns))
+                self._seen.add((node, round_number, written_ns))
                 with contextlib.suppress(FileNotFoundError):
-                    content = (label, blake3((folder / f"{label}.save").read_bytes()).digest())
-                    if content not in self._seen_digests:  # otherwise it is a replica of a known checkpoint
-                        self._seen_digests.add(content)
-                        self.closed_rounds.append(ClosedRound(now, label, node))
+                    round_and_digest = (round_number, blake3((folder / f"{round_number}.save").read_bytes()).digest())
+                    if round_and_digest not in self._seen_digests:  # otherwise it is a replica of a known checkpoint
+                        self._seen_digests.add(round_and_digest)
+                        self.closed_rounds.append(ClosedRound(now, round_number, node))
 
 
 class RecoveryMetrics(NamedTuple):
@@ -115,6 +115,7 @@ def recovery_metrics(closed_rounds: list[ClosedRound], fault_at: float, ended_at
     longest_gap_s = max(later - earlier for earlier, later in itertools.pairwise(times))
     newest_round, repeated_rounds = -1, 0
     for closed in closed_rounds:
-        repeated_rounds += 0 < closed.round <= newest_round  # a task may save twice before its first round
+        if 0 < closed.round <= newest_round:  # a task may write two checkpoints before its first round
+            repeated_rounds += 1
         newest_round = max(newest_round, closed.round)
     return RecoveryMetrics(max(0.0, longest_gap_s - median_round_s), repeated_rounds, median_round_s)

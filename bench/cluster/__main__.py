@@ -51,7 +51,8 @@ def main() -> int:
         "parts", nargs="*", default=DEFAULT_PARTS, metavar="PART=COUNT", help=f"default: {' '.join(DEFAULT_PARTS)}"
     )
     parser.add_argument("--first", type=int, default=0, help="seed of the first schedule")
-    options, missed = parser.parse_args(), False
+    options = parser.parse_args()
+    missed = False
     parts: dict[str, Callable[[ClusterFleet, int], dict[str, float]]] = {
         "kills": faults.broker_kills,
         "takeovers": faults.takeovers,
@@ -71,10 +72,11 @@ def main() -> int:
                 metrics = parts[name](fleet, int(count))
         bounds = UPPER_BOUNDS | ({"all online, s": 30} if int(count) <= 1000 else {})
         for metric, value in metrics.items():
-            missed |= (exceeds := value > bounds.get(metric, value))
-            sys.stdout.write(
-                f"{text:16}{metric:46}{round(value, 2):>10g}{f'  MISSED: at most {bounds[metric]}' if exceeds else ''}\n"
-            )
+            remark = ""
+            if metric in bounds and value > bounds[metric]:
+                missed = True
+                remark = f"  MISSED: at most {bounds[metric]}"
+            sys.stdout.write(f"{text:16}{metric:46}{round(value, 2):>10g}{remark}\n")
         sys.stdout.flush()
     return int(missed)
 

@@ -51,8 +51,8 @@ def many_agents(nodes: int) -> dict[str, float]:
     """
     raise_open_file_limit(nodes + 1000)
     records = {
-        each.core.node: {"tier": each.core.profile.tier, "site": each.core.profile.site}
-        for each in make_stand_in_agents(nodes, 0.0)
+        agent.core.node: {"tier": agent.core.profile.tier, "site": agent.core.profile.site}
+        for agent in make_stand_in_agents(nodes, 0.0)
     }
     with cluster_fleet(0, backend="standin", start_agents=False) as fleet:
         access = {name: fleet.access(name) for name in records}
@@ -67,9 +67,12 @@ def many_agents(nodes: int) -> dict[str, float]:
             metrics = {"all online, s": live.seconds_until(live.all_online)}
             time.sleep(SETTLE_S)
             pids_by_service["PostgreSQL"] = [
-                each.pid for each in fleet.database.process_tree() if "autovacuum" not in " ".join(each.cmdline())
+                process.pid
+                for process in fleet.database.process_tree()
+                if "autovacuum" not in " ".join(process.cmdline())
             ]
-            cpu_s, heartbeats = {name: cpu_seconds(pids) for name, pids in pids_by_service.items()}, swarm.heartbeats
+            cpu_s = {name: cpu_seconds(pids) for name, pids in pids_by_service.items()}
+            heartbeats = swarm.heartbeats
             time.sleep(STEADY_S)
             for name, pids in pids_by_service.items():
                 metrics[f"{name}: CPU a heartbeat, µs"] = (
@@ -96,10 +99,9 @@ def broker_cpu(fleet: ClusterFleet, gigabytes: int) -> dict[str, float]:
         "RabbitMQ, two nodes, s/GB": _relay_cpu_s_per_gb(first, second, _broker_pids(fleet), gigabytes),
     }
     with scratch_folder() as folder, TlsFleet(folder, 1, backend="standin", start_agents=False) as mosquitto_fleet:
-        pids = [each.pid for each in psutil.Process().children() if each.name() == "mosquitto"]
-        return metrics | {
-            "mosquitto, s/GB": _relay_cpu_s_per_gb(access := mosquitto_fleet.access("agent-1"), access, pids, gigabytes)
-        }
+        pids = [child.pid for child in psutil.Process().children() if child.name() == "mosquitto"]
+        access = mosquitto_fleet.access("agent-1")
+        return metrics | {"mosquitto, s/GB": _relay_cpu_s_per_gb(access, access, pids, gigabytes)}
 
 
 def revocations(fleet: ClusterFleet, count: int) -> dict[str, float]:
@@ -111,24 +113,21 @@ def revocations(fleet: ClusterFleet, count: int) -> dict[str, float]:
     with fleet.client() as client:
         for name in (f"stolen-{number}" for number in range(count)):
             client.request("node.set", node=name, tier="edge", site="home")
-            with connected_bus(fleet.access(name), topics.from_coordinator(fleet.fleet, "home", name, "files")) as (
-                _,
-                events,
-            ):
+            topic = topics.from_coordinator(fleet.fleet, "home", name, "files")
+            with connected_bus(fleet.access(name), topic) as (_, events):
                 started_at = time.monotonic()
                 client.request("node.revoke", node=name)
                 assert isinstance(events.get(timeout=60), Disconnected)
                 times.append(time.monotonic() - started_at)
-                assert isinstance(reconnected := events.get(timeout=60), Connected) and reconnected.all_refused
+                reconnected = events.get(timeout=60)
+                assert isinstance(reconnected, Connected) and reconnected.all_refused
     return {"revocations": count, "slowest revocation, s": max(times)}
 
 
 def _relay_cpu_s_per_gb(sender: BrokerConfig, receiver: BrokerConfig, pids: list[int], gigabytes: int) -> float:
-    topic, chunk, chunks = (
-        topics.message_cost_probe("main", "home", "agent-1", "bench"),
-        os.urandom(CHUNK_BYTES),
-        gigabytes * 10**9 // CHUNK_BYTES,
-    )
+    topic = topics.message_cost_probe("main", "home", "agent-1", "bench")
+    chunk = os.urandom(CHUNK_BYTES)
+    chunks = gigabytes * 10**9 // CHUNK_BYTES
     with connected_bus(receiver, topic) as (_, events), connected_bus(sender) as (bus, _):
         before_s = cpu_seconds(pids)
         for number in range(chunks + CHUNKS_IN_FLIGHT):

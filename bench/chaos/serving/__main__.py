@@ -41,7 +41,8 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--pause", type=float, default=0.0, help="seconds that a client waits after an answer")
     parser.add_argument("--keep", type=Path, default=None, help="new folder for the fleets' state and logs; kept")
     options = parser.parse_args(arguments)
-    scenario_names, only = options.plays.split(","), options.only.split(",") if options.only else []
+    scenario_names = options.plays.split(",")
+    only = options.only.split(",") if options.only else []
     if set(scenario_names) - SCENARIOS.keys():
         parser.error(f"expected plays out of: {', '.join(SCENARIOS)}")
     known_faults = dict.fromkeys(fault for name in scenario_names for fault in SCENARIOS[name].faults)
@@ -60,7 +61,8 @@ def main(arguments: list[str] | None = None) -> int:
 
 def _run_scenario(name: str, faults: list[str], folder: Path, pause_s: float) -> int:
     """Run and print the episodes and their table, and return the number of violations."""
-    finished, violations = [], 0
+    finished = []
+    violations = 0
     try:
         for episode in run_episodes(folder, faults, pause_s=pause_s, scenario=SCENARIOS[name]):
             finished.append(episode)

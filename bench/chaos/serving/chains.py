@@ -31,7 +31,8 @@ class ChainHarness(ServingHarness):
     PLACEMENT: ClassVar[dict[str, Any]] = {}
 
     def submit(self, model: str) -> None:
-        entries, helpers = list(self.ports), [node for node in self.fleet.agents if node not in self.ports]
+        entries = list(self.ports)
+        helpers = [node for node in self.fleet.agents if node not in self.ports]
         spec = {
             "name": NAME,
             "method": {"name": "serve", **self.METHOD},
@@ -68,13 +69,13 @@ class ChainHarness(ServingHarness):
         status = self.client.ask(ReadJob(NAME))
         servers = status.serving.nodes if status.serving else ()
         entries = sum(
-            each.state == "answering" and each.version == self._version and bool(each.cut and each.cut.settled)
-            for each in servers
+            server.state == "answering" and server.version == self._version and bool(server.cut and server.cut.settled)
+            for server in servers
         )
-        helpers = sum(each.state == "helping" for each in servers)
-        return (
-            "" if (entries, entries + helpers) == (len(self.ports), self.AGENTS) else f"job: {status.line}: {servers}"
-        )
+        helpers = sum(server.state == "helping" for server in servers)
+        if entries == len(self.ports) and entries + helpers == self.AGENTS:
+            return ""
+        return f"job: {status.line}: {servers}"
 
 
 class NoFallbackChainHarness(ChainHarness):

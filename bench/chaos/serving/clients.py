@@ -73,9 +73,13 @@ class ClientLoop:
 
     def __init__(self, clients: Sequence[SendRequest], pause_s: float) -> None:
         self._finished_calls: deque[RequestRecord] = deque()
-        self._stop, self._pause_s = threading.Event(), pause_s
+        self._stop = threading.Event()
+        self._pause_s = pause_s
         self._last_finished_sent_at = [0.0] * len(clients)
-        self._threads = [threading.Thread(target=self._run, args=each, daemon=True) for each in enumerate(clients)]
+        self._threads = [
+            threading.Thread(target=self._run, args=(client, send_request), daemon=True)
+            for client, send_request in enumerate(clients)
+        ]
 
     def __enter__(self) -> Self:
         for thread in self._threads:
@@ -98,7 +102,8 @@ class ClientLoop:
     def _run(self, client: int, send_request: SendRequest) -> None:
         request_number = 0
         while not self._stop.is_set():
-            first_sent_at, missing_answers = time.monotonic(), 1 + (request_number % REPEAT_EVERY == 0)
+            first_sent_at = time.monotonic()
+            missing_answers = 2 if request_number % REPEAT_EVERY == 0 else 1
             while missing_answers and not self._stop.is_set():
                 started_at = time.monotonic()
                 try:
@@ -106,6 +111,8 @@ class ClientLoop:
                 except Exception as error:  # counts as a violation, and the client goes on
                     reply = Reply("wrong", reason=repr(error))
                 self._finished_calls.append(RequestRecord(client, request_number, started_at, time.monotonic(), reply))
-                missing_answers -= reply.kind == "answer"
+                if reply.kind == "answer":
+                    missing_answers -= 1
                 self._stop.wait(self._pause_s if reply.kind == "answer" else RETRY_S)
-            self._last_finished_sent_at[client], request_number = first_sent_at, request_number + 1
+            self._last_finished_sent_at[client] = first_sent_at
+            request_number += 1

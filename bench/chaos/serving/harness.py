@@ -52,11 +52,16 @@ class ServingHarness:
     AGENTS = 2
 
     def __init__(self, fleet: LocalFleet, client: Client, downtime_s: float, canary_requests: int) -> None:
-        self.fleet, self.client, self._downtime_s = fleet, client, downtime_s
+        self.fleet = fleet
+        self.client = client
+        self._downtime_s = downtime_s
         self.ports = {node: free_port() for node in (FAULTY_NODE, HEALTHY_NODE)}
         # The model takes microseconds on a shared machine, so a rollout must not judge a version by its speed.
         self._policy: dict[str, float] = {"min_requests": canary_requests, "max_slowdown": 1000}
-        self._version, self._previous_version, self._push_count, self._fault_started_at = 1, 1, 0, 0.0
+        self._version = 1
+        self._previous_version = 1
+        self._push_count = 0
+        self._fault_started_at = 0.0
 
     def serve(self) -> None:
         for node in self.fleet.agents:
@@ -78,7 +83,8 @@ class ServingHarness:
         fleet does not recover, or if a rollout has the wrong outcome.
         """
         self._wait_for_answers(loop)
-        old_version, self._fault_started_at = self._version, time.monotonic()
+        old_version = self._version
+        self._fault_started_at = time.monotonic()
         inject_fault()
         self._wait_for_answers(loop)
         self.wait(self._not_serving_reason)
@@ -121,7 +127,8 @@ class ServingHarness:
         self.client.ask(DrainNode(node, undo=True))
 
     def roll_forward(self, meanwhile: Callable[[ServingHarness], None] = lambda harness: None) -> None:
-        self._roll_out(version := self._push())
+        version = self._push()
+        self._roll_out(version)
         meanwhile(self)
         self._expect_rollout_phase("done")
         self._previous_version, self._version = self._version, version.number
@@ -158,22 +165,21 @@ class ServingHarness:
         self._push_count += 1
         file = upload(self.client, result_file(self._push_count, inverted))
         self.client.ask(PushModel(NAME, file))
-        return self.client.ask(
-            ReadModel(poll(self.client, ReadPush(NAME, file), lambda pushed: bool(pushed.model)).model)
-        ).version
+        push_status = poll(self.client, ReadPush(NAME, file), lambda pushed: bool(pushed.model))
+        return self.client.ask(ReadModel(push_status.model)).version
 
     def _roll_out(self, version: ModelVersion) -> None:
         self._fault_started_at = time.monotonic()
         self.client.ask(StartRollout(NAME, version.ref, self._policy))
 
     def _expect_rollout_phase(self, phase: str) -> None:
-        self.wait(
-            lambda: (
-                (rollout := self.client.ask(ReadRollout(NAME))).phase not in ENDED_ROLLOUT_PHASES
-                and f"rollout: {rollout.line}"
-            )
-        )
-        if (rollout := self.client.ask(ReadRollout(NAME))).phase != phase:
+        def not_ended_reason() -> str:
+            rollout = self.client.ask(ReadRollout(NAME))
+            return "" if rollout.phase in ENDED_ROLLOUT_PHASES else f"rollout: {rollout.line}"
+
+        self.wait(not_ended_reason)
+        rollout = self.client.ask(ReadRollout(NAME))
+        if rollout.phase != phase:
             raise FogError(f"the rollout is not {phase}: {rollout.line}")
 
     def _not_serving_reason(self) -> str:
@@ -185,14 +191,14 @@ class ServingHarness:
         since = time.monotonic()
         self.wait(lambda: (clients := loop.unanswered_clients(since)) and f"clients {clients} get no answer")
 
-    def _check(self) -> None:
+    def _check_alive(self) -> None:
         self.fleet.check_alive()
 
     def wait(self, unmet_condition: Callable[[], object]) -> None:
         """Poll `unmet_condition` until it returns something false. Until then, it returns what is still missing."""
         deadline = time.monotonic() + TIMEOUT_S
         while reason := unmet_condition():
-            self._check()
+            self._check_alive()
             if time.monotonic() > deadline:
                 raise TimedOut(f"after {TIMEOUT_S:g} s: {reason}")
             time.sleep(0.05)

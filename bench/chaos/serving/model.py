@@ -31,7 +31,8 @@ def result_file(version: int, inverted: bool = False) -> bytes:
     """
     inputs = Inputs((WIDTH,), (0.0,), (1.0,), classes=tuple("abcd"))
     card = ModelCard(job=NAME, model={"name": "mlp", "hidden": [WIDTH, WIDTH]}, outputs=WIDTH, inputs=inputs)
-    identity, bias_step = np.eye(WIDTH), np.full(WIDTH, version / 8192)
+    identity = np.eye(WIDTH)
+    bias_step = np.full(WIDTH, version / 8192)
     values = identity, bias_step, identity, 2 * bias_step, -identity if inverted else identity, 5 * bias_step
     names = resolve_model(card.model, inputs.shape, WIDTH).parameter_shapes()
     weights = {name: value.astype(np.float32) for name, value in zip(names, values, strict=True)}

@@ -48,7 +48,8 @@ class SingleNodeHarness(ServingHarness):
     def __init__(self, fleet: TlsFleet, client: Client) -> None:
         super().__init__(fleet, client, downtime_s=0.0, canary_requests=0)
         self.ports = {FAULTY_NODE: self.ports[FAULTY_NODE]}
-        self.token, self._token_file = secrets.token_hex(32), fleet.folder / "http-token"
+        self.token = secrets.token_hex(32)
+        self._token_file = fleet.folder / "http-token"
         self._token_file.write_text(self.token)
 
     def serve(self) -> None:
@@ -106,9 +107,9 @@ class SingleNodeHarness(ServingHarness):
             node, backend="torch", http={"port": self.ports[node], "token_file": str(self._token_file)}, **options
         )
 
-    def _check(self) -> None:
+    def _check_alive(self) -> None:
         if "coordinator" in self.fleet.processes:  # otherwise the fleet would take the broker's end for a failure
-            super()._check()
+            super()._check_alive()
 
     def _no_answer_reason(self) -> str:
         reply = self.infer(self.token)
@@ -158,7 +159,7 @@ def main(arguments: list[str] | None = None) -> int:
         f"| Broker and coordinator | Answered within {MAX_RESTART_S:g} s | Median | Longest |\n|---|---|---|---|\n"
     )
     for name, times in (("Running", times_with_uplink), ("Dead", times_without_uplink)):
-        in_time = sum(each <= MAX_RESTART_S for each in times)
+        in_time = sum(seconds <= MAX_RESTART_S for seconds in times)
         sys.stdout.write(
             f"| {name} | {in_time} of {len(times)} | {statistics.median(times):.2f} s | {max(times):.2f} s |\n"
         )

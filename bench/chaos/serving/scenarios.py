@@ -91,30 +91,24 @@ def run_episodes(
                 log_level="INFO",
             )
         )
-        harness = stack.enter_context(
-            contextlib.closing(
-                scenario.harness_class(fleet, stack.enter_context(fleet.client(TIMEOUT_S)), downtime_s, canary_requests)
-            )
-        )
+        client = stack.enter_context(fleet.client(TIMEOUT_S))
+        harness = scenario.harness_class(fleet, client, downtime_s, canary_requests)
+        stack.callback(harness.close)
         harness.serve()
         clients: list[SendRequest] = []
         any_node_clients = []
         for _ in range(2):  # two clients for each of verdict.ROUTES, in that order
             for node, port in harness.ports.items():
-                clients.append(
-                    partial(
-                        infer_over_http,
-                        stack.enter_context(contextlib.closing(HTTPConnection("127.0.0.1", port, TIMEOUT_S / 3))),
-                        node,
-                    )
-                )
+                connection = stack.enter_context(contextlib.closing(HTTPConnection("127.0.0.1", port, TIMEOUT_S / 3)))
+                clients.append(partial(infer_over_http, connection, node))
             for node in (FAULTY_NODE, ""):
                 get_client = cache(
                     partial(InferenceClient, stack.enter_context(fleet.client(TIMEOUT_S)), NAME, node=node)
                 )
                 get_client()
                 clients.append(partial(infer_over_broker, get_client))
-                any_node_clients += [] if node else [get_client]
+                if not node:
+                    any_node_clients.append(get_client)
         loop = stack.enter_context(ClientLoop(clients, pause_s))
         for fault in faults:
             # Replace the clients that may use any node. The old ones would still avoid the node of the last fault.

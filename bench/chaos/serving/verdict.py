@@ -66,7 +66,8 @@ class Episode(Struct, frozen=True):
         """Yield a line for each call that broke a rule, or took longer than `max_latency_s`."""
         answered: dict[tuple[int, int, str], Reply] = {}
         for call in self.calls:
-            reply, key = call.reply, (call.client, call.request_number, call.reply.node)
+            reply = call.reply
+            key = (call.client, call.request_number, call.reply.node)
             if reason := self._violation(call, answered.get(key), max_latency_s):
                 yield (
                     f"{self.fault}: request {call.request_number} of client {call.client} "
@@ -80,9 +81,9 @@ class Episode(Struct, frozen=True):
         worker_was_killed = self.kills_entry and reply.node == FAULTY_NODE
         if call.ended_at - call.sent_at > max_latency_s:
             return f"{reply.kind} after {call.ended_at - call.sent_at:.2f} s {reply.reason}"
-        if reply.kind == "wrong" or (
-            reply.kind in ("closed", "unavailable") and not (worker_was_killed and call.sent_at < self.recovered_at)
-        ):
+        sent_before_recovery = call.sent_at < self.recovered_at
+        may_be_down = worker_was_killed and sent_before_recovery
+        if reply.kind == "wrong" or (reply.kind in ("closed", "unavailable") and not may_be_down):
             return f"{reply.kind}: {reply.reason}"
         if reply.kind != "answer":
             return ""
@@ -90,12 +91,9 @@ class Episode(Struct, frozen=True):
             return f"not the answer of version {reply.version} to these rows"
         if earlier_reply is not None and not worker_was_killed:
             return "a repeat was computed again" if reply.computed or reply.digest != earlier_reply.digest else ""
-        return (
-            ""
-            if reply.version == self.new_version
-            or (reply.version == self.old_version and call.sent_at < self.recovered_at)
-            else f"version {reply.version} answered"
-        )
+        if reply.version == self.new_version or (reply.version == self.old_version and sent_before_recovery):
+            return ""
+        return f"version {reply.version} answered"
 
     def longest_gap_s(self, route: int) -> float:
         """Return the longest time for which a client on this route had no answer."""
@@ -103,7 +101,7 @@ class Episode(Struct, frozen=True):
         for call in self.calls:
             if call.client % len(ROUTES) == route and call.reply.kind == "answer" and call.ended_at > self.started_at:
                 times.setdefault(call.client, [self.started_at]).append(call.ended_at)
-        return max(after - before for each in times.values() for before, after in pairwise(each))
+        return max(after - before for client_times in times.values() for before, after in pairwise(client_times))
 
 
 def format_table(episodes: Sequence[Episode]) -> str:
@@ -115,11 +113,11 @@ def format_table(episodes: Sequence[Episode]) -> str:
     for fault in dict.fromkeys(episode.fault for episode in episodes):
         matching = [episode for episode in episodes if episode.fault == fault]
         columns = [
-            [each.recovered_at - each.started_at for each in matching],
-            *([each.longest_gap_s(route) for each in matching] for route in range(len(ROUTES))),
+            [episode.recovered_at - episode.started_at for episode in matching],
+            *([episode.longest_gap_s(route) for episode in matching] for route in range(len(ROUTES))),
         ]
         seconds = " | ".join(f"{statistics.median(column):.2f} / {max(column):.2f}" for column in columns)
-        kinds = Counter(call.reply.kind for each in matching for call in each.calls)
+        kinds = Counter(call.reply.kind for episode in matching for call in episode.calls)
         lines.append(
             f"| {fault} | {len(matching)} | {seconds} | {kinds['deadline'] + kinds['unavailable']} | "
             f"{kinds['closed']} |"
