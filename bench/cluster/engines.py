@@ -1,4 +1,8 @@
-"""RabbitMQ, PostgreSQL and SeaweedFS as child processes that listen on loopback alone. `make test-cluster` installs them."""
+"""Runs RabbitMQ, PostgreSQL and SeaweedFS (an S3 store) as child processes that listen only on loopback.
+
+These servers, the "engines", are what a highly available fleet depends on. The cluster benchmark and tests kill and
+restart them. `make test-cluster` installs them into PREFIX.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +36,10 @@ TIMEOUT_S: Final = 120.0
 
 
 def wait_until(condition: Callable[[], object], description: str, timeout_s: float = TIMEOUT_S) -> float:
-    """Ask until the answer is true, through errors of a service that is away. Returns the seconds that it took."""
+    """Poll until `condition` is true, and return the seconds that it took.
+
+    An error of an unreachable service counts as false. After `timeout_s`, raise TimeoutError.
+    """
     started_at, last_error = time.monotonic(), ""
     while True:
         try:
@@ -46,18 +53,23 @@ def wait_until(condition: Callable[[], object], description: str, timeout_s: flo
 
 
 def loopback_hosts(count: int) -> list[str]:
-    """Addresses that stand for machines, so that each service has its usual port."""
+    """Return loopback addresses that stand in for separate machines, so that each server can use its usual port."""
     network = f"127.{random.SystemRandom().randrange(1, 255)}.{os.getpid() % 256}"
     return [f"{network}.{number + 1}" for number in range(count)]
 
 
 def is_listening(host: str, port: int) -> bool:
+    """Return True if the port accepts a connection, and raise OSError otherwise."""
     with socket.create_connection((host, port), 1.0):
         return True
 
 
 class ServerProcess:
-    """A server that can be killed and started again. It gets none of this process's environment."""
+    """A server that can be killed and started again in `folder`.
+
+    `ready` tells whether it accepts requests, and `variables` are its environment. It inherits no variable from this
+    process.
+    """
 
     def __init__(
         self,
@@ -86,6 +98,8 @@ class ServerProcess:
                 )
 
     def wait(self) -> None:
+        """Wait until the server is ready. Raise RuntimeError if it exits."""
+
         def ready() -> object:
             if self.process is None or self.process.poll() is not None:
                 raise RuntimeError(f"{self.folder.name} has ended: {(self.folder / 'log.txt').read_text()[-2000:]}")
@@ -101,9 +115,9 @@ class ServerProcess:
         )
 
     def kill(self) -> None:
-        """kill -9, with its children."""
+        """Send SIGKILL to the server and all its descendants."""
         if self.process is not None:
-            self.process.send_signal(signal.SIGSTOP)  # it forks no more
+            self.process.send_signal(signal.SIGSTOP)  # so that it starts no further children
             for each in self.process_tree():
                 with contextlib.suppress(psutil.NoSuchProcess):
                     each.kill()
@@ -112,7 +126,10 @@ class ServerProcess:
 
 
 def rabbitmq_cluster(lan: Path, hosts: Sequence[str], folder: Path) -> list[ServerProcess]:
-    """Erlang's port mapper, then a node for each host, on the files that `fogctl broker init` has written to `lan`."""
+    """Return Erlang's port mapper (epmd), followed by a RabbitMQ node for each host. None is started yet.
+
+    `lan` is the folder to which `fogctl broker init` has written the configuration and the certificates.
+    """
     port = free_port()
     mapper: dict[str, Any] = {"ERL_EPMD_ADDRESS": ",".join(hosts), "ERL_EPMD_PORT": port}
 
@@ -128,11 +145,11 @@ def rabbitmq_cluster(lan: Path, hosts: Sequence[str], folder: Path) -> list[Serv
                 is_listening(host, int(each))
                 for each in re.findall(r"(?m)(?:\d:|ssl.port = )(\d+)$", (node_folder / "rabbitmq.conf").read_text())
             ),
-            ERL_AFLAGS=f"-start_epmd false -kernel inet_dist_use_interface {{{host.replace('.', ',')}}}",  # for its helper nodes, too
-            RABBITMQ_ALLOW_INPUT=1,  # the script then becomes the server
-            RABBITMQ_DIST_PORT=6100
-            + port % 1000
-            + hosts.index(host),  # it must be free on all addresses, so it lies below those of free_port
+            # These flags also apply to the short-lived Erlang nodes that RabbitMQ starts.
+            ERL_AFLAGS=f"-start_epmd false -kernel inet_dist_use_interface {{{host.replace('.', ',')}}}",
+            RABBITMQ_ALLOW_INPUT=1,  # makes the start script exec the server instead of forking it
+            # This port must be free on all addresses, so it lies below the range that free_port uses.
+            RABBITMQ_DIST_PORT=6100 + port % 1000 + hosts.index(host),
             RABBITMQ_SCHEDULER_BIND_TYPE="u",
             RABBITMQ_CONF_ENV_FILE=node_folder / "rabbitmq-env.conf",
             RABBITMQ_CONFIG_FILE=node_folder / "rabbitmq.conf",
@@ -146,13 +163,16 @@ def rabbitmq_cluster(lan: Path, hosts: Sequence[str], folder: Path) -> list[Serv
 
 
 def find_postgres() -> str | None:
-    """Return the path of PostgreSQL's server: that of `make test-cluster`, or else the system's. Debian keeps it off the PATH."""
+    """Return the path of PostgreSQL's server, preferring the one in PREFIX. Debian keeps its own off the PATH."""
     folders = [PREFIX / "bin", *sorted(Path("/usr/lib/postgresql").glob("*/bin"), reverse=True)]
     return shutil.which("postgres", path=os.pathsep.join(map(str, folders))) or shutil.which("postgres")
 
 
 def postgresql(folder: Path) -> tuple[ServerProcess, str]:
-    """The server and the URL of its database. It refuses to run as root, so the user nobody must then be able to reach the folder."""
+    """Initialise a database, and return its server (not started yet) and its URL.
+
+    PostgreSQL refuses to run as root. Under root it runs as the user `nobody`, who must be able to reach `folder`.
+    """
     if (server := find_postgres()) is None:
         raise FileNotFoundError("PostgreSQL is not installed (apt-get install postgresql)")
     port, user = free_port(), "nobody" if os.geteuid() == 0 else None
@@ -178,7 +198,10 @@ def postgresql(folder: Path) -> tuple[ServerProcess, str]:
 
 
 def seaweedfs(folder: Path, identities: Identities) -> tuple[ServerProcess, StoreConfig]:
-    """The server, with TLS, and the access to its bucket, which the first write creates."""
+    """Return an S3 server with TLS (not started yet), and the settings for its bucket.
+
+    `identities` is the CA that issues the server's certificate. The first write creates the bucket.
+    """
     host, ports = (
         "127.0.0.1",
         {f"{part}.port{grpc}": free_port() for part in ("master", "volume", "filer", "s3") for grpc in ("", ".grpc")},
@@ -216,6 +239,7 @@ def seaweedfs(folder: Path, identities: Identities) -> tuple[ServerProcess, Stor
 
 @contextlib.contextmanager
 def running(*engines: ServerProcess) -> Iterator[None]:
+    """Start the servers and wait until all are ready. Kill them on leaving."""
     try:
         for server_process in engines:
             server_process.start()
@@ -229,7 +253,7 @@ def running(*engines: ServerProcess) -> Iterator[None]:
 
 @contextlib.contextmanager
 def scratch_folder() -> Iterator[Path]:
-    """A folder that PostgreSQL's user can pass through. After an error it stays, with the logs."""
+    """Yield a temporary folder that PostgreSQL's user can traverse. After an error it is kept, with the logs."""
     (folder := Path(tempfile.mkdtemp(prefix="foglearn-cluster-"))).chmod(0o711)
     yield folder
     shutil.rmtree(folder)

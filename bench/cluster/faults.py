@@ -1,4 +1,9 @@
-"""Faults against a ClusterFleet that trains and serves. A loss raises AssertionError; times are returned."""
+"""Injects faults into a highly available fleet while it trains and serves, and measures how fast it recovers.
+
+The fleet has a cluster of three MQTT brokers, a database, an object store and two coordinators, of which one (the
+leader) is active and the other stands by. Each scenario returns its times and counts by name. It raises AssertionError
+if a round or a result was lost, or if the weights differ from those of a run without faults.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +32,7 @@ FAULTS: Final = ("broker node", "leader killed", "leader frozen", "database", "s
 
 
 def job_file(fleet: StandbyFleet, name: str, rounds: int, seed: int = 0) -> dict[str, Any]:
+    """Return a small FedAvg job that trains on all edge nodes of the fleet."""
     model = {"name": "mlp", "hidden": [32]}
     return {
         "name": name,
@@ -39,9 +45,10 @@ def job_file(fleet: StandbyFleet, name: str, rounds: int, seed: int = 0) -> dict
 
 
 def check_job_intact(job: foglearn.Job, file: dict[str, Any], stopped: bool = False) -> str:
-    """The job has every round, and the weights of a run in one process. Returns their digest.
+    """Assert that every round has the updates of all nodes, and that the weights equal those of a local run.
 
-    stopped: the weights may be those of one more round, whose evaluation the stop has cut short.
+    Return the digest of the weights. If the job was `stopped`, they may be those of one more round, whose evaluation
+    the stop has cut short.
     """
     digest, rounds = job.result().digest, [(each["round"], each["updates"]) for each in job.history()]
     missing = {(number + 1, file["nodes"]["count"]) for number in range(file["train"]["rounds"])} ^ set(rounds)
@@ -55,7 +62,10 @@ def check_job_intact(job: foglearn.Job, file: dict[str, Any], stopped: bool = Fa
 
 
 def check_downloads(fleet: StandbyFleet, digests: dict[str, str]) -> None:
-    """digests: job -> that of its result, which is also the only version of the model of that name."""
+    """Assert that each job's result can be downloaded, both from the job and from the model registry.
+
+    `digests` maps a job's name to the digest of its result, which must be the only version of the model of that name.
+    """
     with fleet.connect() as operator:
         for name, digest in digests.items():
             assert operator.job(name).result().digest == digest, name
@@ -67,7 +77,10 @@ def check_downloads(fleet: StandbyFleet, digests: dict[str, str]) -> None:
 
 @contextlib.contextmanager
 def poll_in_background(poll: Callable[[], T]) -> Iterator[list[T]]:
-    """Collect answers on a thread, five a second. Its error is raised on leaving."""
+    """Call `poll` five times a second on a thread, and yield the growing list of its answers.
+
+    Calls that raise Unreachable are skipped. Any other error is raised on leaving.
+    """
     answers, stop = list[T](), threading.Event()
 
     def work() -> None:
@@ -85,7 +98,7 @@ def poll_in_background(poll: Callable[[], T]) -> Iterator[list[T]]:
 
 
 def broker_kills(fleet: ClusterFleet, count: int) -> dict[str, float]:
-    """kill -9 of the broker's nodes in turn, during one sealed job."""
+    """Kill the broker's nodes in turn during one job, and measure how long rounds and the job's status stall."""
     with fleet.connect() as operator, fleet.client() as client:
         job = operator.submit(job_file(fleet, "kills", 100_000))
 
@@ -102,6 +115,7 @@ def broker_kills(fleet: ClusterFleet, count: int) -> dict[str, float]:
         job.stop()
         closed_at = {each.round: each.wall_s for each in full_status(client, job.name).history}
         check_job_intact(job, job_file(fleet, "kills", max(closed_at)), stopped=True)
+    # Rounds are stamped in job time. The freshest poll gives the offset between that and this process's clock.
     clock_offset = min(
         polled_at - closed_at[reported_round] for reported_round, polled_at in polls if reported_round in closed_at
     )
@@ -117,7 +131,10 @@ def broker_kills(fleet: ClusterFleet, count: int) -> dict[str, float]:
 
 
 def takeovers(fleet: ClusterFleet, count: int) -> dict[str, float]:
-    """kill -9 of the leader right after a job's end, until the standby has sent that result. All earlier ones must download too."""
+    """Kill the leader right after a job ends, and measure the time until the standby has sent that job's result.
+
+    The results of all earlier jobs must still download too.
+    """
     digests, times = {}, []
     with fleet.connect() as operator:
         for number in range(count):
@@ -131,7 +148,10 @@ def takeovers(fleet: ClusterFleet, count: int) -> dict[str, float]:
 
 
 def schedules(fleet: ClusterFleet, count: int, first: int = 0) -> dict[str, float]:
-    """Each schedule is a job with one to three overlapping faults at seeded times. A served model is asked throughout."""
+    """Run `count` jobs, each with one to three overlapping faults, while a served model is queried throughout.
+
+    A schedule is one such job. Its faults and their times follow from its seed, and the seeds count up from `first`.
+    """
     digests, fault_counts = {}, Counter[str]()
     with fleet.connect() as operator:
         operator.submit(job_file(fleet, "served", 3)).wait()
@@ -151,7 +171,7 @@ def schedules(fleet: ClusterFleet, count: int, first: int = 0) -> dict[str, floa
                 for fault in faults:
                     time.sleep(rng.uniform(0.0, 2.5))
                     _inject(fleet, fault, leader, rng)
-                time.sleep(rng.uniform(0.0, 8.0))  # shorter or longer than the lease
+                time.sleep(rng.uniform(0.0, 8.0))  # may be shorter or longer than the leader's lease
                 if leader in fleet.processes:
                     fleet.processes[leader].send_signal(signal.SIGCONT)
                 fleet.restore()

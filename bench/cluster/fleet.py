@@ -1,4 +1,9 @@
-"""The set-up of docs/how-to/cluster.md on one machine: the files of `fogctl broker init`, two coordinators and agents, all real processes."""
+"""Runs a highly available fleet on one machine, for the cluster benchmark and tests.
+
+It follows docs/how-to/cluster.md, and uses the configuration and certificates that `fogctl broker init` writes. The
+agents and both coordinators are real processes. One coordinator is the leader, and the other stands by to take over.
+The "engines" are the third-party servers: the database, the brokers and the object store.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +35,10 @@ COORDINATORS: Final = ("first", "second")
 
 
 class StandbyFleet(TlsFleet):
-    """Two coordinators on one mosquitto, with the journal in PostgreSQL and the files in a shared folder."""
+    """A fleet with two coordinators and one mosquitto broker.
+
+    The coordinators share their journal (their durable state) through PostgreSQL, and their files through a folder.
+    """
 
     def __init__(self, folder: Path, agents: int, **options: Any) -> None:
         super().__init__(folder, agents, log_level="INFO", **options)
@@ -45,7 +53,7 @@ class StandbyFleet(TlsFleet):
         self.restore()
 
     def restore(self) -> None:
-        """Start what was killed, and wait until one coordinator serves and the other stands by."""
+        """Start whatever is not running, and wait until one coordinator leads and the other stands by."""
         for engine in self.engines:
             engine.start()
         self.database.wait()
@@ -71,6 +79,7 @@ class StandbyFleet(TlsFleet):
         wait_until(self.ping, "an answer")
 
     def coordinator_file(self, name: str) -> Path:
+        """Write the configuration of a coordinator, and return its path."""
         config = (
             yaml.safe_load((self.broker_dir / broker_folder.COORDINATOR_FILE).read_text()) | self._coordinator_options
         )
@@ -83,7 +92,9 @@ class StandbyFleet(TlsFleet):
         return LocalFleet._write_config(self, f"{self.broker_dir.name}/{name}", config)
 
     def state(self, name: str) -> str:
-        """The text of a coordinator's /readyz."""
+        """Return the text of a coordinator's /readyz endpoint, which begins with "ready" or "standing by" once it is
+        up.
+        """
         try:
             with urllib.request.urlopen(f"http://127.0.0.1:{self.ports[name]}/readyz", timeout=15) as answer:
                 return str(answer.read().decode())
@@ -105,10 +116,13 @@ class StandbyFleet(TlsFleet):
 
 
 class ClusterFleet(StandbyFleet):
-    """With three RabbitMQ nodes in place of mosquitto, and an S3 store in place of the folder."""
+    """A StandbyFleet with three RabbitMQ nodes in place of mosquitto, and an S3 store in place of the folder.
+
+    `nodes` holds the RabbitMQ nodes, not the fleet's agents.
+    """
 
     def __init__(self, folder: Path, agents: int, members: Sequence[Member] = (), **options: Any) -> None:
-        """members: further users, which run nothing."""
+        """`members` are further users of the broker, who get credentials but no process."""
         super().__init__(folder, agents, **options)
         self.hosts = engines.loopback_hosts(3)
         nodes = [Member(node, "node", *tier_and_site) for node, tier_and_site in self.tiers_and_sites().items()]
@@ -121,7 +135,7 @@ class ClusterFleet(StandbyFleet):
         self.engines = [self.port_mapper, *self.nodes, self.database, self.store]
 
     def __enter__(self) -> Self:
-        """The engines must run already."""
+        """Start the coordinators and the agents. The engines must already be running."""
         if not self.signing_key.exists():
             write_new_key(self.signing_key)
         try:
@@ -144,6 +158,7 @@ class ClusterFleet(StandbyFleet):
 
 @contextlib.contextmanager
 def cluster_fleet(agents: int, members: Sequence[Member] = (), **options: Any) -> Iterator[ClusterFleet]:
+    """Yield a running ClusterFleet in a temporary folder."""
     with engines.scratch_folder() as folder:
         fleet = ClusterFleet(folder, agents, members, **options)
         with engines.running(*fleet.engines), fleet:

@@ -1,11 +1,15 @@
-"""Seeded jobs of every training method, and the digests of the weights that they end with: what a change of the code may not change by accident.
+"""Checks that a change to the code does not alter the weights that training produces.
 
-python -m bench.digests [--base COMMIT] [--live] [--json] [--only NAME ...]
+    python -m bench.digests [--base COMMIT] [--live] [--json] [--only NAME ...]
 
-`make digests BASE=COMMIT` runs the jobs of `jobs.py` with this tree, uncommitted changes included, and with that commit, and compares their shared
-and personalised models bit for bit. Metrics, bytes, energy, faults and wireless links are not compared. The exit code is 1 if a job is DIFFERENT or
-has FAILED in this tree, or if none is equal. A job that the base cannot run is `not compared`. `--live` leaves out the jobs whose weights depend on
-the speed of the nodes. Digests may differ between machines, so none are stored.
+It runs the small seeded jobs of `jobs.py`, which cover every training method, and prints a digest (a hash) of each
+job's final weights. Digests may differ between machines, so none are stored. Instead, `make digests BASE=COMMIT` runs
+the jobs with both the working tree, including uncommitted changes, and that commit. It compares their shared and
+personalised models bit for bit. Metrics, bytes, energy, faults and wireless links are not compared.
+
+The exit code is 1 if a job is DIFFERENT, if one has FAILED in the working tree, or if none is equal. A job that the
+base commit cannot run is `not compared`. `--live` uses real processes in place of the simulator, and leaves out the
+jobs whose weights depend on the speed of the nodes.
 """
 
 from __future__ import annotations

@@ -1,9 +1,10 @@
-"""Runs command lines of fogctl one after another in one process, so that torch is imported once.
+"""Runs several command lines of fogctl, the project's CLI, in one process, so that torch is imported only once.
 
     python driver.py MODULE:FUNCTION < COMMANDS > OUTCOMES
 
-COMMANDS is a JSON list of argument lists. Each line of OUTCOMES is a JSON string: '' for success, otherwise the error. This file runs with
-the code of any commit, so it uses only the standard library and the entry point of the program.
+MODULE:FUNCTION is fogctl's entry point, and COMMANDS is a JSON list of argument lists. OUTCOMES has one line for each
+command, with a JSON string that is empty on success and holds the error otherwise. This file must work with the code of
+any commit, so it uses only the standard library and that entry point.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from collections.abc import Callable
 from typing import Final
 
 PATIENCE_S: Final = 300.0
-"""Time for one command, after which the process ends with a traceback."""
+"""The time limit of one command, after which the process prints a traceback and exits."""
 
 
 def error_of(program: Callable[[], object], arguments: list[str]) -> str:
@@ -29,7 +30,7 @@ def error_of(program: Callable[[], object], arguments: list[str]) -> str:
             code = program()
     except SystemExit as end:
         code = end.code
-    if code == 130:
+    if code == 130:  # fogctl was interrupted by Ctrl-C
         raise KeyboardInterrupt
     try:
         return str(json.loads(printed.getvalue())["error"]["message"]) if code else ""

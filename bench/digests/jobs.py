@@ -1,6 +1,10 @@
-"""Small seeded jobs: every training method, and every option that changes the arithmetic.
+"""The small seeded jobs whose final weights are compared between two commits.
 
-Each runs on one site with quorum 1, no deadline and no constraint on placement, so that its weights follow from its file alone.
+They cover every training method, and every option that changes the arithmetic. Each runs on one local network, waits
+for all nodes in every round (a quorum of 1.0 and no deadline), and has no constraint on placement. Its weights
+therefore follow from its job file alone, except for TIMING_DEPENDENT_JOBS.
+
+A job file consists of sections such as `method` and `data`, whose keys are explained in docs/reference/job-file.md.
 """
 
 from __future__ import annotations
@@ -9,7 +13,7 @@ from typing import Any, Final
 
 Section = dict[str, Any]
 NODES: Final = 3
-"""Nodes with data, beside one in the cloud, unless the job has `nodes.count`."""
+"""The number of nodes with data, unless the job sets `nodes.count`. There is also one cloud node."""
 _TRAIN: Final[Section] = {"rounds": 3, "batch_size": 16, "lr": 0.1, "momentum": 0.9}
 _DATA: Final[Section] = {"name": "digits", "partition": {"kind": "dirichlet", "alpha": 0.5}}
 COMMON_SECTIONS: Final[Section] = {
@@ -21,9 +25,14 @@ COMMON_SECTIONS: Final[Section] = {
 }
 _FEDAVG: Final[Section] = {"name": "fedavg", "local_steps": 4}
 _FOG: Final[Section] = {"name": "fog", "local_steps": 4, "consensus": {"graph": "ring", "turns": 2}}
+"""Fog learning (Hosseinalipour et al. 2020): averaging up a tree of clusters, optionally with device-to-device (d2d)
+consensus inside each cluster.
+"""
 _FCDDT: Final[Section] = {"name": "fcddt", "cut": 1, "round_steps": 4}
+"""Decomposed training (Qian and Barzegaran 2021): the nodes train the layers before the cut, and the cloud the rest."""
 _GOSSIP: Final[Section] = {"name": "gossip", "local_steps": 4, "consensus": {"graph": "ring", "turns": 1}}
 _FPL: Final[Section] = {"name": "fpl", "round_steps": 4}
+"""Flexible parallel learning (Malandrino and Chiasserini 2021): a branch of the model for each data source."""
 _DISTILL: Final[Section] = {"name": "distill", "local_steps": 4}
 _MARL: Final[Section] = {
     "name": "marl",
@@ -33,6 +42,7 @@ _MARL: Final[Section] = {
     "rated_episodes": 2,
     "updates": 4,
 }
+"""Multi-agent reinforcement learning. `rated_episodes` are the episodes of an evaluation."""
 
 _DEEP_MODEL: Final[Section] = {"model": {"name": "mlp", "hidden": [16, 16]}}
 _CNN: Final[Section] = {"name": "cnn", "channels": [4, 4], "hidden": 8}
@@ -45,10 +55,12 @@ _TREE: Final[Section] = {
 _FEDERATED_EVALUATION: Final[Section] = {"evaluation": {"where": "federated"}}
 _PLAIN_SGD: Final[Section] = {"train": {**_TRAIN, "momentum": 0.0}}
 _VIEWS: Final[Section] = {"data": {"name": "digits", "views": {"blurred": "gaussian_blur", "cropped": "random_crop"}}}
+"""Two data sources that see the same examples, each with its own distortion."""
 _PUBLIC_DATA: Final[Section] = {"data": {**_DATA, "public": {"rows": 100}}}
 _SAMPLE_SHARING: Final[Section] = {"privacy": {"share_samples": True}}
 _BUFFERED: Final[Section] = {"method": _FEDAVG, "rounds": {"mode": "async", "buffer": 2}}
 _TEAM: Final[Section] = {"data": None, "train": {"rounds": 4, "batch_size": 16, "optimizer": "adam", "lr": 0.01}}
+"""The other sections of a reinforcement learning job, which has no data set."""
 _CODECS: Final[Section] = {
     "float16": "float16",
     "sign": "sign",
@@ -145,17 +157,25 @@ JOBS: Final[dict[str, Section]] = {
         for rule, keys in _AGGREGATION_RULES.items()
     },
 }
-"""Name -> the sections that replace those of COMMON; None removes one."""
+"""For each job's name, the sections that replace or add to COMMON_SECTIONS. A section that is None is removed.
+
+`fmtl` is federated multi-task learning (Smith et al. 2017). In a name, `star` means that all nodes report directly to
+one server, and `tree` that they report through clusters.
+"""
 TIMING_DEPENDENT_JOBS: Final = frozenset(
     {"buffered", "buffered-ternary", "sampling-fast", "sampling-fair", "network-aware"}
 )
-"""Jobs whose weights also depend on the speeds of nodes and links. Only the simulator repeats them."""
+"""The jobs whose weights also depend on the speeds of nodes and links. They are reproducible only in the simulator."""
 TIMING_DEPENDENT_LINKS: Final[Section] = {
     "link": {"up_bytes_s": 1e12, "down_bytes_s": 1e12, "latency_s": 0.001},
     "node": {"flops": 1e6, "disk_bytes_s": 1e12},
     "spread": 0.5,
 }
-"""Their `--links`: slow, unequal nodes on fast links and disks, so that a longer message or checkpoint does not change the order of updates."""
+"""The simulator's `--links` file for those jobs.
+
+The nodes are slow and unequal, while links and disks are fast. A longer message or checkpoint therefore does not change
+the order in which updates arrive.
+"""
 
 
 def spec_of(name: str) -> Section:

@@ -1,4 +1,9 @@
-"""The command line, and the comparison of two trees."""
+"""The command line of `python -m bench.digests`, which checks that a change does not alter trained weights.
+
+It runs small seeded jobs with the working tree, and prints a digest (a hash) of each job's final models. With `--base`,
+it also runs them with the source tree of that commit, and gives a verdict on each job. A job's models are the shared
+one and, for some methods, a personalised one for each node.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +23,7 @@ from bench.digests.trees import ROOT, Outcome, extract_commit, run
 
 EQUAL, DIFFERENT, FAILED, NOT_COMPARED = "equal", "DIFFERENT", "FAILED", "not compared"
 SHORT_DIGEST_CHARS: Final = 12
-"""Hex digits of a digest in the table of a comparison."""
+"""The number of hex digits of a digest that the comparison table shows."""
 
 
 def compare(current: Outcome, base: Outcome) -> tuple[str, str]:
@@ -89,6 +94,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _make_row(name: str, current: Outcome, base: Outcome | None) -> dict[str, Any]:
+    """Return a job's row of the table, which is also its entry in the JSON output. `why` explains the verdict."""
     spec = spec_of(name)
     row = {
         "method": spec["method"]["name"],

@@ -1,4 +1,8 @@
-"""Runs the jobs with the code of one source tree, through its own `fogctl sim` or `fogctl demo`, and hashes the files that they write."""
+"""Runs the seeded jobs with the code of one source tree, and hashes the models that they produce.
+
+The tree is the working tree or an extracted commit. The jobs run through that tree's own command line: `fogctl sim` for
+the simulator, or `fogctl demo` for a fleet of real processes. Equal digests from two trees mean equal weights.
+"""
 
 from __future__ import annotations
 
@@ -23,27 +27,30 @@ DRIVER: Final = Path(__file__).with_name("driver.py")
 
 
 class Outcome(NamedTuple):
-    """What a job ended with: the files of its result, or an error."""
+    """The result of a job: the contents of its safetensors files, or an error."""
 
     shared: bytes = b""
-    """The shared model; empty if the method has none."""
+    """The model that all nodes share. It is empty if the training method has none."""
     personalised: tuple[bytes, ...] = ()
-    """The nodes' models, in the order of the nodes' names."""
+    """Each node's personalised model, in the order of the nodes' names."""
     error: str = ""
 
     @property
     def digests(self) -> tuple[str, ...]:
-        """Of the shared model ('' without one), then of each node's."""
+        """The digest of the shared model ('' if there is none), followed by that of each personalised model."""
         return (digest_of(self.shared) if self.shared else "", *map(digest_of, self.personalised))
 
     @property
     def digest(self) -> str:
-        """Of all models. Without personalised models it is that of the shared one."""
+        """One digest of all models. Without personalised models, it is that of the shared model."""
         return str(blake3(" ".join(self.digests).encode()).hexdigest()) if self.personalised else self.digests[0]
 
 
 def digest_of(content: bytes) -> str:
-    """Hash the tensors of a safetensors file with BLAKE3, in the order of their names. The header stays out, because it holds versions."""
+    """Hash the tensors of a safetensors file with BLAKE3, in the order of their names.
+
+    The file's header is left out, because it holds version numbers.
+    """
     hasher = blake3()
     for tensor in sorted(tensors.unpack(content), key=lambda each: each.name):
         hasher.update(json.dumps([tensor.name, tensor.dtype, list(tensor.shape)]).encode())
@@ -68,7 +75,8 @@ def extract_commit(commit: str, folder: Path) -> None:
 def run(tree: Path, names: Sequence[str], live: bool = False) -> dict[str, Outcome]:
     """Run jobs with the code of a tree and the libraries of this environment.
 
-    Python starts with -S, which skips the .pth file of an editable installation: a module that the tree lacks is not found elsewhere.
+    Python starts with -S, which skips the .pth file of an editable installation. A module that the tree lacks is
+    therefore not taken from the working tree.
 
     Args:
         tree: A folder with the project's pyproject.toml.
@@ -76,7 +84,7 @@ def run(tree: Path, names: Sequence[str], live: bool = False) -> dict[str, Outco
         live: Use a fleet of processes over a broker instead of the simulator.
 
     Returns:
-        The outcome of each job. If the process dies, the remaining jobs have its last words as their error.
+        The outcome of each job. If the process dies, the error of the remaining jobs is its last line on stderr.
     """
     project = tomllib.loads((tree / "pyproject.toml").read_text(encoding="utf-8"))
     path = [

@@ -1,1 +1,1 @@
-"""What a frozen base adds to the bytes of a job."""
+"""Measures how many bytes the frozen (untrained) layers of a model add to a job's traffic and disk writes."""

@@ -1,9 +1,14 @@
-"""Bytes of a job with a frozen base, beside those of a job whose whole model has the trained tensors' size, on one live fleet.
+"""Measure whether the frozen layers of a model add to the bytes that a job sends and writes.
 
-python -m bench.frozen                          a module under `model.import`
-python -m bench.frozen JOB.yaml REFERENCE.yaml  two jobs of your choice, such as examples/lora/job.yaml and bench/frozen/adapters/job.yaml
+Two jobs run on one fleet of local processes. The first fine-tunes a model with a large frozen base. The second, the
+reference, trains a model that is only as large as the first one's trained tensors. Both should cost about the same.
 
-Each pair runs without and with compression. All rounds count, the first one too; the hand-in of the result is shown apart.
+    python -m bench.frozen                          the two models of bench/frozen/models.py
+    python -m bench.frozen JOB.yaml REFERENCE.yaml  two jobs of your choice, such as examples/lora/job.yaml and
+                                                    bench/frozen/adapters/job.yaml
+
+The pair runs without and with compression. All rounds count, including the first. The upload of the final result is
+shown separately. The exit code is 1 if a ratio exceeds its bound.
 """
 
 from __future__ import annotations
@@ -33,19 +38,24 @@ NODES: Final = 2
 MODELS_MODULE: Final = "bench.frozen.models"
 CODECS: Final[dict[str, dict[str, Any]]] = {"none": {}, "8 bits": {"compression": {"up": {"quantize": 8}}}}
 MAX_RATIOS: Final = {"wire": 1.05, "checkpoints": 1.5, "disk": 1.5}
+"""For fields of ByteCounts, the largest allowed ratio of the job with a frozen base to the reference."""
 TIMEOUT_S: Final = 1200.0
 SETTLE_S: Final = 3.0
-"""More than a heartbeat of the local fleet."""
+"""The wait for a job's last reports. It is longer than the interval between an agent's heartbeats."""
 
 
 class ByteCounts(Struct, frozen=True):
+    """The bytes that one job has cost."""
+
     wire: int
-    """All that the workers sent but the result: tensors, headers, acknowledgements and replicas of checkpoints."""
+    """All that the workers sent except the result: tensors, headers, acknowledgements and checkpoint replicas.
+    """
     checkpoints: int
     """Checkpoints and their replicas, as the workers count them."""
     disk: int
-    """All that agents, workers and their children wrote, as the kernel counts it."""
+    """Everything that agents, workers and their children wrote, as the kernel counts it."""
     result: int
+    """The upload of the final model, which happens once."""
 
 
 def main() -> int:
@@ -61,7 +71,7 @@ def main() -> int:
     os.environ["PYTHONPATH"] = os.pathsep.join(
         filter(None, (str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH")))
     )
-    os.environ["PYTHONDONTWRITEBYTECODE"] = "1"  # the kernel would count these files
+    os.environ["PYTHONDONTWRITEBYTECODE"] = "1"  # or .pyc files would count as disk writes
     missed = False
     with (
         tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder,
@@ -80,7 +90,7 @@ def main() -> int:
             )
             for name in ByteCounts.__struct_fields__:
                 value, reference_value = getattr(frozen_base, name), getattr(reference, name)
-                if not reference_value:  # such as the disk of a temporary folder in memory
+                if not reference_value:  # e.g. disk writes, if the temporary folder is in memory
                     sys.stdout.write(f"{codec:<12} {name:<12} not measured\n")
                     continue
                 within_bound = name not in MAX_RATIOS or value <= MAX_RATIOS[name] * reference_value
@@ -108,7 +118,7 @@ def _job_with_module(module: str) -> dict[str, Any]:
 
 
 def _run(fleet: LocalFleet, client: Client, spec: dict[str, Any]) -> ByteCounts:
-    """Run a job until its workers have ended and their last reports have come."""
+    """Run a job until its workers have exited and their last reports have arrived, and return its byte counts."""
     written_before, deadline = _written_bytes(fleet), time.monotonic() + TIMEOUT_S
     job = submit(client, ship_projects(client, spec)).job
     while (status := client.ask(ReadJob(job))).state not in ENDED_STATES or any(
@@ -128,7 +138,10 @@ def _run(fleet: LocalFleet, client: Client, spec: dict[str, Any]) -> ByteCounts:
 
 
 def _written_bytes(fleet: LocalFleet) -> int:
-    """Linux adds the count of a child that has ended to that of its parent."""
+    """Return the bytes that the agents and the spawner (the process that forks the workers) have written so far.
+
+    Workers that have exited are included, because Linux adds a child's count to that of its parent.
+    """
     parents = (fleet.processes[name] for name in ("spawner", CLOUD_NODE, *fleet.agents))
     return sum(psutil.Process(parent.pid).io_counters().write_bytes for parent in parents)
 

@@ -1,4 +1,7 @@
-"""A head on a frozen base, and the head alone, for `model.import` on the digits."""
+"""The two models that `python -m bench.frozen` compares: a classifier head on a frozen base, and that head alone.
+
+Both have the same trained parameters. Jobs load them through the key `model.import`, and train them on 8x8 digits.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ WIDTH: Final = 768
 
 
 class Head(nn.Module):
-    """0.6 M trained parameters."""
+    """A head with 0.6 M trained parameters. In place of a base, it repeats the pixels to fill its input."""
 
     def __init__(self, input_shape: tuple[int, ...], classes: int) -> None:
         super().__init__()
@@ -25,7 +28,7 @@ class Head(nn.Module):
 
 
 class Tuned(Head):
-    """The same on 20 M frozen parameters."""
+    """The same head on a base of 20 M frozen parameters."""
 
     def __init__(self, input_shape: tuple[int, ...], classes: int) -> None:
         super().__init__(input_shape, classes)

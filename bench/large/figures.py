@@ -1,4 +1,12 @@
-"""The figures of large models. S is the model's size in bytes, and memory counts above that of a job with a tiny model."""
+"""Measures the memory, disk writes ("wear") and CPU time of large models: `python -m bench --only large`.
+
+A trial is one FedAvg job on a new local fleet, which `trial.py` runs and measures in a subprocess. Its nodes are the
+server and the trainers. One trainer is also the replica holder, which keeps a copy of the server's checkpoints.
+
+Memory and wear are given in multiples of S, the model's size in bytes. Memory counts only what exceeds that of a job
+with a tiny model. CPU time is compared with an older commit, and with a bare loop that sends the same tensors through
+the MQTT library paho. The peaks are also compared with the estimates of the coordinator's planner.
+"""
 
 from __future__ import annotations
 
@@ -37,24 +45,32 @@ BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
     "large_plan_most": ("at most", 1.3, "the same, highest"),
     "huge_result_gib": ("at least", 2.0, "downloaded result of 600 M parameters on one node, GiB"),
 }
+"""For each figure: the kind of its bound ('' for none), the bound, and a description."""
 REFERENCE_COMMIT: Final = "12d71a1"
-"""The commit whose workers hold and write whole models."""
+"""The baseline for CPU time: a commit whose workers hold and write whole models instead of streaming them."""
 ROUNDS: Final = {1: 100, 25: 8, 100: 4}
-"""By millions of parameters."""
+"""The rounds of a trial, by the model's size in millions of parameters."""
 REPEATS: Final = {1: 9, 25: 5, 100: 3}
-"""Short trials vary most with the speed of the machine."""
+"""The trials for each size. Short trials get more, because they vary most with the speed of the machine."""
 TRAINERS: Final = ("agent-1", "agent-2")
 
 Trial = dict[str, Any]
+"""The JSON that `trial.py` prints. It has the model's `size` in bytes and the name of the replica `holder`. For each
+process, it has the `peak` memory, and the `cpu_s` and `written` bytes of one round.
+"""
 
 
 def job_spec(millions: float, rounds: int) -> dict[str, Any]:
-    """FedAvg with one step of plain SGD. Two hidden layers of width w have w² + 76 w parameters."""
+    """Return a FedAvg job with one step of plain SGD a round, whose model has about `millions` million parameters.
+
+    Two hidden layers of width w have w² + 76 w parameters, which is (w + 38)² - 38².
+    """
     width = int(sqrt(1e6 * millions + 38**2)) - 38
     return {**JOB, "model": {"name": "mlp", "hidden": [width, width]}, "train": {**JOB["train"], "rounds": rounds}}
 
 
 def run_trial(millions: float, rounds: int, nodes: int = 2, tree: Path = ROOT) -> Trial:
+    """Run one trial with the code of a source tree. If the job ends before it is measured, try once more."""
     sys.stderr.write(
         f"{millions:g} M parameters on {nodes} nodes{'' if tree == ROOT else f', at {REFERENCE_COMMIT}'}\n"
     )
@@ -78,7 +94,10 @@ def run_trial(millions: float, rounds: int, nodes: int = 2, tree: Path = ROOT) -
 
 
 def measure() -> dict[str, dict[str, Any]]:
-    """Each `value` is the worst of its parts. Memory and wear are the highest of all turns, ratios of CPU their median."""
+    """Return the figures of BOUNDS except `huge_result_gib`. Each has a `value`, which is the worst over the sizes.
+
+    For one size, memory and wear are the highest of all trials, and a CPU ratio is their median.
+    """
     baseline_peaks, trials_by_size = run_trial(0.001, 300)["peak"], dict[int, list[Trial]]()
     cpu_ratios: dict[int, list[float]] = {}
     raw_ratios: dict[int, list[float]] = {}
@@ -118,7 +137,7 @@ def measure() -> dict[str, dict[str, Any]]:
 
 
 def measure_huge() -> dict[str, dict[str, Any]]:
-    """It needs 14 GB of memory and 25 GB of disk."""
+    """Measure a model of 600 M parameters on one node. This needs 14 GB of memory and 25 GB of disk."""
     baseline_peaks, huge = run_trial(0.001, 300)["peak"], run_trial(600, 3, nodes=1)
     return {
         "huge_result_gib": {
@@ -130,6 +149,7 @@ def measure_huge() -> dict[str, dict[str, Any]]:
 
 
 def _costs(result: Trial, baseline_peaks: dict[str, int]) -> dict[str, float]:
+    """Return the memory and wear figures of one trial. `baseline_peaks` is each process's peak with a tiny model."""
     size, extra_bytes = result["size"], {name: peak - baseline_peaks[name] for name, peak in result["peak"].items()}
     trainers = [node for node in TRAINERS if node in extra_bytes]
     return {

@@ -1,8 +1,9 @@
-"""One job on a new fleet with TLS and sealing, measured from outside through /proc.
+"""Runs one training job on a new local fleet, and measures its processes from outside through /proc.
 
     python bench/large/trial.py NODES JOB_AS_JSON
 
-It prints JSON, and imports only what commit 12d71a1 has too, so that PYTHONPATH can choose the code that runs.
+The fleet uses TLS and end-to-end encryption. The measurements are printed as JSON. PYTHONPATH chooses whether the
+current code or that of commit 12d71a1 runs, so this file may use only names that work in both.
 """
 
 from __future__ import annotations
@@ -19,31 +20,43 @@ from pathlib import Path
 from typing import Any, Final
 
 SERVER: Final = "cloud-1"
+"""The node that aggregates the updates."""
 TOO_LATE: Final = 75
-"""Exit code of a trial that may be repeated."""
+"""The exit code if a process ended before it was measured. The caller may repeat such a trial."""
 LIMIT_S: Final = 1800.0
 FOGCTL: Final = """
 import atexit, pkgutil, sys
 atexit.register(lambda: sys.stderr.write(open("/proc/self/status").read()))
 sys.exit(pkgutil.resolve_name("fogctl.app:main")())
 """
+"""A script that runs the command line tool, and prints its own /proc status, with the peak memory, when it exits."""
 
 
 def field(name: str, text: str) -> int:
+    """Return the number that follows `name:` in the text of a /proc file."""
     return int(re.findall(rf"^{name}:\s+(\d+)", text, re.MULTILINE)[0])
 
 
 def totals(pids: dict[str, int]) -> dict[str, dict[str, float]]:
-    """`written` also counts a file that is deleted before the kernel has written it out."""
+    """Return the current time, and each process's CPU seconds and written bytes so far.
+
+    `written` also counts a file that is deleted before the kernel has flushed it.
+    """
     return {
         "wall_s": {"all": time.monotonic()},
+        # `~pid << 3 | 2` is the id of Linux's CPU-time clock for that process.
         "cpu_s": {name: time.clock_gettime(~pid << 3 | 2) for name, pid in pids.items()},
         "written": {name: field("write_bytes", Path(f"/proc/{pid}/io").read_text()) for name, pid in pids.items()},
     }
 
 
 def measure(fleet: Any, client: Any, spec: dict[str, Any]) -> dict[str, Any]:
-    """Peak bytes of each process over its whole life, and its costs of one round between two of the server's checkpoints."""
+    """Run the job, download its result, and return the measurements.
+
+    `size` is the bytes of the model, and `holder` the node that keeps a replica of the server's checkpoints. `peak` is
+    each process's peak memory in bytes over its whole life. The keys of `totals` give the mean cost of a round, between
+    two of the server's checkpoints (its "saves") near the start and the end of the job.
+    """
     job, rounds, until = (
         client.request("job.submit", spec=spec)["job"],
         spec["train"]["rounds"],
@@ -67,10 +80,11 @@ def measure(fleet: Any, client: Any, spec: dict[str, Any]) -> dict[str, Any]:
                 sys.exit(TOO_LATE)
             del due[0]
         for name, pid in pids.items():
-            with suppress(OSError, IndexError):  # it has ended
+            with suppress(OSError, IndexError):  # the process has exited
                 peaks[name] = 1024 * field("VmHWM", Path(f"/proc/{pid}/status").read_text())
         if (now := time.monotonic()) >= ask_at:
             status, ask_at = client.request("job.status", job=job, after=rounds), now + 1.0
+            # `buddies` maps each task to the node that holds the replica of its checkpoints.
             holder = status["buddies"].get("server", holder)
             if status["state"] == "finished":
                 break

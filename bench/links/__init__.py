@@ -1,1 +1,4 @@
-"""Rounds, bills and serving behind bad links, on real TCP in network namespaces. See docs/results/links.md."""
+"""Measures training rounds, monthly traffic and serving behind slow, lossy and flapping links.
+
+The links are emulated between network namespaces, and carry real TCP. See docs/results/links.md.
+"""

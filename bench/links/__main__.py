@@ -1,4 +1,8 @@
-"""Measure foglearn behind bad links, beside a plain resumable copy, and print the table. Exit code 1 if a bound is missed."""
+"""Measure foglearn behind slow, lossy and flapping links, and print a table of the results.
+
+Each scenario runs a fleet in its own network namespaces, with one node behind an emulated link. The baseline is a plain
+resumable copy of the same bytes over an equal link. The exit code is 1 if a result misses its bound.
+"""
 
 from __future__ import annotations
 
@@ -25,13 +29,16 @@ from fog_common.system.logs import last_lines
 
 PAGE: Final = "docs/results/links.md"
 TIMEOUT_S: Final = 1800.0
-"""A scenario has a shorter limit of its own; this one ends a scenario that hangs."""
+"""The time after which a scenario counts as hung and is killed. Each also has a shorter limit of its own."""
 STAGGER_S: Final = 20.0
-"""Time between two starts, because a starting fleet takes a whole core."""
+"""The time between the starts of two scenarios, because a starting fleet takes a whole core."""
 
 
 class ScenarioProcess:
-    """A scenario in namespaces of its own. They have no names, and the kernel removes them with all their processes when the scenario ends."""
+    """A scenario that runs in a subprocess with its own Linux namespaces.
+
+    The namespaces have no names, so the kernel removes them and all their processes when the scenario ends.
+    """
 
     def __init__(self, name: str, folder: Path) -> None:
         self.name, self._folder, self._started_at = name, folder, time.monotonic()
@@ -44,7 +51,7 @@ class ScenarioProcess:
             )
 
     def poll_result(self) -> Row | None:
-        """Return the result, or None while the scenario runs."""
+        """Return the scenario's row of the table, or None while it still runs."""
         if self._process.poll() is None:
             if time.monotonic() < self._started_at + TIMEOUT_S:
                 return None
@@ -60,7 +67,7 @@ class ScenarioProcess:
 
 
 def measure(names: Sequence[str], folder: Path, max_running: int) -> Iterator[tuple[str, Row]]:
-    """Run the scenarios side by side, and yield each result when it is there."""
+    """Run the scenarios concurrently, longest first, and yield each one's name and result when it ends."""
     waiting = sorted(names, key=lambda name: SCENARIOS[name].minutes)
     running: list[ScenarioProcess] = []
     start_at = 0.0

@@ -1,4 +1,9 @@
-"""A fleet as on real machines, with TLS, enrolment and sealed jobs, whose nodes lie behind shapers. It must run inside `network.isolated`."""
+"""The fleet on which the scenarios with bad links run.
+
+It is deployed as on real machines, with TLS, enrolled nodes and end-to-end encrypted jobs. Each edge node has its own
+network namespace, and reaches the broker through a shaper, which emulates a link and records its packets. The calling
+process must itself run in the namespaces that `bench.peers.network.isolated` creates.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +42,10 @@ START_TIMEOUT_S: Final = 300.0
 
 
 class ShapedFleet:
-    """The broker, the coordinator and a cloud node. `add_node` adds the others. All files and logs are in `folder`."""
+    """A running broker, coordinator and cloud node, to which `add_node` adds nodes behind emulated links.
+
+    All files and logs are in `folder`.
+    """
 
     def __init__(self, folder: Path) -> None:
         mosquitto = find_mosquitto()
@@ -75,9 +83,10 @@ class ShapedFleet:
         self.wait("the cloud node", lambda: self.is_online("cloud-1"))
 
     def add_node(self, node: str, link: Link, config: Mapping[str, Any] | None = None, tier: str = "edge") -> Shaper:
-        """Enrol a node at a site of its own, start it, and wait until it has measured its link. config: further keys of its agent.yaml.
+        """Enrol and start a node, wait until it has probed the speed of its link, and return that link's shaper.
 
-        The node holds no replicas, so that its link carries only its own part of a round.
+        `config` holds further keys of the agent's configuration. The node is alone at its site (its local network), and
+        may not hold replicas of other nodes' checkpoints, so its link carries only its own part of a round.
         """
         shaper = self._add_shaper(node, link)
         answer = self.fogctl("enroll", node, f"--tier={tier}", f"--site={node}", "--json")
@@ -92,7 +101,7 @@ class ShapedFleet:
         return shaper
 
     def start_plain_copy(self, link: Link, sizes: list[int]) -> Shaper:
-        """Start the baseline on a link of its own; `plain_copy_ended_at` tells when it has finished."""
+        """Start the baseline, a resumable copy of `sizes` bytes, on its own link, and return that link's shaper."""
         shaper = self._add_shaper("copy", link)
         (self.folder / "copy").mkdir()
         tls = Identities(self.folder / "copy", "copy").issue("copy", "broker", [SERVER_ADDRESS])
@@ -100,7 +109,7 @@ class ShapedFleet:
         self.deployment.start(SERVER, "copy-server", *program, "serve", SERVER_ADDRESS, tls.certificate, tls.key)
         self.deployment.wait("the plain copy's server", lambda: is_listening(plain_copy.PORT))
         shaper.await_transfer()
-        # A deployment takes the end of a process for a failure, so the shell stays.
+        # A Deployment treats the exit of a process as a failure, so this shell stays alive after the copy.
         keep_alive_shell = ("sh", "-ec", '"$@"; exec sleep infinity', "sh")
         self.deployment.start(
             "copy",
@@ -116,6 +125,7 @@ class ShapedFleet:
         return shaper
 
     def plain_copy_ended_at(self) -> float | None:
+        """Return the monotonic time at which the plain copy finished, or None while it runs."""
         with contextlib.suppress(ValueError):
             return float((self.folder / "copy.log").read_text())
         return None
@@ -127,7 +137,10 @@ class ShapedFleet:
         return any(each.node == node and each.state == ONLINE for each in self.client.ask(ListNodes()).nodes)
 
     def wait(self, description: str, condition: Callable[[], bool], timeout_s: float = START_TIMEOUT_S) -> None:
-        """Wait for a condition, which may ask the coordinator. TimeoutError after the limit, Failed if a daemon ends."""
+        """Wait for a condition, which counts as false while the coordinator is unreachable.
+
+        Raise TimeoutError after `timeout_s`, and Failed if a daemon exits.
+        """
 
         def poll_condition() -> bool:
             with contextlib.suppress(Unreachable):
@@ -139,7 +152,7 @@ class ShapedFleet:
         self.deployment.wait(description, poll_condition, timeout_s)
 
     def pause(self, seconds: float) -> None:
-        """Let time pass. Failed if a daemon ends."""
+        """Sleep, but raise Failed if a daemon exits meanwhile."""
         deadline = time.monotonic() + seconds
         self.wait("time to pass", lambda: time.monotonic() >= deadline, seconds + START_TIMEOUT_S)
 

@@ -1,4 +1,4 @@
-"""The links of the benchmark."""
+"""The properties of the network links that the benchmarks emulate between a node and the MQTT broker."""
 
 from __future__ import annotations
 
@@ -6,17 +6,17 @@ from dataclasses import dataclass
 from typing import Final
 
 MONTH_S: Final = 30 * 86_400
-"""The period of a bill."""
+"""The billing period of a data plan, to which measured traffic is scaled."""
 
 
 @dataclass(frozen=True)
 class Link:
-    """A node's link to the broker.
+    """A node's link to the broker. Rates are in kbit/s, and `up` is the direction away from the node.
 
     Attributes:
-        loss: The share of packets that is lost, in each direction.
-        on_s: With `off_s`, the link flaps: it works for `on_s`, and then drops every packet for `off_s`.
-        nat_idle_s: A connection that was silent for so long is forgotten, and its packets are dropped.
+        loss: The fraction of packets that is lost, in each direction.
+        on_s: If `off_s` is set, the link flaps. It works for a window of `on_s`, then drops all packets for `off_s`.
+        nat_idle_s: If set, a NAT forgets a connection that was silent for this long, and drops its later packets.
     """
 
     rtt_ms: float
@@ -32,11 +32,11 @@ class Link:
         return self.on_s + self.off_s
 
     def is_off(self, elapsed_s: float) -> bool:
-        """Return whether the link is off so long after the start of its first window."""
+        """Return whether the link is off `elapsed_s` after the start of its first window."""
         return self.off_s > 0 and elapsed_s % self.period_s >= self.on_s
 
     def windows(self, elapsed_s: float) -> int:
-        """Return the number of windows that have begun so long after the start of the first."""
+        """Return how many windows have begun by `elapsed_s` after the start of the first."""
         return int(elapsed_s // self.period_s) + 1
 
 

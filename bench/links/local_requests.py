@@ -1,4 +1,7 @@
-"""A client on the node: `python -m bench.links.local_requests MODEL` sends one request a second, and prints the status of each answer."""
+"""A client that keeps a serving node busy while its traffic is measured: `python -m bench.links.local_requests MODEL`.
+
+It runs on the node itself, sends one random 8x8 image a second over HTTP, and prints the status of each answer.
+"""
 
 from __future__ import annotations
 

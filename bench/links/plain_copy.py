@@ -1,9 +1,10 @@
-"""The baseline: a resumable copy over one TLS connection, which tries again every 2 s.
+"""The baseline for transfers over a bad link: a resumable copy over one TLS connection, which reconnects every 2 s.
 
     python -m bench.links.plain_copy serve ADDRESS CERTIFICATE KEY
     python -m bench.links.plain_copy copy ADDRESS CA SIZE...
 
-It copies the sizes in turn: the first down, the second up, and so on. Then it prints the monotonic time.
+The client copies SIZE zero bytes for each size in turn. It downloads the first, uploads the second, and so on. At the
+end it prints the monotonic time.
 """
 
 from __future__ import annotations
@@ -22,8 +23,9 @@ RETRY_S: Final = 2.0
 DEAD_PEER_TIMEOUT_S: Final = 15
 BLOCK: Final = bytes(16384)
 _REQUEST: Final = struct.Struct("!QQQ")
-"""The number of a copy, its size, and the bytes that the client has of it."""
+"""Starts or resumes a copy: its number (even for a download), its size, and the bytes that the client already has."""
 _OFFSET: Final = struct.Struct("!Q")
+"""The bytes of an upload that the server has. It sends this before the upload resumes, and again at its end."""
 
 
 def serve(address: str, certificate: str, key: str) -> None:
@@ -79,7 +81,7 @@ def copy(address: str, ca: str, sizes: list[int]) -> None:
 
 
 def _with_keepalive(connection: socket.socket) -> socket.socket:
-    """Let the kernel end the connection when the other end has not acknowledged anything for DEAD_PEER_TIMEOUT_S."""
+    """Make the kernel end the connection once the other end has acknowledged nothing for DEAD_PEER_TIMEOUT_S."""
     connection.settimeout(None)
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option, value in (

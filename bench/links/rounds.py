@@ -1,4 +1,10 @@
-"""Scenarios that train: a round behind a slow link, behind a flapping one, and under a cap."""
+"""The scenarios that train: a round behind a slow link, behind a flapping link, and under a node's bandwidth cap.
+
+Each runs a short job with one node behind a shaper, which emulates the link and records its packets. It computes rates
+and byte counts from those packets, checks them against bounds, and returns a row of the results table. The baseline is
+the "plain copy", a resumable transfer of the same bytes over an equal link. A window is a period in which a flapping
+link is on.
+"""
 
 from __future__ import annotations
 
@@ -22,22 +28,24 @@ from fog_common.wire.api.states import ENDED_STATES
 
 JOB: Final = "bench"
 MIN_RATE_SHARE: Final = 0.85
+"""The fraction of the link's rate, or on a lossy link of the plain copy's rate, that an upload must reach."""
 MAX_BYTES_RATIO: Final = 1.3
+"""The most IP bytes that a flapping link may carry for each byte that has to be transferred."""
 CAP_TOLERANCE: Final = 0.1
 MAX_CONSENSUS_ERROR: Final = 1e-5
-"""Two peers that have mixed their models differ only by rounding."""
+"""Two gossip peers that have averaged their models differ only by rounding, which stays below this."""
 
 
 @dataclass(frozen=True)
 class RoundSpec:
-    """A job of one step in a round, with the measured node behind `link`.
+    """A job with one training step in each round, whose measured node is behind `link`.
 
     Attributes:
         hidden: The widths of the perceptron's hidden layers.
-        job: Sections that replace those of plain FedAvg.
-        transfers: The bytes of each parameter that must cross the link, for each transfer in turn: down, up, down, and so on.
+        job: Sections of the job file that replace those of plain FedAvg.
+        transfers: The bytes per parameter that must cross the link in each transfer: down, up, down, and so on.
         trainers: Further nodes with data, each on a wired link.
-        heads: Nodes of the tier fog, each on a wired link.
+        heads: Nodes that aggregate a cluster between the trainers and the cloud, each on a wired link.
         rounds: The job's rounds. Each must have the updates of all nodes.
     """
 
@@ -52,7 +60,7 @@ class RoundSpec:
 
     @property
     def sizes(self) -> list[int]:
-        """The needed bytes of each transfer."""
+        """The bytes that each transfer needs, without any overhead."""
         parameters = sum((inputs + 1) * outputs for inputs, outputs in pairwise((64, *self.hidden, 10)))
         return [round(parameters * each) for each in self.transfers]
 
@@ -70,15 +78,17 @@ class RoundSpec:
 
 @dataclass(frozen=True)
 class Outcome:
+    """What was observed while the job ran."""
+
     traffic: Traffic
     failure: str | None
-    """Why the round does not count."""
+    """The reason why the run does not count, or None if it succeeded."""
     online_at: list[float]
     """The times at which the coordinator showed the node as online."""
 
 
 def measure_rate(spec: RoundSpec, fleet: ShapedFleet) -> Row:
-    """Measure the share of the link's rate that the upload reaches. On a lossy link the bound is a share of the plain copy's rate."""
+    """Measure the fraction of the link's rate that the upload and the download reach."""
     outcome, copy_traffic = _train_beside_plain_copy(spec, fleet)
     down_bytes, up_bytes = spec.sizes
 
@@ -123,7 +133,7 @@ def measure_rate(spec: RoundSpec, fleet: ShapedFleet) -> Row:
 
 
 def measure_flapping(spec: RoundSpec, fleet: ShapedFleet) -> Row:
-    """Measure the windows and bytes of a round, and how soon the node is back after its link."""
+    """Measure how many windows and bytes a round takes, and how soon the node is back after the link returns."""
     outcome, copy_traffic = _train_beside_plain_copy(spec, fleet)
     job_traffic, needed_bytes = outcome.traffic, sum(spec.sizes)
     ratio, plain_ratio = job_traffic.all_ip_bytes / needed_bytes, copy_traffic.all_ip_bytes / needed_bytes
@@ -165,7 +175,7 @@ def measure_flapping(spec: RoundSpec, fleet: ShapedFleet) -> Row:
 
 
 def measure_capped(spec: RoundSpec, max_kbit: int, fleet: ShapedFleet) -> Row:
-    """Measure the IP rate of the download and of the upload against the node's cap."""
+    """Measure the IP rates of the download and the upload, as fractions of the cap in the node's policy."""
     fleet.add_node(NODE, spec.link, {"policy": {"max_kbit": max_kbit}})
     outcome = _train(spec, fleet)
     if outcome.failure:
@@ -190,6 +200,7 @@ def measure_capped(spec: RoundSpec, max_kbit: int, fleet: ShapedFleet) -> Row:
 
 
 def _train_beside_plain_copy(spec: RoundSpec, fleet: ShapedFleet) -> tuple[Outcome, Traffic]:
+    """Run the job and the plain copy at the same time. Return the job's outcome and the copy's traffic."""
     started_at = time.monotonic()
     shaper = fleet.start_plain_copy(spec.link, spec.sizes)
     for node in spec.trainers:
@@ -207,12 +218,15 @@ def _train_beside_plain_copy(spec: RoundSpec, fleet: ShapedFleet) -> tuple[Outco
 
 
 def _has_all_updates(closed: RoundInfo, nodes: int) -> bool:
-    """Peers of gossip also report a round in which they gave up on each other. Only their disagreement shows that."""
+    """Return whether all nodes contributed to a closed round.
+
+    Gossip peers also report a round in which they gave up on each other, and only their consensus error reveals that.
+    """
     return closed.updates == nodes and (closed.numbers.get("consensus_error") or 0.0) < MAX_CONSENSUS_ERROR
 
 
 def _train(spec: RoundSpec, fleet: ShapedFleet) -> Outcome:
-    """Run the job until it ends or the time is over."""
+    """Run the job until it ends or times out, and write its history, traffic and status into the fleet's folder."""
     shaper, submitted_at = fleet.shapers[NODE], time.monotonic()
     shaper.await_transfer()
     fleet.api.submit(spec.job_file())

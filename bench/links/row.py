@@ -1,4 +1,7 @@
-"""The result of a scenario, and the table of all of them."""
+"""The result of one scenario of the benchmark of bad links, and the Markdown table of all results.
+
+The table compares foglearn with a baseline, the plain copy, which transfers the same bytes over an equal link.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +14,16 @@ HEADER: Final = "| Scenario | foglearn | Plain copy |\n|---|---|---|"
 
 
 class Row(msgspec.Struct, frozen=True):
-    """A scenario's outcome: in words for foglearn and for the plain copy, as figures, and the bounds that it missed."""
+    """The result of one scenario."""
 
     ours: str
+    """foglearn's result in words."""
     plain: str = ""
+    """The plain copy's result in words, if the scenario has one."""
     figures: dict[str, float] = {}
+    """The measured values by name."""
     missed: list[str] = []
+    """A description of each bound (a limit that the benchmark sets) that foglearn missed."""
 
     def markdown(self, scenario: str) -> str:
         missed_text = f". **Missed:** {'; '.join(self.missed)}" if self.missed else ""
@@ -24,7 +31,7 @@ class Row(msgspec.Struct, frozen=True):
 
 
 def missed_bounds(bounds: dict[str, bool]) -> list[str]:
-    """Return the bounds that do not hold."""
+    """Return the bounds that do not hold, given each bound's description and whether it holds."""
     return [bound for bound, is_met in bounds.items() if not is_met]
 
 

@@ -1,4 +1,12 @@
-"""The scenarios, and the program that measures one of them: `python -m bench.links.scenarios NAME FOLDER`, inside `network.isolated`."""
+"""Lists the scenarios of the benchmark of bad links, and measures one: `python -m bench.links.scenarios NAME FOLDER`.
+
+A scenario puts one node behind an emulated link. It then measures a training round, the node's monthly traffic, or
+requests through a NAT, and the result is written to FOLDER. The program must run in the namespaces that
+`bench.peers.network.isolated` creates.
+
+A RoundSpec begins with the link and a time limit in seconds. The number after `measure_monthly_bytes` is the most MB
+that the node may use in a month, and the last one of `measure_capped` is the node's bandwidth cap in kbit/s.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +31,7 @@ RESULT: Final = "row.json"
 
 class Scenario(NamedTuple):
     minutes: int
-    """Its usual length. Long scenarios start first."""
+    """How long it usually takes. Long scenarios start first."""
     measure: Callable[[ShapedFleet], Row]
 
 
@@ -31,10 +39,11 @@ _TREE: Final = {
     "method": {"name": "fog", "mode": "vertical", "local_steps": 1},
     "topology": {"parents": {NODE: "gate"}},
 }
+"""Hierarchical averaging, in which the measured node reports to the node `gate` instead of the cloud."""
 _GOSSIP: Final = {"method": {"name": "gossip", "local_steps": 1}}
-"""Both peers end with the same model, so the result needs no further upload from the measured one."""
+"""Two peers average with each other. They end with the same model, so the measured one need not upload the result."""
 _COMPRESSED: Final = {"compression": {"up": {"quantize": 8}}}
-"""With compression the nodes make the first model from the seed, so it takes a second round to send one down."""
+"""With compression, the nodes derive the first model from the seed, so only a second round has a download."""
 
 SCENARIOS: Final = {
     "lte": Scenario(1, partial(measure_rate, RoundSpec(LTE, 120))),

@@ -1,4 +1,8 @@
-"""Scenarios without training: the monthly bill of an idle or a serving node, and remote requests through a NAT."""
+"""The scenarios without training: the monthly traffic of an idle or a serving node, and requests through a NAT.
+
+The node is behind a shaper, which emulates an LTE link and counts its packets. Each scenario checks its measurements
+against bounds, and returns a row of the results table.
+"""
 
 from __future__ import annotations
 
@@ -22,12 +26,16 @@ MODEL: Final = "digits"
 SETTLE_S: Final = 60.0
 MEASURE_S: Final = 900.0
 COUNT_TOLERANCE: Final = 0.1
+"""How far the node's own count of its bytes may differ from the shaper's, as a fraction."""
 NAT_PAUSES_S: Final = (70, 100, 130)
-"""The silence before each remote request."""
+"""The seconds of silence before each request. All are longer than the NAT's idle timeout."""
 
 
 def measure_monthly_bytes(max_mb: int, fleet: ShapedFleet, *, serves: bool, metered: bool) -> Row:
-    """Scale a node's IP bytes to 30 days, and compare its own count with the shaper's."""
+    """Measure a node's IP bytes, scaled to 30 days, and compare the node's own count with the shaper's.
+
+    If it `serves`, the node answers one local request a second. A `metered` node is configured to save traffic.
+    """
     shaper = fleet.add_node(NODE, LTE, {"link": "metered"} if metered else {})
     if serves:
         _serve(fleet)
@@ -36,7 +44,7 @@ def measure_monthly_bytes(max_mb: int, fleet: ShapedFleet, *, serves: bool, mete
         )
     fleet.pause(SETTLE_S)
 
-    # The node reports its count only now and then, so each new report is paired with the shaper's count at that moment.
+    # The node reports its count only now and then, so each new report is paired with the shaper's current count.
     reports: dict[int | None, int] = {}
     started_at, bytes_before = time.monotonic(), shaper.ip_bytes
     while time.monotonic() < started_at + MEASURE_S:
@@ -65,7 +73,7 @@ def measure_monthly_bytes(max_mb: int, fleet: ShapedFleet, *, serves: bool, mete
 
 
 def measure_behind_nat(fleet: ShapedFleet) -> Row:
-    """Send requests through the broker to a node whose keepalive is longer than its NAT's memory."""
+    """Send requests through the broker to a node whose MQTT keepalive is longer than its NAT's idle timeout."""
     shaper = fleet.add_node(NODE, replace(LTE, nat_idle_s=60), {"broker": {"keepalive_s": 120}})
     _serve(fleet)
     connections, answers = len(shaper.connected_at), 0
@@ -100,7 +108,7 @@ def _serve(fleet: ShapedFleet) -> None:
 
 
 def _reported_month_bytes(fleet: ShapedFleet) -> int | None:
-    """Return the node's bytes of this month, as `fogctl node show` has them."""
+    """Return the bytes that the node has reported for this month, as `fogctl node show` displays them."""
     link = msgspec.to_builtins(fleet.client.ask(ReadNode(NODE))).get("link") or {}
     count: int | None = link.get("month_bytes")
     return count

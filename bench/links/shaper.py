@@ -1,6 +1,7 @@
-"""A bad link between two network namespaces, for kernels without netem.
+"""Emulates a bad link between two network namespaces, for benchmarks on kernels without netem.
 
-IP packets pass between two TUN devices through a thread of this process, which delays, limits, drops and counts them. TCP is the kernel's own.
+IP packets pass between two TUN devices through a thread of this process, which delays, limits, drops and records them.
+TCP is the kernel's own. One end is a node and the other the server, and `up` is the direction from node to server.
 """
 
 from __future__ import annotations
@@ -22,11 +23,11 @@ from bench.links.link import Link
 from bench.peers.network import SERVER_ADDRESS
 
 QUEUE_S: Final = 1.0
-"""Length of each direction's drop-tail buffer."""
+"""The length of each direction's drop-tail buffer, in seconds of sending."""
 FULL_PACKET_BYTES: Final = 1400
-"""A packet with so much TCP payload is part of a large message."""
+"""A packet with at least this much new TCP payload is "full", which means that it is part of a large message."""
 MIN_TRANSFER_PACKETS: Final = 10
-"""So many full packets in one direction are a transfer; a TLS handshake has fewer."""
+"""This many full packets in one direction count as the start of a transfer. A TLS handshake has fewer."""
 QUIET_S: Final = 5.0
 _TUNSETIFF: Final = 0x400454CA
 _TUN_WITHOUT_HEADER: Final = 0x1001
@@ -38,13 +39,13 @@ class Packet(NamedTuple):
 
     sent_at: float
     arrives_at: float | None
-    """None if it was dropped."""
+    """When it reaches the other end, or None if it was dropped."""
     port: int
     """The node's port, which tells the connections apart."""
     ip_bytes: int
     payload_bytes: int
     new_bytes: int
-    """TCP payload that its connection had not sent before."""
+    """The bytes of TCP payload that are not retransmissions."""
 
     @property
     def is_full(self) -> bool:
@@ -52,30 +53,39 @@ class Packet(NamedTuple):
 
 
 class Direction:
-    """One direction of a link, and the record of all packets that were offered to it."""
+    """One direction of a link, and the record of all packets that were offered to it.
+
+    `device` is the TUN device to which the packets are delivered.
+    """
 
     def __init__(self, kbit: float, device: int) -> None:
         self.bytes_per_s, self.device = kbit * 125, device
         self.packets: list[Packet] = []
         self.ip_bytes = 0
         self.full_packets = 0
-        """Since `Shaper.await_transfer`."""
+        """The number of full packets since the last call of `Shaper.await_transfer`."""
         self.free_at = 0.0
+        """The time at which all queued packets will have been sent."""
         self.in_flight: deque[tuple[float, bytes]] = deque()
+        """The arrival time and the content of each packet that is on its way."""
         self.next_sequence: dict[int, int] = {}
-        """The node's port -> the highest sequence number so far."""
+        """For each of the node's ports, the TCP sequence number that follows the payload seen so far."""
 
     def packets_between(self, start: float, end: float) -> list[Packet]:
         return [packet for packet in self.packets if start <= packet.sent_at <= end]
 
 
 class Shaper:
-    """Joins a namespace to the server's address, for as long as this process lives. A flapping link stays on until its first transfer begins."""
+    """Connects a namespace to the server's address through an emulated link, for as long as this process lives.
+
+    A flapping link alternates between a window in which it is on and a period in which it drops everything. It stays on
+    until the transfer that `await_transfer` waits for begins.
+    """
 
     def __init__(self, namespace: str, address: str, link: Link) -> None:
         self.link = link
         self.connected_at: dict[int, float] = {}
-        """The node's port -> when that connection first carried payload."""
+        """For each of the node's ports, the time at which that connection first carried payload."""
         self.transfer_began_at: float | None = None
         self._awaits_transfer = False
         self._active_at: dict[int, float] = {}
@@ -92,7 +102,7 @@ class Shaper:
         return self.up.ip_bytes + self.down.ip_bytes
 
     def is_quiet(self) -> bool:
-        """Return whether no large message has passed for QUIET_S, such as those with which a new agent measures its link."""
+        """Return whether no large message has passed for QUIET_S. A new agent sends some to probe its link."""
         now = time.monotonic()
         return not any(
             packet.is_full
@@ -101,7 +111,10 @@ class Shaper:
         )
 
     def await_transfer(self) -> None:
-        """Set `transfer_began_at` when the next transfer begins, and let the first window of a flapping link start then."""
+        """Watch for the next transfer, without blocking.
+
+        When it begins, `transfer_began_at` is set, and the first window of a flapping link starts.
+        """
         self.up.full_packets = self.down.full_packets = 0
         self._awaits_transfer = True
 
@@ -148,12 +161,14 @@ class Shaper:
             self._awaits_transfer, self.transfer_began_at = False, now
 
     def _nat_passes(self, port: int, now: float) -> bool:
+        """Record activity on a connection, and return whether the emulated NAT still remembers it."""
         if self.link.nat_idle_s and now - self._active_at.get(port, now) > self.link.nat_idle_s:
             self._nat_expired_ports.add(port)
         self._active_at[port] = now
         return port not in self._nat_expired_ports
 
     def _arrival_time(self, direction: Direction, size: int, now: float) -> float | None:
+        """Queue a packet, and return when it will arrive, or None if it is dropped."""
         if self._is_off(now) or direction.free_at - now > QUEUE_S:
             return None
         direction.free_at = max(direction.free_at, now) + size / direction.bytes_per_s
@@ -167,7 +182,10 @@ def namespace_prefix(namespace: str) -> tuple[str, ...]:
 
 
 def _connect(namespace: str, address: str) -> tuple[int, int]:
-    """Route a namespace's traffic with the server through two new TUN devices, with Reno at both ends. Return the server's device and the node's."""
+    """Route the traffic between a namespace and the server through two new TUN devices.
+
+    Both ends use Reno congestion control. Return the file descriptors of the server's device and of the node's.
+    """
     server_interface, node_interface = f"to-{namespace}", f"in-{namespace}"
     devices = _open_tun(server_interface), _open_tun(node_interface)
     commands = [] if Path("/run/netns", namespace).exists() else [f"netns add {namespace}"]

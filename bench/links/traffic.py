@@ -1,4 +1,9 @@
-"""Figures of a round, from the packets that a shaper has recorded."""
+"""Computes the times and byte counts of a training round from the packets that crossed an emulated link.
+
+The shaper, which emulates the link, has recorded every packet. `up` is the direction from the node to the server. A
+packet's "new" bytes are its TCP payload without retransmissions, and a "full" packet has enough of them to be part of a
+large message. A window is a period in which a flapping link is on.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +16,7 @@ from bench.peers.deployment import Failed
 
 @dataclass(frozen=True)
 class Traffic:
-    """What a link carried from the submission of a job, or the start of a plain copy, until its end."""
+    """What a link carried from the submission of a job, or from the start of the baseline copy, until its end."""
 
     shaper: Shaper
     submitted_at: float
@@ -42,7 +47,10 @@ class Traffic:
         return self.ip_bytes(self.shaper.up) + self.ip_bytes(self.shaper.down)
 
     def download_span(self, size: int) -> tuple[float, float]:
-        """Return the start and the end of the first download, which ends when `size` bytes have been sent once and as many have arrived."""
+        """Return the start and the end of the first download.
+
+        It ends when `size` new bytes have been sent, and as many bytes of payload have arrived.
+        """
         sent = arrived = 0
         for packet in self.shaper.down.packets_between(self.submitted_at, self.ended_at):
             sent += packet.new_bytes
@@ -53,7 +61,10 @@ class Traffic:
         raise Failed(f"the link carried only {arrived} of the model's {size} bytes")
 
     def upload_span(self, download_size: int) -> tuple[float, float]:
-        """Return when the first full packet after the download was sent, and when the last one arrived, on the busiest connection."""
+        """Return the start and the end of the upload that follows the first download, on the busiest connection.
+
+        It starts when the first full packet is sent, and ends when the last packet of the largest size arrives.
+        """
         packets = self.shaper.up.packets_between(
             self.download_span(download_size)[1] - self.shaper.link.rtt_ms / 1000, self.ended_at
         )
@@ -68,7 +79,10 @@ class Traffic:
         return [self.began_at + window * self.shaper.link.period_s for window in range(1, self.windows)]
 
     def resumed_s(self) -> float:
-        """Return the longest time from a return of the link until a transfer moved again; a window's length if none did."""
+        """Return the longest time from a return of the link until a transfer moved again.
+
+        A window in which no transfer moved counts with its whole length.
+        """
         link, longest = self.shaper.link, 0.0
         for start in self.link_return_times():
             end = min(start + link.on_s, self.ended_at)
@@ -78,7 +92,7 @@ class Traffic:
         return longest
 
     def timeline(self) -> str:
-        """Return a line for each second with traffic: IP bytes and new payload, up and down."""
+        """Return a tab-separated table of the IP bytes and new bytes, up and down, in each second with traffic."""
         seconds: dict[int, list[int]] = {}
         for column, direction in ((0, self.shaper.up), (2, self.shaper.down)):
             for packet in direction.packets_between(self.submitted_at, self.ended_at):

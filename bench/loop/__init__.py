@@ -1,1 +1,4 @@
-"""The figures of docs/results/retraining.md. They use MNIST if $FOGLEARN_DATA has it."""
+"""Measures drift detection and the loop, which retrains a served model as labels arrive.
+
+The results are in docs/results/retraining.md. The data is MNIST if $FOGLEARN_DATA has it, and 8x8 digits otherwise.
+"""

@@ -1,4 +1,14 @@
-"""`python -m bench.loop [alarms] [cost] [kills] [noise]`: one line of JSON for each result."""
+"""Measure drift detection and automatic retraining, and print one line of JSON for each result.
+
+    python -m bench.loop [alarms] [cost] [kills] [noise]
+
+alarms  how soon the drift detector reports shifted images, and how often it raises a false alarm
+cost    the CPU time that drift detection and the capture of requests add to serving
+kills   whether retraining survives the kill of a process in each of its phases
+noise   whether retraining tolerates a node that supplies random labels
+
+Without arguments, all four run.
+"""
 
 from __future__ import annotations
 

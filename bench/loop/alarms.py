@@ -1,4 +1,9 @@
-"""The detector on test images that a trained model has answered: 20 references for each stream, with 50 windows after each."""
+"""Measures how soon the drift detector reports shifted images, and how often it raises a false alarm.
+
+A local fleet trains a digit classifier, which then scores the test images shifted by 0, 1 and 2 pixels. The detector
+compares each window (a batch of requests) with a reference that it has learned from unshifted images. For each shift,
+it gets 20 random references, with 50 random windows after each.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +24,11 @@ WINDOWS: Final = 50
 
 
 def measure(folder: Path) -> Iterator[dict[str, Any]]:
+    """Yield a result for each shift.
+
+    `differing` counts the windows that differ from the reference, and `in_alarm` those after which the detector reports
+    drift. `first_alarms` has the number of the first such window, for each reference that led to an alarm.
+    """
     data, rng = demo_data(), np.random.default_rng(0)
     with LocalFleet(folder, 4, agent_options=capture_options(data.name)) as fleet, fleet.client(120.0) as client:
         fleet.wait_for_nodes(client, 5, 300.0)

@@ -1,6 +1,8 @@
-"""What drift and capture cost a saturated node.
+"""Measures the CPU time that drift detection and capture (storing requests for retraining) add to a saturated node.
 
-It shares one core with a node without them, and both are asked at once, so that a change of the machine's speed hits both. `off_again` shows the noise.
+Each variant is served by its own node. That node's worker shares one core with a worker that has both features off, and
+both are loaded at the same time, so that a change in the machine's speed affects both alike. The variant `off_again`
+equals that baseline, so it shows the noise.
 """
 
 from __future__ import annotations
@@ -23,12 +25,16 @@ from foglearn.job_polling import brief_status
 
 REPEATS: Final = 30
 SAMPLE_S: Final = 2.0
-"""Two ticks of the monitor."""
+"""The length of one sample. It covers two ticks of the worker's monitor, which does drift detection and capture."""
 VARIANTS: Final = {"off": None, "off_again": None, "default": (1.0, 10), "busy": (0.1, 600)}
-"""(method.drift.every_s, policy.capture.rows_per_minute)"""
+"""For each variant, the seconds between two examples that count for drift, and the examples captured in a minute.
+
+None switches both features off.
+"""
 
 
 def measure(folder: Path) -> Iterator[dict[str, Any]]:
+    """Yield a result for each variant. `cost` is its extra CPU time per request, as a fraction of the baseline's."""
     with LocalFleet(folder, len(VARIANTS), start_agents=False) as fleet, fleet.client(120.0) as client:
         for node, rates in zip(fleet.agents, VARIANTS.values(), strict=True):
             fleet.start_agent(
@@ -60,7 +66,10 @@ def measure(folder: Path) -> Iterator[dict[str, Any]]:
 
 
 def _measure_sample(served: ServedModel) -> tuple[float, float, float]:
-    """Each request has an id of its own, as one that may get a label does."""
+    """Return the CPU microseconds per request, the requests per second, and the 99th percentile latency in ms.
+
+    Each request has its own id, as it must if a client is to send a label for it later.
+    """
     head, _, tail = build_http_request(served.name, IMAGES[:1], id="#" * 16).partition(b"#" * 16)
     started_at = _cpu_s(served.pid)
     latencies, rate = http_loop(
@@ -70,4 +79,5 @@ def _measure_sample(served: ServedModel) -> tuple[float, float, float]:
 
 
 def _cpu_s(pid: int) -> float:
+    """Return the user and system CPU seconds of a process."""
     return sum(psutil.Process(pid).cpu_times()[:2])

@@ -1,4 +1,10 @@
-"""Three cycles in a row for each kind of process, which is killed in every phase while a client asks all nodes."""
+"""Checks that automatic retraining survives the kill of a process in each of its phases.
+
+A cycle is one retraining: clients send labels, a job trains a new version, the version is exported, a few nodes (the
+canaries) try it while it is "gating", and then all nodes switch to it. For each kind of victim, three cycles run on a
+local fleet, and the victim is killed once in every phase that is observed. Meanwhile a client queries all serving
+nodes, and each answer is checked against the version that it names.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +30,11 @@ from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 from foglearn.job_polling import ask_with_retry
 
 VICTIMS: Final = ("coordinator", "broker", "agent", "workers", "root")
+"""What is killed. `agent` and `workers` are those of a serving node, and `root` is the agent of the cloud node, which
+aggregates the training.
+"""
 SHIFTS: Final = ((1, 0), (0, 1), (-1, 0))
+"""The direction (right, down) in which each cycle's images are shifted, so that there is something new to learn."""
 TIMEOUT_S: Final = 600.0
 
 
@@ -34,7 +44,7 @@ def measure(folder: Path) -> Iterator[dict[str, Any]]:
 
 
 def run_three_cycles(folder: Path, victims: Sequence[str]) -> dict[str, Any]:
-    """The victims take turns."""
+    """Run three cycles, in which the victims take turns at being killed, and return what was counted."""
     data = demo_data()
     with (
         LocalFleet(folder, 2, agent_options=capture_options(data.name), start_agents=False) as fleet,
@@ -70,6 +80,8 @@ def run_three_cycles(folder: Path, victims: Sequence[str]) -> dict[str, Any]:
 
 
 class _KillRun:
+    """Starts the agents, the served model and its retraining, and then sends requests, labels and kills."""
+
     def __init__(self, fleet: LocalFleet, scenario: ShiftScenario, victims: Sequence[str]) -> None:
         self.fleet, self.scenario, self.victims = fleet, scenario, itertools.cycle(victims)
         self.ports = {node: free_port() for node in (*fleet.agents, CLOUD_NODE)}
@@ -93,7 +105,10 @@ class _KillRun:
                 self.unanswered += 1
 
     def label(self, right: int, down: int) -> None:
-        """The kill comes between two halves of a node's labels, and the client then sends all of them again."""
+        """Send shifted images and their labels to every node, which triggers a cycle.
+
+        A victim is killed after half of each node's labels, and the client then sends all of them again.
+        """
         scenario, count = self.scenario, LABELS_PER_CYCLE // len(self.urls)
         feedback = {
             url: _retry_until_answered(partial(scenario.send_images, url, count, right, down)) for url in self.urls
@@ -105,6 +120,7 @@ class _KillRun:
             assert _retry_until_answered(partial(scenario.send_labels, url, node_labels)) == count
 
     def has_ended(self, cycle_number: int) -> bool:
+        """Return whether a cycle has ended. If it is in a phase that has had no kill yet, kill the next victim."""
         client = self.scenario.client
         if not (cycles := ask_with_retry(client, ReadLoops()).loops[0].cycles[cycle_number - 1 :]):
             return False
@@ -119,6 +135,7 @@ class _KillRun:
         return False
 
     def kill(self, cycle_number: int, phase: str) -> None:
+        """Kill the next victim, and start it again. Workers are restarted by their agent."""
         fleet, victim = self.fleet, next(self.victims)
         node = CLOUD_NODE if victim == "root" else fleet.agents[len(self.killed) % 2]
         self.killed.append((cycle_number, phase))

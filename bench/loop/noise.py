@@ -1,4 +1,9 @@
-"""One of ten nodes labels at random. Each seed has a cycle on unchanged images, where training can mostly do harm, and then one on shifted ones."""
+"""Measures whether automatic retraining tolerates one node in ten that supplies random labels.
+
+A cycle trains a new version of a served digit classifier on the labels, and promotes or rejects it. For each seed, one
+cycle runs on unchanged images, where training can mostly do harm, and then one on shifted images. Each result has the
+cycle's final phase, and the test accuracy of the version `before` it (its parent) and `after` it, by shift in pixels.
+"""
 
 from __future__ import annotations
 

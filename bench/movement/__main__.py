@@ -1,4 +1,11 @@
-"""python -m bench.movement: how fast plans are made; --linear N... --convex N...: beside interior points."""
+"""Measures how fast the data movement of network-aware learning (Tu et al. 2020) is planned.
+
+    python -m bench.movement [--linear N...] [--convex N...]
+
+A plan decides which node processes which training example. Without options, this prints the time and memory of our
+solver. The options compare it with an interior-point solver on N nodes, where the cost of the model's error is linear
+or convex in the number of examples.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,11 @@
-"""python -m bench.movement.live: what the rows of a job cost on a live fleet with a slow node and a bad link, with and without movement.
+"""Measures what moving training examples between nodes saves on an unequal fleet: `python -m bench.movement.live`.
 
-Real agents and mosquitto on this machine; one agent computes for a quarter of the time, another has its broker behind the fault proxy.
-The arms alternate, with the same seed and the same arrivals. The figures are those that the trainers measured.
+In network-aware learning (Tu et al. 2020), examples ("rows") arrive over time, and a plan decides whether each is
+processed on its node, sent to another node, or discarded. Here real agents and mosquitto run on this machine. One agent
+computes for only a quarter of the time, and another reaches the broker through a slow proxy.
+
+The arms of the experiment alternate, with the same seed and the same arrivals. The costs are those that the training
+nodes measured, in seconds.
 """
 
 from __future__ import annotations
@@ -27,12 +31,13 @@ from foglearn.job_polling import full_status, require_finished, wait_until_ended
 NODES: Final = 4
 REPEATS: Final = 3
 DISCARD_COST: Final = 2.0
-"""Cost of a discarded row, in mean costs of processing one."""
+"""The cost of discarding an example, as a multiple of the mean cost of processing one."""
 ARMS: Final[dict[str, Mapping[str, Any]]] = {
     "none": {"way": "none"},
     "optimal": {"way": "optimal", "discard": DISCARD_COST},
     "no discards": {"way": "optimal", "discard": 1e6},
 }
+"""The job's `method.movement` section for each arm. `way` chooses how the movement is planned."""
 ROUNDS, INTERVALS = 20, 5
 JOB: Final[dict[str, Any]] = {
     "model": {"name": "cnn", "channels": [8, 16], "hidden": 32},
@@ -45,7 +50,7 @@ JOB: Final[dict[str, Any]] = {
 
 
 class Trial(Struct, frozen=True):
-    """One job."""
+    """The result of one job."""
 
     moved: RowMovementReport
     accuracy: float
@@ -53,7 +58,7 @@ class Trial(Struct, frozen=True):
 
 
 def run_trial(client: Client, arm: str, number: int) -> Trial:
-    """JobFailed, or ConfigError without the data set."""
+    """Run one job of an arm. Raise JobFailed if it fails, and ConfigError if the data set is missing."""
     method = {"name": "network_aware", "local_steps": INTERVALS, "movement": ARMS[arm]}
     job = client.ask(SubmitJob({**JOB, "name": f"{arm.replace(' ', '-')}-{number}", "method": method})).job
     wait_until_ended(client, job)
@@ -63,7 +68,7 @@ def run_trial(client: Client, arm: str, number: int) -> Trial:
 
 
 def describe_links(fleet: LocalFleet, client: Client, timeout_s: float = 60.0) -> str:
-    """Rates of all links, which the agents measure at their start."""
+    """Wait for the link rates that the agents measure when they start, and return them as a line of text."""
     deadline = time.monotonic() + timeout_s
     while True:
         rates = {node: client.ask(ReadNode(node)).profile.bandwidth_bytes_s for node in fleet.agents}

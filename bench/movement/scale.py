@@ -1,4 +1,9 @@
-"""Seconds and memory of planning, beside interior-point solvers, and their bars."""
+"""Measures the CPU time and memory of planning data movement, and compares them with interior-point solvers.
+
+In network-aware learning (Tu et al. 2020), a plan decides for each time interval which node processes which training
+examples. Its "error cost" models the accuracy that is lost with fewer examples, and is `linear` or convex (`sqrt`).
+Each measurement solves random problems on a full mesh of nodes, in a process of its own.
+"""
 
 from __future__ import annotations
 
@@ -22,10 +27,11 @@ BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
     ),
     "plan_convex_ratio": ("at least", 20.0, "convex: CPU s of Clarabel / ours, largest size that it finishes"),
 }
+"""For each figure: the kind of its bound, the bound, and a description."""
 
 
 def measure() -> dict[str, dict[str, Any]]:
-    """The figures of BARS but for the ratios, which take up to half an hour."""
+    """Return the figures of BOUNDS, except for the two ratios, which take up to half an hour."""
     linear, window = _run_isolated("planned", "linear", 100), _run_isolated("windows")
     convex, exact = (
         _run_isolated("planned", "sqrt", 100, INTERVALS, CONVEX_TOLERANCE),
@@ -41,8 +47,12 @@ def measure() -> dict[str, dict[str, Any]]:
 
 
 def solver_ratio(error: ErrorCost, sizes: Sequence[int], timeout_s: int = 600) -> dict[str, Any]:
-    """value: CPU seconds of the interior point / ours at the largest of the rising `sizes` (nodes) that it finishes within `limit_s` CPU seconds; nan
-    if it finishes none. above: our cost / its cost - 1."""
+    """Compare our solver with an interior-point solver on `sizes`, which are rising numbers of nodes.
+
+    The result is that of the largest size which the other solver finishes within `timeout_s` CPU seconds. `value` is
+    its CPU time divided by ours, or NaN if it finishes none. `above` is the fraction by which our plan costs more than
+    its plan.
+    """
     last_finished: dict[str, Any] = {"value": math.nan}
     for nodes in sizes:
         interior_point = run_in_subprocess("interior", error, nodes, limit_s=timeout_s)
@@ -60,6 +70,7 @@ def solver_ratio(error: ErrorCost, sizes: Sequence[int], timeout_s: int = 600) -
 
 
 def _run_isolated(*arguments: object) -> dict[str, float]:
+    """Run a measurement in a subprocess. The arguments are its name in `solvers.CASES`, followed by its own."""
     result = run_in_subprocess(*arguments)
     if isinstance(result, str):
         raise RuntimeError(f"{' '.join(map(str, arguments))}: {result}")

@@ -1,4 +1,9 @@
-"""Measure foglearn, Flower and NVIDIA FLARE on the same jobs, and print the table. Exit code 1 if a measurement failed."""
+"""Measure foglearn and its peers, Flower and NVIDIA FLARE, on the same jobs, and print the table.
+
+A part is one measurement, such as the cost of a round, the recovery from a kill, or a round behind a bad link. A trial
+deploys one system in its own Linux namespaces, and measures the parts that share a job. Results are stored, so the
+table also shows those of earlier runs. The exit code is 1 if a measurement failed.
+"""
 
 from __future__ import annotations
 
@@ -26,16 +31,19 @@ from fog_learning.data import DataError
 
 PAGE: Final = "docs/results/flower-and-flare.md"
 JOBS: Final = (("rounds", "kill"), ("mnist",), ("large",))
-"""The parts that share a deployment and its job."""
+"""The groups of parts that share one deployment and its job."""
 ALL_PARTS: Final = [*PARTS, *LINKS]
 STAGGER_S: Final = 20.0
-"""Time between the starts of trials that run side by side."""
+"""The time between the starts of trials that run concurrently."""
 
 
 def trial_order(
     parts: Sequence[str], systems: Sequence[str], repeats: int
 ) -> Iterator[tuple[int, tuple[str, ...], str]]:
-    """(repeat, parts, system) of each trial. The systems take turns at each job, and each repeat begins with another one."""
+    """Yield the repeat number, the parts and the system of each trial.
+
+    The systems take turns at each job, and each repeat begins with a different system.
+    """
     for repeat in range(repeats):
         for job in JOBS:
             if chosen_parts := tuple(part for part in job if part in parts):
@@ -81,7 +89,7 @@ def parser() -> argparse.ArgumentParser:
 
 
 def repeat_command(options: argparse.Namespace) -> str:
-    """The command that repeats a measurement, without this machine's folders."""
+    """Return the command that repeats this measurement, without the options that name this machine's folders."""
     arguments = []
     for name in ("only", "systems", "repeats", "nodes"):
         if (value := getattr(options, name)) != parser().get_default(name):
@@ -90,7 +98,7 @@ def repeat_command(options: argparse.Namespace) -> str:
 
 
 def measure(options: argparse.Namespace) -> bool:
-    """Run all trials, also after one has failed; whether all succeeded."""
+    """Run all trials, even after one has failed, and return whether all succeeded."""
     parts, envs, results = options.only, options.envs.resolve(), options.results.resolve()
     if "mnist" in parts:
         try:

@@ -1,4 +1,9 @@
-"""The parts with one node behind a bad link: a round on `flap` and on `thin`, and the bill of an idle node."""
+"""Measures one node of a federated learning system behind a bad link, for the comparison with Flower and FLARE.
+
+A shaper emulates the link and counts its IP bytes. `flap` times a round on a link that keeps going down, and `thin` on
+one with a very slow uplink. `idle` measures the monthly traffic of a node without a job. An Outcome holds the metrics,
+or a note that says why the system achieved none.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +23,7 @@ IDLE_S: Final = 600.0
 
 
 def measure_round(system: System, shaper: Shaper) -> Outcome:
-    """The time from the start of the first transfer to the end of the round, and the IP bytes since the submit."""
+    """Measure the time from the first transfer to the end of the round, and the IP bytes since the submission."""
     system.deployment.wait("the link to be quiet", shaper.is_quiet)
     bytes_before = shaper.ip_bytes
     shaper.await_transfer()
@@ -39,7 +44,7 @@ def measure_round(system: System, shaper: Shaper) -> Outcome:
 
 
 def measure_idle_bytes(system: System, shaper: Shaper) -> Outcome:
-    """The IP bytes of a node without a job, scaled to 30 days."""
+    """Measure the IP bytes of a node without a job, scaled to 30 days."""
     time.sleep(SETTLE_S)
     bytes_before = shaper.ip_bytes
     time.sleep(IDLE_S)

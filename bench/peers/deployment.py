@@ -1,4 +1,8 @@
-"""The processes of one system, by the machine on which they would run, and their CPU time and memory."""
+"""Starts, kills and measures the processes of a federated learning system that is being benchmarked.
+
+All of them run on this computer. Each is assigned to the "machine" on which it would run in production, which is a node
+or the server side, so that memory can be summed and processes can be killed by machine.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ import psutil
 from fog_common.system.logs import last_lines
 
 SERVER: Final = "server"
-"""The machine of everything but the nodes."""
+"""The name of the machine that runs everything except the nodes."""
 POLL_S: Final = 0.1
 TIMEOUT_S: Final = 300.0
 """The longest wait for a start, a command or a round."""
@@ -25,14 +29,14 @@ class Failed(Exception):
 
 
 class Deployment:
-    """Processes that work in `folder` and write to `logs`. They get `environment` and no other variables."""
+    """The processes of one system. They work in `folder`, log to `logs`, and get no variables but `environment`."""
 
     def __init__(self, folder: Path, logs: Path, environment: dict[str, str]) -> None:
         self.folder, self._logs, self._environment = folder, logs, environment
         self._machines: dict[str, dict[str, subprocess.Popen[bytes]]] = {}
 
     def start(self, machine: str, name: str, *command: str | Path, **variables: str) -> None:
-        """Start a daemon. name: of its log."""
+        """Start a daemon that logs to `name`.log. `variables` are added to its environment."""
         with self._log_file(name).open("ab") as log:
             process = subprocess.Popen(
                 command,
@@ -46,7 +50,10 @@ class Deployment:
         self._machines.setdefault(machine, {})[name] = process
 
     def run(self, name: str, *command: str | Path) -> str:
-        """The output of an operator's command. Failed if it ends with an error, TimeoutExpired after TIMEOUT_S."""
+        """Run a command to its end, log its output to `name`.log, and return its stdout.
+
+        Raise Failed if it exits with an error, and TimeoutExpired after TIMEOUT_S.
+        """
         completed = subprocess.run(
             command,
             cwd=self.folder,
@@ -66,11 +73,11 @@ class Deployment:
         return text in self._log_file(name).read_text(errors="replace")
 
     def has_ended(self, machine: str) -> bool:
-        """Whether one of a machine's daemons has ended."""
+        """Return whether any of a machine's daemons has exited."""
         return any(daemon.poll() is not None for daemon in self._machines[machine].values())
 
     def wait(self, description: str, condition: Callable[[], bool], timeout_s: float = TIMEOUT_S) -> None:
-        """Wait for a condition. TimeoutError after the limit, Failed if a daemon ends."""
+        """Wait for a condition. Raise TimeoutError after `timeout_s`, and Failed if a daemon exits."""
         deadline = time.monotonic() + timeout_s
         while not condition():
             for daemons in self._machines.values():
@@ -82,7 +89,7 @@ class Deployment:
             time.sleep(POLL_S)
 
     def kill(self, machine: str) -> None:
-        """Send SIGKILL to all processes of a machine. They are stopped first, so that none reacts to the end of another."""
+        """Send SIGKILL to all processes of a machine. All are suspended first, so none reacts to another's end."""
         processes = self._processes(machine)
         for signal in (psutil.Process.suspend, psutil.Process.kill):
             for process in processes:
@@ -92,7 +99,7 @@ class Deployment:
             daemon.wait(TIMEOUT_S)
 
     def cpu_s(self) -> float:
-        """User and system seconds of all daemons and their descendants, including those that have ended."""
+        """Return the user and system seconds of all daemons and their descendants, including exited descendants."""
         seconds = 0.0
         for machine in self._machines:
             for process in self._processes(machine):
@@ -102,7 +109,7 @@ class Deployment:
         return seconds
 
     def memory_mb(self) -> dict[str, float]:
-        """machine -> the sum of its processes' RSS, in 10^6 bytes."""
+        """Return the sum of the processes' RSS for each machine, in units of 10^6 bytes."""
         memory = dict.fromkeys(self._machines, 0.0)
         for machine in memory:
             for process in self._processes(machine):

@@ -1,4 +1,4 @@
-"""The virtual environments of the peers."""
+"""Installs the peers, the systems that foglearn is compared with (Flower and FLARE), into virtual environments."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ INSTALL_TIMEOUT_S: Final = 1800.0
 
 
 def pinned_requirements(peer: str) -> list[str]:
-    """Every package of a peer as NAME==VERSION; torch and numpy in the versions with which foglearn runs."""
+    """Return every package of a peer as NAME==VERSION. torch and numpy get the versions that foglearn runs with."""
     lines = (Path(__file__).parent / "systems" / f"{peer}.txt").read_text().splitlines()
     shared = [f"{name}=={metadata.version(name).partition('+')[0]}" for name in ("torch", "numpy")]
     return [line for line in lines if not line.startswith("#")] + shared
 
 
 def install(peer: str, folder: Path, pip_args: Sequence[str], report: Callable[[str], None]) -> None:
-    """Install a peer into the folder, unless these pins are there. Failed if pip fails."""
+    """Install a peer into `folder`, unless the same versions are already there. Raise Failed if pip fails."""
     ready_marker, log, requirements = folder / ".ready", folder / "install.log", pinned_requirements(peer)
     if ready_marker.exists() and ready_marker.read_text().split() == requirements:
         return
@@ -43,6 +43,6 @@ def install(peer: str, folder: Path, pip_args: Sequence[str], report: Callable[[
 
 
 def version(folder: Path, package: str) -> str:
-    """The version of a package in an environment; '' if it is not installed."""
+    """Return the version of a package in a virtual environment, or '' if it is not installed."""
     paths = [str(path) for path in folder.glob("lib/python*/site-packages")]
     return next((each.version for each in metadata.distributions(name=package, path=paths)), "")

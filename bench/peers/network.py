@@ -1,4 +1,8 @@
-"""The namespaces of a deployment: the server side and the nodes have a network each, joined by one virtual link whose bytes the kernel counts."""
+"""Creates and inspects the Linux namespaces in which a benchmarked federated learning system runs.
+
+The server side has one network namespace, and all nodes share another. A single virtual link joins the two, so the
+kernel's counters of that link give the system's traffic. The functions that inspect it must run on the server side.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,10 @@ exec "$@"
 
 
 def isolated(*command: str) -> list[str]:
-    """The command as process 1 of new namespaces. When it ends, or this process does, the kernel kills all that it has started."""
+    """Return a command line that runs `command` as process 1 of new namespaces, on the server side.
+
+    When that command or this process ends, the kernel kills everything that the command has started.
+    """
     die_with_parent = [sys.executable, "-m", "fog_common.system.die_with_parent", str(os.getpid())]
     return [
         *die_with_parent,
@@ -50,19 +57,19 @@ def isolated(*command: str) -> list[str]:
 
 
 def unsupported_reason() -> str:
-    """The reason why this machine cannot make the namespaces; '' if it can."""
+    """Return the reason why this machine cannot create the namespaces, or '' if it can."""
     probe = subprocess.run(isolated(*ON_NODES, "true"), capture_output=True, text=True, timeout=60, check=False)
     return (probe.stderr.strip() or f"exit code {probe.returncode}") if probe.returncode else ""
 
 
 def link_bytes() -> int:
-    """Bytes between the nodes and the server side so far, in both directions, with all headers."""
+    """Return the bytes between the nodes and the server side so far, in both directions and with all headers."""
     counters = psutil.net_io_counters(pernic=True)["downlink"]
     return counters.bytes_sent + counters.bytes_recv
 
 
 def is_listening(port: int) -> bool:
-    """Whether a process of the server side accepts connections on the port."""
+    """Return whether a process of the server side accepts connections on the port."""
     return any(
         each.status == psutil.CONN_LISTEN and each.laddr and each.laddr.port == port
         for each in psutil.net_connections("tcp")
@@ -70,7 +77,7 @@ def is_listening(port: int) -> bool:
 
 
 def ports_of_nodes() -> set[int]:
-    """The server side's ports to which nodes are connected, or have been within the last minute."""
+    """Return the server side's ports to which nodes are connected, or were within the last minute (TIME_WAIT)."""
     return {
         each.laddr.port
         for each in psutil.net_connections("tcp")
@@ -79,7 +86,7 @@ def ports_of_nodes() -> set[int]:
 
 
 def handshake(address: tuple[str, int], ca: Path) -> str:
-    """The TLS version and cipher of a listener. OSError unless it has TLS with a certificate of that CA."""
+    """Return the TLS version and cipher of a listener. Raise OSError unless it has a certificate from that CA."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.load_verify_locations(ca)
     with (

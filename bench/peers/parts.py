@@ -1,4 +1,8 @@
-"""The measurements, the same code for every system. `rounds`, `large` and `measure_mnist` submit a job; `kill` needs one that runs."""
+"""The measurements ("parts") by which foglearn, Flower and FLARE are compared, with the same code for every system.
+
+Each function takes a deployed system. `measure_rounds` and `measure_mnist` submit its job, while `measure_kill` needs
+the job to be running. A round is "closed" once the server has aggregated it.
+"""
 
 from __future__ import annotations
 
@@ -15,22 +19,27 @@ from bench.peers.workloads import MNIST_TARGET, dataset
 
 MIN_ROUNDS: Final = 3
 MIN_DURATION_S: Final = 15.0
-"""Rounds are measured for at least so long, and for at least MIN_ROUNDS."""
+"""Rounds are measured for at least this long, and for at least MIN_ROUNDS."""
 MEMORY_INTERVAL_S: Final = 0.25
-"""The least time between two samples of memory."""
+"""The interval at which memory is sampled."""
 RESUME_TIMEOUT_S: Final = 60.0
-"""The wait for a round once the restarted server side accepts connections."""
+"""The longest wait for a round, once the restarted server side accepts connections."""
 RESUME_REPORTS: Final = 3
-"""Reports of new rounds that show a job to go on: the first ones after a restart may tell of rounds from before the kill."""
+"""How often the count of closed rounds must rise to show that a job has resumed.
+
+The first rises after a restart may be due to rounds from before the kill.
+"""
 
 
 class Outcome(NamedTuple):
+    """The metrics of a measurement. If the system did not achieve its goal, `note` says so in words."""
+
     metrics: dict[str, float]
     note: str = ""
 
 
 def measure_rounds(system: System) -> Outcome:
-    """Idle memory, the time to the first round, and the mean cost and peak memory of the rounds after it."""
+    """Measure the idle memory, the time to the first round, and the mean cost and peak memory of later rounds."""
     deployment = system.deployment
     idle_mb, submitted_at = deployment.memory_mb(), time.monotonic()
     system.submit()
@@ -50,7 +59,8 @@ def measure_rounds(system: System) -> Outcome:
         "rounds": count,
         "round_s": (time.monotonic() - started_at) / count,
         "round_cpu_s": (deployment.cpu_s() - cpu_s) / count,
-        # A single reading includes an unknown part of the next round, which would outweigh the differences between the systems.
+        # Fit a line, because a single reading includes an unknown amount of the next round's traffic, which would
+        # outweigh the differences between the systems.
         "round_mb": statistics.linear_regression(list(bytes_by_round), list(bytes_by_round.values())).slope / 1e6,
         "first_round_s": started_at - submitted_at,
         "idle_node_mb": max(idle_mb[node] for node in system.nodes),
@@ -62,7 +72,7 @@ def measure_rounds(system: System) -> Outcome:
 
 
 def measure_kill(system: System) -> Outcome:
-    """The time from a kill of the whole server side, which is restarted at once, until rounds close again."""
+    """Kill and restart the whole server side, and measure the time until rounds close again."""
     closed, killed_at = system.closed_rounds(), time.monotonic()
     system.deployment.kill(SERVER)
     system.start_server()
@@ -75,7 +85,7 @@ def measure_kill(system: System) -> Outcome:
 
 
 def measure_mnist(system: System) -> Outcome:
-    """The time from the submit to the last round. It counts only if that round's model has the target accuracy."""
+    """Measure the time from submission to the last round. It counts only if the model has the target accuracy."""
     submitted_at, cpu_s, closed = time.monotonic(), system.deployment.cpu_s(), 0
     system.submit()
     while closed < system.workload.rounds:
@@ -89,7 +99,7 @@ def measure_mnist(system: System) -> Outcome:
 def _wait_for_next_round(
     system: System, closed: int, timeout_s: float = TIMEOUT_S, on_poll: Callable[[], None] = lambda: None
 ) -> int:
-    """The number of closed rounds, as soon as it exceeds `closed`."""
+    """Wait until more than `closed` rounds have closed, and return their number."""
     count = closed
 
     def has_risen() -> bool:
@@ -108,3 +118,4 @@ PARTS: Final[dict[str, Callable[[System], Outcome]]] = {
     "mnist": measure_mnist,
     "large": measure_rounds,
 }
+"""The function of each part. `large` differs from `rounds` only in its job, which has a larger model."""

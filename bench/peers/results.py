@@ -1,4 +1,7 @@
-"""Stored results: one file for each part, system and repeat."""
+"""Stores and loads the results of the comparison of foglearn with Flower and FLARE.
+
+There is one JSON file for each system, part (a kind of measurement, such as `rounds` or `kill`) and repeat.
+"""
 
 from __future__ import annotations
 
@@ -8,20 +11,23 @@ import msgspec
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True):
+    """One measurement of one system, and the conditions under which it was made."""
+
     system: str
     version: str
     began: str
-    """The start of the command, in ISO format. Results with the same start are repeats."""
+    """When the benchmark command started, in ISO format. Results with the same value come from the same command."""
     command: str
     cores: int
     nodes: int
     repeat: int = 0
     part: str = ""
     encryption: str = ""
-    """What the deployment was found to use after the measurement, such as the TLS version and cipher."""
+    """The encryption that a check after the measurement found, such as the TLS version and cipher."""
     figures: dict[str, float] = {}
+    """The measured values by name."""
     note: str = ""
-    """The words in place of a figure that the system did not achieve."""
+    """The text that the table shows in place of a value that the system did not achieve."""
     error: str = ""
     """The reason why the part could not be measured."""
 
@@ -35,7 +41,10 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def latest(folder: Path, nodes: int) -> list[Result]:
-    """For each part and system, the repeats of the last command that measured it with so many nodes. A failure never hides an earlier measurement."""
+    """Return, for each part and system, all repeats of the last command that measured it with this many nodes.
+
+    A failed measurement never hides an earlier successful one.
+    """
     stored = [msgspec.json.decode(file.read_bytes(), type=Result) for file in sorted(folder.glob("*.json"))]
     results = [result for result in stored if result.nodes == nodes]
     newest = {

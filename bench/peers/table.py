@@ -1,4 +1,7 @@
-"""The Markdown table of the results, and its place in the docs."""
+"""Formats the comparison of foglearn with its peers, Flower and FLARE, as Markdown, and inserts it into a page.
+
+A table has a row for each metric and a column for each system. A cell shows the median of the repeated runs.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +16,8 @@ from bench.peers.workloads import MNIST_ROUNDS, MNIST_TARGET
 
 
 class Row(NamedTuple):
+    """A row of a table. `part` names the measurement whose results hold `metric`."""
+
     part: str
     metric: str
     title: str
@@ -45,18 +50,22 @@ LINK_ROWS: Final = (
     Row("thin", "round_mb", "… bytes on the link", "MB"),
     Row("idle", "month_mb", "an idle node in 30 days", "MB"),
 )
+"""The rows for bad links. `flap` is a link that keeps going down, and `thin` has a very slow uplink."""
 TABLES: Final = {"bench-peers": ROWS, "bench-peers-links": LINK_ROWS}
-"""The rows of each table, by the name of its place in the docs."""
+"""The rows of each table, by the name of the marker comments that enclose it in the docs."""
 
 
 class Cell(NamedTuple):
     text: str
     cost: float | None = None
-    """Less is better; infinite if the system did not achieve the figure, None if that is unknown."""
+    """The value by which systems are ranked, where less is better.
+
+    It is infinite if the system did not achieve the goal, and None if there is no measurement.
+    """
 
 
 def table(results: Sequence[Result], rows: Sequence[Row] = ROWS) -> str:
-    """The results with their commands and versions. The last column names each peer whose printed figure is better than ours."""
+    """Return the table with its caption. The last column names each peer whose printed value is better than ours."""
     headings = [
         (
             f"{system.title} "
@@ -85,7 +94,7 @@ def table(results: Sequence[Result], rows: Sequence[Row] = ROWS) -> str:
 
 
 def with_table(page: str, text: str, marker: str = "bench-peers") -> str:
-    """The page with the text between the markers of that place. ValueError if they are missing."""
+    """Return the page with `text` between its two marker comments. Raise ValueError if they are missing."""
     begin, end = f"<!-- {marker}: begin -->", f"<!-- {marker}: end -->"
     before, _, rest = page.partition(begin)
     _, found, after = rest.partition(end)

@@ -1,4 +1,9 @@
-"""A trial: one deployment of one system, and the parts that share its job. It runs as process 1 of its own namespaces."""
+"""Runs one trial of the comparison of foglearn with Flower and FLARE.
+
+A trial deploys one system, takes the measurements ("parts") that share one job, and stores a result for each.
+`Trial.run` starts this module again as process 1 of new Linux namespaces, so that the trial has its own network and
+leaves no process behind.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +35,7 @@ from fog_common.system.logs import last_lines
 ROOT: Final = Path(__file__).resolve().parents[2]
 TRIAL_TIMEOUT_S: Final = 1800.0
 SETTLE_S: Final = 3.0
-"""Idle time before the job, in which the daemons finish their start."""
+"""The idle time before the job, in which the daemons finish starting."""
 VARIABLES: Final = {
     "LANG": "C.UTF-8",
     "OMP_NUM_THREADS": "1",
@@ -41,18 +46,25 @@ VARIABLES: Final = {
 
 
 class Trial(msgspec.Struct, frozen=True):
+    """The description of a trial, which is passed to its process as JSON."""
+
     blank: Result
-    """The fields that the results of all its parts share."""
+    """A template for its results, with the fields that all parts share."""
     parts: tuple[str, ...]
     environment: str
+    """The folder of the system's virtual environment."""
     results: str
+    """The folder for results and logs."""
 
     @property
     def logs(self) -> Path:
         return Path(self.results, "logs", f"{self.parts[0]}-{self.blank.system}-{self.blank.repeat}")
 
     def run(self, scratch: Path) -> None:
-        """Measure and store each part. scratch: a folder for the deployment's state. Failed with the reason if a part is left."""
+        """Measure and store each part, with the deployment's state in a temporary folder under `scratch`.
+
+        Raise Failed, with the reason, if a part could not be measured.
+        """
         shutil.rmtree(self.logs, ignore_errors=True)
         self.logs.mkdir(parents=True)
         log = self.logs / "trial.log"

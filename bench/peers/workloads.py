@@ -1,4 +1,8 @@
-"""The jobs of the comparison. Each function writes the nodes' rows and the first weights to a folder."""
+"""The FedAvg jobs on which foglearn, Flower and FLARE are compared.
+
+Each function returns a Workload, and writes every node's training examples and the initial weights to a folder, so that
+all systems start from the same data and the same model.
+"""
 
 from __future__ import annotations
 
@@ -24,12 +28,12 @@ MNIST_TARGET: Final = 0.96
 
 
 def dataset(name: str) -> Dataset:
-    """A built-in data set, or one in $FOGLEARN_DATA. DataError if it is missing."""
+    """Load a built-in data set, or one in $FOGLEARN_DATA. Raise DataError if it is missing."""
     return load_dataset(name, {}, os.environ)
 
 
 def bare_rounds(folder: Path, nodes: int) -> Workload:
-    """One step on one example with 1 M parameters: the nearest that a job comes to a round without learning."""
+    """Return a job of 1 M parameters with one step on one example a round, so that a round is almost all overhead."""
     workload = Workload(
         str(folder),
         nodes,
@@ -47,7 +51,10 @@ def bare_rounds(folder: Path, nodes: int) -> Workload:
 
 
 def large_rounds(folder: Path, nodes: int) -> Workload:
-    """The same with 25 M parameters. They lie in 25 layers, because FLARE streams tensor by tensor and would gain nothing from one wide layer."""
+    """Return a job like that of `bare_rounds`, with 25 M parameters.
+
+    They are spread over 25 layers, because FLARE streams tensor by tensor and would gain nothing with one wide layer.
+    """
     return _write(
         Workload(
             str(folder),
@@ -68,7 +75,7 @@ def large_rounds(folder: Path, nodes: int) -> Workload:
 
 
 def one_round(folder: Path, hidden: list[int]) -> Workload:
-    """A single round of one node, for a bad link."""
+    """Return a job with a single round on one node, for measurements behind a bad link."""
     return _write(
         Workload(str(folder), 1, 1, [1, 8, 8], hidden, 10, 1, 1, lr=0.001, shift=0.0, divide=16.0, polls_fast=False),
         dataset("digits"),
@@ -76,7 +83,7 @@ def one_round(folder: Path, hidden: list[int]) -> Workload:
 
 
 def mnist(folder: Path, nodes: int) -> Workload:
-    """One epoch in each round."""
+    """Return a job that trains on MNIST for one epoch in each round."""
     data, batch_size = dataset("mnist"), 50
     steps = len(data.train_y) // nodes // batch_size
     return _write(
@@ -89,7 +96,7 @@ def mnist(folder: Path, nodes: int) -> Workload:
 
 def _write(workload: Workload, data: Dataset) -> Workload:
     for slot, rows in enumerate(partition(data.train_y, workload.nodes, Partition(), SEED)):
-        # Without a test part in the file, foglearn would hold training rows out.
+        # Without test examples in the file, foglearn would hold out some of the training examples.
         np.savez(
             workload.rows_file(slot),
             x_train=data.train_x[rows],

@@ -1,1 +1,1 @@
-"""The costs of secure aggregation and of differential privacy: `python -m bench --only privacy`."""
+"""Measures the costs of secure aggregation and of differential privacy: `python -m bench --only privacy`."""

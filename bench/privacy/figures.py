@@ -1,6 +1,12 @@
-"""CPU time of a secure sum of 1 M values beside Flower's, its error and bytes, a live round, and the accuracy under differential privacy.
+"""Measures the costs of secure aggregation and of differential privacy (DP): `python -m bench --only privacy`.
 
-Ours includes signatures, and writing each answer to the disk. Flower is measured if `make bench-peers` has installed it.
+In secure aggregation, each node masks its update, and the head (the aggregating party) can unmask only their sum. This
+module measures the CPU time and the error of such a sum of 1 M values, the bytes that nodes upload, and the duration of
+a round on real processes. Our CPU time includes signatures, and writing each answer to disk. It is compared with
+Flower's if `make bench-peers` has installed Flower.
+
+For DP, it measures the speed of DP-SGD, and the accuracy on MNIST when either each row (training example) or each whole
+node is protected. Every figure is a dict with its `value` and further details.
 """
 
 from __future__ import annotations
@@ -30,7 +36,10 @@ CPU_CASES: Final = {
     "head_of_32_ms": ("head", 32, 0, 120.0),
     "head_3_gone_ms": ("head", 10, 3, 80.0),
 }
-"""Figure -> (whose time, nodes, those of them that drop out, bar)."""
+"""For each figure: what is timed, the number of nodes, how many of them drop out, and the bound in ms.
+
+`mask` times the application of one mask. `node` and `head` time all the work of that party.
+"""
 BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
     **{name: ("at most", bar, "CPU ms of secure aggregation, 1 M values") for name, (*_, bar) in CPU_CASES.items()},
     "masked_flower_ratio": ("at most", 0.25, "the largest of these / the same by Flower's functions"),
@@ -46,6 +55,7 @@ BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
     ),
     **private_accuracy.BOUNDS,
 }
+"""For each figure: the kind of its bound ('' for none), the bound, and a description."""
 ROW_DP_JOB: Final[dict[str, Any]] = {
     "name": "private",
     "method": {"name": "fedavg", "local_steps": 10},
@@ -67,7 +77,7 @@ def measure() -> dict[str, dict[str, Any]]:
 
 
 def measure_cpu() -> dict[str, dict[str, Any]]:
-    """Each figure is the median of turns in which the two systems alternate."""
+    """Measure the CPU_CASES and the error of the sum. Times are medians of runs that alternate with Flower's."""
     our_samples: dict[tuple[int, int], list[dict[str, float]]] = {
         (nodes, dropped): [] for _, nodes, dropped, _ in CPU_CASES.values()
     }
@@ -100,6 +110,10 @@ def measure_cpu() -> dict[str, dict[str, Any]]:
 
 
 def _measure_secure_sum(nodes: int, dropped: int) -> dict[str, float]:
+    """Run one secure sum in this process, in which the first `dropped` nodes leave before they send their updates.
+
+    Return the CPU milliseconds of a mask, of a node and of the head, and the largest difference from the plain mean.
+    """
     import numpy as np
 
     from fog_agent.worker.task_log_folder import LogFolder
@@ -144,6 +158,7 @@ def _measure_secure_sum(nodes: int, dropped: int) -> dict[str, float]:
 
 
 def measure_upload_bytes() -> dict[str, dict[str, Any]]:
+    """Compare the bytes of a simulated job with and without secure aggregation."""
     from fog_lab.papers.backend import open_backend
     from fog_sim.links import PRESETS
     from fog_sim.world import Simulation
@@ -166,6 +181,10 @@ def measure_upload_bytes() -> dict[str, dict[str, Any]]:
 
 
 def measure_live_round() -> dict[str, dict[str, Any]]:
+    """Compare the duration of a round with and without secure aggregation, on two fleets of real processes.
+
+    Both jobs are sealed (encrypted end to end). The fleets take turns, and each is frozen while the other is measured.
+    """
     from bench.rounds import JOB, NODES
     from bench.roundtime import running_job
     from fog_lab.testbed.tls_fleet import TlsFleet
@@ -188,6 +207,7 @@ def measure_live_round() -> dict[str, dict[str, Any]]:
 
 
 def measure_row_by_row() -> dict[str, dict[str, Any]]:
+    """Compare the CPU time of DP-SGD when it computes the rows' gradients one by one, and in one pass."""
     import torch
     from torch import nn
 
@@ -226,6 +246,7 @@ def measure_row_by_row() -> dict[str, dict[str, Any]]:
 
 
 def measure_accuracy() -> dict[str, dict[str, Any]]:
+    """Measure the accuracy on MNIST with DP for rows and for nodes, and without DP (`plain`)."""
     from fog_learning.validation.job_reader import job_from
     from fog_sim.local import run_local
 

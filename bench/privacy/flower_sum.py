@@ -1,6 +1,10 @@
-"""One secure sum by Flower's own functions, in its environment: `python flower_sum.py VALUES NODES GONE` prints CPU ms as JSON.
+"""Times one secure aggregation with Flower's own SecAgg+ functions, as the baseline for foglearn's.
 
-The nodes run the four stages of `secaggplus_mod`. The server's calls are those of `SecAggPlusWorkflow`, with its default ranges.
+    python flower_sum.py VALUES NODES DROPPED
+
+It runs in Flower's virtual environment, in one process. The nodes run the four stages of `secaggplus_mod`, and DROPPED
+of them leave before they send their updates. The server makes the same calls as `SecAggPlusWorkflow`, with its default
+ranges. The output is JSON with the CPU milliseconds of a `node`, of the server (`head`), and of applying one `mask`.
 """
 
 from __future__ import annotations
@@ -63,6 +67,7 @@ def measure(values: int, nodes: int, dropped: int) -> dict[str, float]:
     for each in masked[1:]:
         total = server.parameters_addition(total, [*map(bytes_to_ndarray, each)])
     shapes = server.get_parameters_shape(total)
+    # Remove the mask of each live node, and the pairwise masks that the live nodes share with each dropped one.
     for node in range(nodes):
         secret = server.combine_shares([each[node] for each in revealed])
         pairs = (

@@ -1,4 +1,10 @@
-"""What a private evaluation costs in accuracy on MNIST, how wide its error bar is, and how often that covers the exact accuracy."""
+"""Measures the costs of an evaluation under differential privacy (DP), on MNIST.
+
+In a private evaluation, each node adds noise to its counts of correct answers, so the reported accuracy has an error
+bar. The evaluation also uses some of the privacy budget, which leaves less for training. This module measures the
+model's test accuracy, the width of the error bar, and how often the bar covers the exact accuracy when the noise is
+drawn again. Everything runs in one process, where a slot is one node's numbered part of the data.
+"""
 
 from __future__ import annotations
 
@@ -25,10 +31,11 @@ BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
         "share of 200 draws whose error bar covers the exact accuracy; the least of 3 seeds",
     ),
 }
+"""For each figure: the kind of its bound, the bound, and a description."""
 
 
 def measure(spec: dict[str, Any]) -> dict[str, dict[str, Any]]:
-    """spec: a job with DP per row, which here evaluates every round on the nodes."""
+    """Return the figures of BOUNDS. `spec` is a job with DP for each example, which here is evaluated every round."""
     seeds = [_measure_job(spec | {"seed": seed, "evaluation": {"where": "federated"}}) for seed in range(SEEDS)]
     by_seed = {name: [each[name] for each in seeds] for name in seeds[0]}
     return {
@@ -42,6 +49,11 @@ def measure(spec: dict[str, Any]) -> dict[str, dict[str, Any]]:
 
 
 def _measure_job(spec: dict[str, Any]) -> dict[str, float]:
+    """Train one job, and return its accuracies and error bars.
+
+    `test` is the accuracy on the central test set. `reported` and `exact` are that on the nodes' data, with and without
+    noise.
+    """
     from fog_common.privacy.error_bar import ERROR_BAR
     from fog_learning.validation.job_reader import job_from
     from fog_sim.local import run_local
@@ -65,7 +77,10 @@ def _measure_job(spec: dict[str, Any]) -> dict[str, float]:
 
 
 def _evaluate_again(job: JobFile, run: LocalRun, rng: Random) -> dict[str, float]:
-    """Return the metrics that nodes with empty ledgers and other secrets give for the job's result."""
+    """Repeat the private evaluation of the final model with new noise, and return its metrics.
+
+    Each node gets new secrets, from which the noise is derived, and an empty ledger of spent privacy budget.
+    """
     from fog_common.privacy.ledger import MemoryLedgerStore
     from fog_common.runtime.checkpoints.task_log import MemoryLog
     from fog_learning.core.evaluation_sums import federated_metrics

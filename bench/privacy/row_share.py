@@ -1,6 +1,11 @@
-"""How closely a group's sum follows the update of its largest node: `python -m bench.privacy.row_share`. It needs MNIST in $FOGLEARN_DATA.
+"""Measures how much the sum of a group's updates reveals about the update of its largest node.
 
-The node has a share of 6000 rows, and the others divide the rest evenly. Each trains an MLP for one epoch, from a model that has seen other rows.
+    python -m bench.privacy.row_share
+
+Secure aggregation shows the server only that sum, which hides little if one node has most of the data. Here one node
+has a given share of 6000 rows (MNIST images), and the others divide the rest evenly. Each trains an MLP for one epoch,
+starting from a model that was trained on other rows. The output is the correlation of the large node's update with the
+sum, as a mean over seeds. MNIST must be in $FOGLEARN_DATA.
 """
 
 from __future__ import annotations
@@ -24,7 +29,7 @@ GROUPS: Final = {
     10: (0.1, 0.2, 0.3, 0.4, 0.5, 0.7, 0.9),
     32: (1 / 32, 0.1, 0.2, 0.3, 0.4, 0.5, 0.7, 0.9),
 }
-"""Nodes in a group -> the shares of its largest node."""
+"""For each number of nodes in a group, the shares of the rows that its largest node is given."""
 
 
 def train_copy(model: nn.Module, x: Tensor, y: Tensor) -> nn.Module:
@@ -38,7 +43,7 @@ def train_copy(model: nn.Module, x: Tensor, y: Tensor) -> nn.Module:
 
 
 def correlations(model: nn.Module, x: Tensor, y: Tensor, nodes: int, share: float) -> tuple[float, float]:
-    """Return the correlation of the largest node's update with the group's sum, and with the sum of the others alone."""
+    """Return the correlation of the largest node's update with the group's sum, and with the sum of the others."""
     largest_rows, start = round(share * ROWS), parameters_to_vector(model.parameters()).detach()
     parts = [torch.arange(largest_rows), *torch.arange(largest_rows, ROWS).tensor_split(nodes - 1)]
     update, *others = (

@@ -1,1 +1,4 @@
-"""The coordinator with thousands of nodes: `python -m bench.scale`, explained in docs/results/scale.md."""
+"""Measures the coordinator with thousands of stand-in agents, which behave like real ones but do not train.
+
+Run it with `python -m bench.scale`. The results are in docs/results/scale.md.
+"""

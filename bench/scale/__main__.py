@@ -1,4 +1,9 @@
-"""python -m bench.scale PART: growth curves of the coordinator, as Markdown tables."""
+"""Measures how the coordinator's costs grow with the fleet, and prints Markdown tables: `python -m bench.scale PART`.
+
+The nodes are stand-in agents, which behave like real ones but do not train. The parts `core` and `tables` run the
+coordinator's logic in virtual time, and measure its CPU time and the messages that assign tasks to nodes. `live` and
+`live-job` run a real coordinator and broker.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +23,7 @@ PARTS: Final[dict[str, Callable[[int, str], dict[str, float]]]] = {
 
 
 def markdown(title: str, columns: Mapping[int, Mapping[str, float]]) -> str:
-    """columns: number of nodes -> name of a figure -> its value."""
+    """Return a table with a column for each fleet size. `columns` maps a number of nodes to its values by name."""
     rows = [[title, *(f"{_format_number(nodes)} nodes" for nodes in columns)], ["---", *["---:"] * len(columns)]]
     rows += [
         [name, *(_format_number(column[name]) for column in columns.values())] for name in next(iter(columns.values()))

@@ -1,4 +1,9 @@
-"""A stand-in agent: the real core and exchange of an agent, with made-up measurements and a worker that only reports."""
+"""Stand-in agents, which let one process load a coordinator with thousands of nodes.
+
+Each has the real logic (`core`) and message encoding (`exchange`) of an agent, but made-up measurements. In place of a
+worker process, it pretends to run the tasks that the coordinator assigns to it, and reports a new round every ROUND_S.
+It does no I/O, so its owner connects it to a broker or to a simulated network.
+"""
 
 from __future__ import annotations
 
@@ -17,10 +22,11 @@ from fog_common.wire.control.usage import Usage, UsageSnapshot
 FLEET: Final = "main"
 JOB: Final = "scale"
 SITE_NODES: Final = 50
+"""The number of nodes in each site, which is a group of nodes on one local network."""
 ROUND_S: Final = 10.0
 MEMORY_BYTES: Final = 64 << 30
 GAUGES: Final = dict.fromkeys(NODE_GAUGES, 0.123456789) | {"memory_free_bytes": float(MEMORY_BYTES)}
-"""With the counters, all 20 series that a node can have."""
+"""Made-up gauges. Together with the counters, they fill all 20 metric series that a node can have."""
 COUNTERS: Final = ("cpu_seconds", "ctl_sent_bytes", "ctl_received_bytes", "data_sent_bytes", "data_received_bytes")
 WORKER_GAUGES: Final = dict.fromkeys(("loss", "spool_bytes", "ops_queued", "step_seconds", "rss_bytes"), 0.123456789)
 WORKER_COUNTERS: Final = (
@@ -30,7 +36,7 @@ WORKER_COUNTERS: Final = (
 
 
 def job_file(method: str, **sections: Any) -> dict[str, Any]:
-    """A job on all edge nodes."""
+    """Return a job that runs the training method on all edge nodes. `sections` replace those of the job file."""
     if method == "network_aware":
         sections = {
             "data": {"name": "digits", "arrive": {"intervals": 1000}},
@@ -41,7 +47,7 @@ def job_file(method: str, **sections: Any) -> dict[str, Any]:
 
 
 def make_stand_in_agents(nodes: int, now: float) -> list[StandInAgent]:
-    """One cloud node, then so many edge nodes in sites of SITE_NODES."""
+    """Return one cloud node, followed by `nodes` edge nodes in sites of SITE_NODES."""
     node_specs = [
         ("cloud-1", "cloud", "cloud"),
         *((f"node-{number:05d}", "edge", f"site-{number // SITE_NODES}") for number in range(nodes)),
@@ -50,7 +56,7 @@ def make_stand_in_agents(nodes: int, now: float) -> list[StandInAgent]:
 
 
 class StandInAgent:
-    """Call `exchange.on_bus` or `on_timer`, then publish what `take` yields."""
+    """One stand-in agent. Call `exchange.on_bus_event` or `on_timer`, then publish what `take_outgoing` yields."""
 
     def __init__(self, number: int, node: str, tier: str, site: str, now: float) -> None:
         profile = Profile(
@@ -61,16 +67,18 @@ class StandInAgent:
         self.exchange = AgentMessaging(FLEET, self.core)
         self.heartbeats = 0
         self.counted_slots = b""
-        """As RoundRecord.slots."""
+        """The bitmap, reported with each round, of the slots (the nodes' parts of the data) that contributed to it."""
         self.initial_rounds = 0
-        """Rounds that count as closed when its worker starts."""
+        """The number of rounds that count as already finished when the worker starts."""
         self.training = False
-        """A task is live here."""
+        """Whether the worker has a task."""
         self._created_at = self._worker_started_at = now
         self._incarnation = 0
+        """The number that tells this start of the worker from earlier ones."""
         self._desired: DesiredJob | None = None
+        """The job as the coordinator wants it to run on this node, or None without a worker."""
         self._tasks: dict[str, int] = {}
-        """Live task -> view since which it runs here."""
+        """For each task of the worker, the view (the version of the job's placement) that put it here."""
 
     def on_timer(self, now: float) -> None:
         age_s = now - self._created_at
@@ -80,6 +88,7 @@ class StandInAgent:
         self.core.on_timer(now)
 
     def take_outgoing(self, now: float) -> Iterator[OutgoingMessage]:
+        """Carry out the effects (the actions that the core asks for), and yield the messages to publish."""
         while effects := self.core.take_effects():
             for effect in effects:
                 match effect:
@@ -102,6 +111,11 @@ class StandInAgent:
                         self.core.on_worker_exited(job, self._incarnation, 0, now)
 
     def _report(self, now: float, urgent: bool) -> None:
+        """Give the core a made-up report of the worker.
+
+        Only the root, the task that finishes the job's rounds, reports the rounds that the coordinator has not stored
+        yet.
+        """
         if (desired := self._desired) is None:
             return
         age_s = now - self._worker_started_at

@@ -1,4 +1,8 @@
-"""Figures of the coordinator's core through the life of a job on all nodes. Each function gives one column of a table."""
+"""Measures the coordinator's logic, without a broker or a disk, through the life of a job on all nodes.
+
+The fleet runs in virtual time in this process. Its nodes are stand-in agents, which behave like real ones but do not
+train. Each function returns one column of a table, for one size of the fleet and one training method.
+"""
 
 from __future__ import annotations
 
@@ -14,12 +18,12 @@ STEADY_S: Final = 10.0
 
 
 def measure_cpu(nodes: int, method: str) -> dict[str, float]:
-    """CPU time of the coordinator, timers included."""
-    VirtualTimeFleet(2).submit(method)  # imports the method
+    """Measure the CPU time that the coordinator spends on each kind of event, including its timers."""
+    VirtualTimeFleet(2).submit(method)  # a warm-up, so that importing the method is not measured
     fleet = VirtualTimeFleet(nodes)
 
     def cpu_s(action: Callable[[], None]) -> float:
-        gc.freeze()  # the agents' objects are not the coordinator's to collect
+        gc.freeze()  # so that garbage collection of the agents' objects is not charged to the coordinator
         before = fleet.coordinator_work
         action()
         gc.unfreeze()
@@ -47,7 +51,7 @@ def measure_cpu(nodes: int, method: str) -> dict[str, float]:
 
 
 def measure_desired_messages(nodes: int, method: str) -> dict[str, float]:
-    """Encoded bytes and number of all `Desired` messages."""
+    """Measure the bytes and the number of the `Desired` messages, which tell each node what to run."""
     fleet = VirtualTimeFleet(nodes)
     fleet.counts.clear()
     fleet.submit(method)

@@ -1,4 +1,9 @@
-"""Figures of a coordinator's process with its journal, mosquitto as fogctl configures it, and a swarm of stand-in agents."""
+"""Measures the response times, CPU time and memory of a real coordinator process with thousands of nodes.
+
+The coordinator writes its state to disk as usual, and the broker is mosquitto with the configuration that fogctl (the
+command line tool) gives it. The nodes are a swarm of stand-in agents in this process, which behave like real ones but
+do not train. `measure_idle` and `measure_with_job` each return one column of a table.
+"""
 
 from __future__ import annotations
 
@@ -23,16 +28,18 @@ from foglearn.fleet.local_fleet import LocalFleet, raise_open_file_limit
 
 TIMEOUT_S: Final = 120.0
 SETTLE_S: Final = 3.0
-"""Time after a burst of messages before heartbeats are measured."""
+"""The wait after a burst of messages, before heartbeats are measured."""
 STEADY_S: Final = 10.0
 
 
 class LiveFleet:
+    """Times operations on a running coordinator and its swarm of stand-in agents."""
+
     def __init__(self, fleet: LocalFleet, swarm: Swarm, timeout_s: float = TIMEOUT_S) -> None:
         self.fleet, self.swarm, self._timeout_s = fleet, swarm, timeout_s
 
     def seconds_until(self, condition: Callable[[], bool]) -> float:
-        """TimeoutError when the patience is over."""
+        """Return the seconds until a condition holds. Raise TimeoutError on a timeout, or if the swarm dies."""
         started_at = time.monotonic()
         while not condition():
             self.fleet.check_alive()
@@ -45,7 +52,7 @@ class LiveFleet:
         return time.monotonic() - started_at
 
     def all_online(self) -> bool:
-        """Whether this process of the coordinator has a heartbeat of every node."""
+        """Return whether the current coordinator process has received a heartbeat from every node."""
         size = len(self.swarm.agents)
         try:
             with self.fleet.client(timeout_s=5.0) as client:
@@ -56,7 +63,7 @@ class LiveFleet:
             return False
 
     def start_job(self, method: str) -> float:
-        """Seconds from the request until a task is live on every node."""
+        """Submit a job, and return the seconds until every node has a task of it."""
         started_at = time.monotonic()
         with self.fleet.client(timeout_s=TIMEOUT_S) as client:
             client.ask(SubmitJob(spec=job_file(method)))
@@ -64,7 +71,7 @@ class LiveFleet:
         return time.monotonic() - started_at
 
     def restart(self) -> float:
-        """Seconds from a SIGKILL of the coordinator until a new one has all nodes online."""
+        """Kill the coordinator with SIGKILL, and return the seconds until a new one has all nodes online."""
         started_at = time.monotonic()
         self.fleet.kill("coordinator")
         self.fleet.start_coordinator()
@@ -72,7 +79,8 @@ class LiveFleet:
         return time.monotonic() - started_at
 
     def scrape_s(self) -> float:
-        time.sleep(CACHE_S)  # the last text is dropped
+        """Return the seconds that a Prometheus scrape takes when it is not answered from the cache."""
+        time.sleep(CACHE_S)
         started_at = time.monotonic()
         with urllib.request.urlopen(self.fleet.metrics_url) as answer:
             answer.read()
@@ -88,7 +96,10 @@ class LiveFleet:
         return time.monotonic() - started_at
 
     def measure_steady_state(self) -> dict[str, float]:
-        """All CPU time of the process counts for the heartbeats: MQTT, timers and journal too."""
+        """Measure the coordinator while it only receives heartbeats.
+
+        All its CPU time is attributed to them, including that for MQTT, timers and disk writes.
+        """
         process = psutil.Process(self.fleet.processes["coordinator"].pid)
         time.sleep(SETTLE_S)
         cpu_s, heartbeats = sum(process.cpu_times()[:2]), self.swarm.heartbeats
@@ -102,7 +113,7 @@ class LiveFleet:
 
 @contextmanager
 def live_fleet(nodes: int) -> Iterator[LiveFleet]:
-    """The coordinator is up, and the agents begin to connect."""
+    """Yield a fleet whose coordinator is up, and whose agents are beginning to connect."""
     raise_open_file_limit(nodes + 100)
     queue = f"max_queued_messages {max(1000, 4 * nodes)}"
     with (
@@ -118,7 +129,7 @@ def live_fleet(nodes: int) -> Iterator[LiveFleet]:
 
 
 def measure_idle(nodes: int, method: str) -> dict[str, float]:
-    """A live fleet without a job."""
+    """Measure a real coordinator and broker without a job."""
     with live_fleet(nodes) as live:
         return {
             "all online, s": live.seconds_until(live.all_online),
@@ -129,7 +140,7 @@ def measure_idle(nodes: int, method: str) -> dict[str, float]:
 
 
 def measure_with_job(nodes: int, method: str) -> dict[str, float]:
-    """A live fleet with one job on all nodes."""
+    """Measure a real coordinator and broker with one job on all nodes."""
     with live_fleet(nodes) as live:
         live.seconds_until(live.all_online)
         return {

@@ -1,4 +1,8 @@
-"""Stand-in agents on a real broker, each with a connection and a will of its own, all on one thread."""
+"""Connects thousands of stand-in agents to a real MQTT broker, to put a coordinator under load.
+
+A stand-in agent has the logic (`core`) and message encoding (`exchange`) of a real agent, but does not train. Each has
+its own connection and MQTT last will, and one thread runs them all.
+"""
 
 from __future__ import annotations
 
@@ -20,20 +24,21 @@ from fog_common.bus.paho_client import set_no_delay
 from fog_common.bus.tls import tls_context
 
 MAX_PENDING_CONNECTIONS: Final = 50
-"""Connections that the broker has not answered yet; mosquitto's backlog is 100."""
+"""The limit on connections that the broker has not answered yet. mosquitto's backlog is 100."""
 
 
 class Swarm:
-    """The agents connect on entering, and live until leaving."""
+    """A context manager whose agents begin to connect on entering, and run until leaving."""
 
     def __init__(self, broker: BrokerConfig, nodes: int, access: Mapping[str, BrokerConfig] = {}) -> None:
-        """access: of the agents that have their own."""
+        """`access` holds the broker settings of the nodes that have their own. All others use `broker`."""
         self.agents = make_stand_in_agents(nodes, time.monotonic())
         self._broker, self._access = broker, access
         self._clients: dict[StandInAgent, paho.Client] = {}
         self._connecting = 0
         self._selector = selectors.DefaultSelector()
         self._timers: list[tuple[float, int]] = []
+        """A heap of (due time, agent number). An entry is outdated if `_timer_by_agent` has another time."""
         self._timer_by_agent: dict[StandInAgent, float | None] = {}
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="swarm", daemon=True)
@@ -76,6 +81,7 @@ class Swarm:
                     self._flush_agent(agent)
 
     def _read(self, agent: StandInAgent) -> None:
+        """Read from an agent's socket, including data that TLS has buffered and the selector would not report."""
         client = self._clients[agent]
         while not client.loop_read():
             if not (isinstance(connection := client.socket(), ssl.SSLSocket) and connection.pending()):
@@ -106,6 +112,7 @@ class Swarm:
         self._connecting += 1
 
     def _flush_agent(self, agent: StandInAgent) -> None:
+        """Publish an agent's pending messages, and schedule its next timer."""
         for message in agent.take_outgoing(time.monotonic()):
             self._clients[agent].publish(*message)
         if (due_at := agent.core.next_timer()) is not None and due_at != self._timer_by_agent.get(agent):

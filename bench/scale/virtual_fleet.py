@@ -1,4 +1,9 @@
-"""The coordinator's core and exchange among stand-in agents, in virtual time. Messages are encoded; there is no broker and no disk."""
+"""Runs the coordinator and thousands of stand-in agents in one process, in virtual time, to measure how it scales.
+
+It uses the coordinator's real logic (`Core`) and message encoding (`Exchange`), but no broker and no disk. Both only
+return effects, which are requests to send a message or to write to the journal (the coordinator's durable state). A
+stand-in agent behaves like a real one, but does not train.
+"""
 
 from __future__ import annotations
 
@@ -21,32 +26,37 @@ from fog_coordinator.state.effects import JournalRecord, SendReply, SendToNode
 
 LATENCY_S: Final = 0.01
 TIMEOUT_S: Final = 120.0
-"""Of virtual time."""
+"""The longest wait for a condition, in virtual seconds."""
 
 
 class VirtualTimeFleet:
+    """A discrete-event simulation of a fleet, which counts the coordinator's work and messages."""
+
     def __init__(self, nodes: int, meter: Callable[[], float] = time.process_time) -> None:
-        """meter: the work done so far, by default in CPU seconds."""
+        """`meter` returns the work that this process has done so far, by default in CPU seconds."""
         self.now = 1.0
         self.core = Core("bench")
         self.agents = {agent.core.node: agent for agent in make_stand_in_agents(nodes, self.now)}
         self.coordinator_work = 0.0
-        """Of the coordinator alone, by the meter."""
+        """The work of the coordinator alone, in the unit of `meter`."""
         self.counts = Counter[str]()
-        """`desired` and `journal` bytes, `tables` sent, `heartbeats`."""
+        """Totals by name. `tables` counts the `Desired` messages, which tell a node what to run, and `desired` their
+        bytes. `journal` counts the bytes for the journal, and `heartbeats` the agents' heartbeats.
+        """
         self._meter = meter
         self._exchange = Exchange(FLEET, self.core, 1, lambda topic, payload: None)
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._sequence = itertools.count()
         self._timers: dict[StandInAgent, float | None] = {}
         self._due_at = 0.0
+        """The time of the coordinator's next timer."""
         self._deliver_to_coordinator(Connected())
         for name in self.agents:
             self.deliver_to_agent(name, Connected())
         self.run(1.0)
 
     def ask(self, command_name: str, **arguments: Any) -> None:
-        """RuntimeError if the coordinator refuses."""
+        """Give the coordinator an operator's request. Raise RuntimeError if it refuses."""
         with self._metered_coordinator():
             request_dispatch.handle_request(
                 self.core, self.now, "operator", "bench", Request(f"r{next(self._sequence)}", command_name, arguments)
@@ -56,7 +66,7 @@ class VirtualTimeFleet:
         self.ask("job.submit", spec=job_file(method, **sections))
 
     def finish(self) -> None:
-        """The job's result comes, and all workers end."""
+        """Give the coordinator the job's result, and run until all workers have ended."""
         with self._metered_coordinator():
             self.core.on_result(self.now, JOB, {}, "")
         self.run_until(lambda: JOB not in self.core.ending_jobs)
@@ -65,7 +75,7 @@ class VirtualTimeFleet:
         self.run_until(lambda: all(agent.training for agent in self.agents.values()))
 
     def leave_and_return(self, name: str) -> None:
-        """A node dies, the job goes on without it, and it comes back."""
+        """Let a node die, run until the job goes on without it, and then let it rejoin the job."""
         departed = self.agents.pop(name)
         del self._timers[departed]
         self._deliver_to_coordinator(Received(departed.exchange.last_will.topic, departed.exchange.last_will.payload))
@@ -85,7 +95,7 @@ class VirtualTimeFleet:
         self.run_until_training()
 
     def run_until(self, condition: Callable[[], bool]) -> None:
-        """TimeoutError after TIMEOUT_S."""
+        """Run until the condition holds. Raise TimeoutError after TIMEOUT_S."""
         end = self.now + TIMEOUT_S
         while not condition():
             if self.now > end:
@@ -93,7 +103,7 @@ class VirtualTimeFleet:
                     f"not within {TIMEOUT_S:.0f} s: {[(job.state, job.reason) for job in self.core.job_table.jobs]}"
                 )
             self.run(0.2)
-        self.run(0.2)  # the agents confirm
+        self.run(0.2)  # lets the agents' confirmations arrive
 
     def run(self, seconds: float) -> None:
         end = self.now + seconds
@@ -124,6 +134,7 @@ class VirtualTimeFleet:
             self._flush_agent(agent)
 
     def _flush_agent(self, agent: StandInAgent) -> None:
+        """Send an agent's pending messages, and schedule its next timer."""
         before = agent.heartbeats
         for message in agent.take_outgoing(self.now):
             self._schedule(
@@ -136,7 +147,7 @@ class VirtualTimeFleet:
 
     @contextmanager
     def _metered_coordinator(self) -> Iterator[None]:
-        """Measure a call of the coordinator, with the encoding of what it says."""
+        """Measure a call into the coordinator, including the encoding of its messages, then carry out its effects."""
         work_before = self._meter()
         yield
         outgoing = [

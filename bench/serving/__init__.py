@@ -1,1 +1,1 @@
-"""What serving costs, on a real agent's worker."""
+"""Measures the latency, throughput, CPU time and memory of serving a model with real agents and workers."""

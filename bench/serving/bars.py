@@ -1,4 +1,11 @@
-"""The figures of `python -m bench --only serving` and `--only cut`."""
+"""The bounds on the figures of `python -m bench --only serving` and `--only cut`.
+
+`serve_*` figures are for a model on one worker, and `cnn` and `leaf_cnn` are a small and a larger built-in model. The
+baselines are an "echo", which is the same HTTP server without a model, and a "bare" onnxruntime session in a loop.
+
+`cut_*` figures are for a model that is cut into two segments on two workers. The "entry" takes the requests, and sends
+its activations to the other worker through the MQTT broker. A "raw round trip" is a plain MQTT message and its answer.
+"""
 
 from typing import Final
 
@@ -32,3 +39,4 @@ BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
     "cut_bytes_busy": ("", 0.0, "the same for requests without a pause, which share acknowledgements"),
     "cut_rss_mb": ("", 0.0, "peak memory of the entry's worker after all the load above, MB"),
 }
+"""For each figure: the kind of its bound ('' for none), the bound, and a description."""

@@ -1,4 +1,7 @@
-"""Closed loops of requests. The HTTP client is bare sockets, since a library would cost more than the server that is measured."""
+"""Load generators for the serving benchmarks. They run closed loops, in which a request follows the last answer.
+
+The HTTP client uses bare sockets, because a library would cost more than the server that is measured.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,10 @@ TIMEOUT_S: Final = 60.0
 
 
 def build_http_request(model: str, images: Any, binary: bool = True, id: str = "") -> bytes:
-    """A whole HTTP request for these float32 images."""
+    """Return a complete HTTP request of the Open Inference Protocol for an array of float32 images.
+
+    With `binary`, the tensor follows the JSON as raw bytes. Otherwise it is part of the JSON.
+    """
     values = {"parameters": {"binary_data_size": images.nbytes}} if binary else {"data": images.ravel().tolist()}
     tensor = {"name": "input", "datatype": "FP32", "shape": images.shape, **values}
     text = json.dumps(
@@ -34,7 +40,10 @@ def build_http_request(model: str, images: Any, binary: bool = True, id: str = "
 def http_loop(
     url: str, request: bytes | Callable[[], bytes], in_flight: int, seconds: float
 ) -> tuple[list[float], float]:
-    """(seconds of each request, requests a second), with one request at a time on each of so many connections. Any status but 200 ends the run."""
+    """Send requests for `seconds` on `in_flight` connections, with one request at a time on each.
+
+    Return the latency of each request in seconds, and the requests per second. Exit on any status but 200.
+    """
     address, latencies, sent_at = urlsplit(url), [], {}
     next_request = request if callable(request) else lambda: request
     with ExitStack() as stack:
@@ -72,7 +81,7 @@ def _is_complete(response: bytes) -> bool:
 
 
 def bare_loop(run: Callable[[], object], seconds: float) -> tuple[list[float], float]:
-    """As http_loop, of calls in this thread."""
+    """Call `run` repeatedly for `seconds`. Return the duration of each call in seconds, and the calls per second."""
     latencies, started_at = [], time.perf_counter()
     while (now := time.perf_counter()) < started_at + seconds:
         run()

@@ -1,7 +1,11 @@
-"""The zoo's `cnn`, cut behind its first block, on two workers and mosquitto; beside it the same model on one worker.
+"""Measures what it costs to serve a model that is cut in two, compared with serving it on one worker.
 
-Both are asked over HTTP by the same client. They, a cut with int8 activations, a bare session and a raw ping-pong take short turns;
-each figure is the median of the turns.
+The built-in `cnn` is cut after its first block. The worker of the entry node takes the HTTP requests and computes that
+block. It sends the activations through mosquitto to the worker of a helper node, which computes the remaining segment.
+
+One client queries three serving jobs: the cut model, the uncut model, and a cut model with int8 activations. The
+baselines are a "bare" onnxruntime session in this process, and a raw round trip through the broker. All of them take
+short turns, and each figure is the median of the turns.
 """
 
 from __future__ import annotations
@@ -31,28 +35,34 @@ from foglearn.client import Client
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 
 CUT: Final = "c1"
+"""The name of the block after which the model is cut."""
 SLACK_MS: Final = 2.0
+"""The latency that a cut may add to that of a bare session and two raw round trips."""
 BYTE_COUNT_S: Final = 1.0
-"""About the time in which the bytes of requests are counted."""
+"""Roughly how long the bytes of requests are counted."""
 IDLE_PAUSE_S: Final = 0.2
-"""Pause after which no acknowledgement waits any more."""
+"""A pause long enough for the workers to send all their delayed acknowledgements."""
 
 
 class LoadSample(NamedTuple):
+    """The measurements of one turn."""
+
     ms: float
-    """Median of the requests."""
+    """The median latency of a request."""
     images_s: float
+    """Images per second."""
     cpu_us: float
-    """Of an image."""
+    """CPU microseconds per image."""
 
 
 class MeasuredJob(NamedTuple):
-    """A job, and the processes whose CPU counts for it."""
+    """A serving job, and the processes whose CPU time counts for it."""
 
     served: ServedModel
     pids: Sequence[int]
 
     def measure_load(self, rows: int, in_flight: int) -> LoadSample:
+        """Measure one turn with `rows` images in each request, and `in_flight` concurrent requests."""
         request, before = build_http_request(self.served.name, IMAGES[:rows]), cpu_seconds(self.pids)
         latencies, rate = http_loop(self.served.url, request, in_flight, SAMPLE_S)
         return LoadSample(
@@ -61,7 +71,7 @@ class MeasuredJob(NamedTuple):
 
 
 def measure() -> dict[str, dict[str, Any]]:
-    """The figures of BARS that begin with `cut`, each with `value` and its parts."""
+    """Return the `cut_*` figures of `bars.BOUNDS`, each with its `value` and further details."""
     with (
         tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder,
         LocalFleet(Path(folder), 4, broker="mosquitto") as fleet,
@@ -108,7 +118,7 @@ def measure() -> dict[str, dict[str, Any]]:
 
 
 def _start_cut_job(fleet: LocalFleet, client: Client, entry: str, helper: str, activations: str) -> MeasuredJob:
-    """Its processes: the workers of entry and segment, their agents, the broker."""
+    """Serve the cut model. The job's `pids` are the entry's and the helper's workers, their agents, and the broker."""
     served = ServedModel(fleet, client, "cnn", entry, via=helper, cut=CUT, fallback=False, activations=activations)
     assert fleet.broker is not None
     return MeasuredJob(
@@ -124,13 +134,13 @@ def _start_cut_job(fleet: LocalFleet, client: Client, entry: str, helper: str, a
 
 
 def _measure_bare(served: ServedModel, rows: int) -> LoadSample:
-    """The loop has one thread and never waits, so its time is CPU time."""
+    """Measure one turn of the bare session. It has one thread and never waits, so its wall time is CPU time."""
     latencies, rate = served.run_bare_session(rows)
     return LoadSample(1000 * median(latencies), rows * rate, 1e6 / (rows * rate))
 
 
 def _collect_samples(jobs: Sequence[MeasuredJob], rows: int, in_flight: int) -> list[list[LoadSample]]:
-    """Each: of the jobs, and of the bare session."""
+    """Return a list for each repeat, with a sample of each job and then one of the bare session."""
     return [
         [*(job.measure_load(rows, in_flight) for job in jobs), _measure_bare(jobs[0].served, rows)]
         for _ in range(REPEATS)
@@ -138,6 +148,7 @@ def _collect_samples(jobs: Sequence[MeasuredJob], rows: int, in_flight: int) -> 
 
 
 def _compare_samples(samples: Sequence[Sequence[LoadSample]], field: str) -> dict[str, float]:
+    """Return the ratios and the medians of one field of the samples. `value` is the ratio of cut to uncut."""
     values = [[getattr(each, field) for each in sample] for sample in samples]
     medians = (round(median(column), 1) for column in zip(*values, strict=True))
     return {
@@ -151,6 +162,7 @@ def _compare_samples(samples: Sequence[Sequence[LoadSample]], field: str) -> dic
 
 
 def _latency(jobs: Sequence[MeasuredJob], round_trip: Callable[[], None]) -> dict[str, float]:
+    """Measure the latency of one image. `value` is that of the cut model divided by its allowance."""
     samples = [
         (
             *(job.measure_load(1, 1).ms for job in jobs),
@@ -168,7 +180,7 @@ def _latency(jobs: Sequence[MeasuredJob], round_trip: Callable[[], None]) -> dic
 
 
 def _cpu_shares(job: MeasuredJob) -> dict[str, float]:
-    """Of the CPU, with full requests one at a time."""
+    """Return how a cut job's CPU time divides among its processes, with one request of all IMAGES at a time."""
     before = [cpu_seconds([pid]) for pid in job.pids]
     for _ in range(REPEATS):
         job.measure_load(len(IMAGES), 1)
@@ -177,7 +189,10 @@ def _cpu_shares(job: MeasuredJob) -> dict[str, float]:
 
 
 def _cpu_floor(uncut: MeasuredJob, round_trip: Callable[[], None], pids: Sequence[int]) -> dict[str, float]:
-    """`cut_cpu` if a cut added only a raw round trip with a full request's activations. pids: of its two ends and the broker."""
+    """Return what `cut_cpu` would be if a cut added only a raw round trip with the activations of all IMAGES.
+
+    `pids` are the two ends of the round trip and the broker.
+    """
     ratios = []
     for _ in range(REPEATS):
         uncut_us, before = uncut.measure_load(len(IMAGES), 1).cpu_us, cpu_seconds(pids)
@@ -187,7 +202,10 @@ def _cpu_floor(uncut: MeasuredJob, round_trip: Callable[[], None], pids: Sequenc
 
 
 def _overhead_bytes(fleet: LocalFleet, job: MeasuredJob, activation_bytes: int, pause_s: float) -> dict[str, float]:
-    """Whole MQTT packets of the job's two workers, for a request. Parts: of the entry's and of the segment's; the latter have the scores."""
+    """Measure the MQTT bytes, with headers, that the job's two workers publish for a request of one image.
+
+    `entry` is what the entry sends besides the activations. `segment` is what the helper sends, including the scores.
+    """
     events: queue.SimpleQueue[BusEvent] = queue.SimpleQueue()
     with closing(MqttBus(fleet.broker_config, "bench-bytes", events.put)) as bus:
         time.sleep(IDLE_PAUSE_S)
@@ -200,9 +218,8 @@ def _overhead_bytes(fleet: LocalFleet, job: MeasuredJob, activation_bytes: int, 
             http_loop(job.served.url, build_http_request(job.served.name, IMAGES[:1]), 1, 0.0)
             time.sleep(pause_s)
         activation_messages, packets, sizes = 0, 0, {False: 0, True: 0}
-        while (
-            activation_messages <= request_count
-        ):  # the packets before the last flight are those of all other requests
+        # One extra request was sent. The packets before its activations belong to the `request_count` earlier ones.
+        while activation_messages <= request_count:
             event = events.get(timeout=TIMEOUT_S)
             if (
                 isinstance(event, Received)

@@ -1,4 +1,7 @@
-"""`python -m bench.serving.echo`: the worker's HTTP server, which returns each body. Prints its URL, and ends with its standard input."""
+"""A baseline for the serving benchmark: the worker's HTTP server without a model, which returns each request's body.
+
+`python -m bench.serving.echo` prints the server's URL, and exits when its standard input closes.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,10 @@
-"""`python -m bench.serving.floor FILE`: the least that a server of the protocol in Python does for a model, as a reference for `serve_rate`.
+"""A minimal Python server of the Open Inference Protocol, as a baseline for the throughput of a serving worker.
 
-It parses, checks, batches and encodes as a worker does, directly on httptools. It has no ASGI, machine, deadlines, bounds, errors or metrics.
-FILE is the result of a job. Prints its URL, and ends with its standard input.
+    python -m bench.serving.floor FILE
+
+It parses, checks, batches and encodes requests with the worker's own functions, but directly on httptools. It has no
+ASGI layer, state machine, deadlines, limits, error replies or metrics, so its cost is a floor for that of a worker.
+FILE is the safetensors result of a training job. The server prints its URL, and exits when its standard input closes.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ from fog_learning.serving.inference.onnx_sessions import runtime_session
 
 
 class Batcher:
-    """Computes the requests of one turn of the event loop together."""
+    """Runs the model once for all requests that arrive in one iteration of the event loop."""
 
     def __init__(self, result: bytes) -> None:
         files = export_source(result)
@@ -53,6 +56,8 @@ class Batcher:
 
 
 class Connection(asyncio.Protocol):
+    """One client's connection. The httptools parser calls its `on_*` methods."""
+
     def __init__(self, batcher: Batcher) -> None:
         self._batcher, self._parser, self._body = batcher, httptools.HttpRequestParser(self), b""
         self._headers: dict[bytes, bytes] = {}

@@ -1,6 +1,10 @@
-"""`python -m bench.serving.jpeg FILE.onnx`: the CPU time of a JPEG that is posted to a live worker, beside Pillow and a bare session.
+"""Measures the CPU time that a real serving worker needs for a JPEG that is posted to it.
 
-The file is a model of photos, as `fogctl model pull --onnx` writes it.
+    python -m bench.serving.jpeg FILE.onnx
+
+The baseline ("bare") decodes the same JPEG with Pillow and runs an onnxruntime session in this process. For a small and
+a large photo, the output has both times, and the median and range of their ratio. The file must be a model that takes
+images, as `fogctl model pull --onnx` writes it.
 """
 
 from __future__ import annotations
@@ -39,6 +43,7 @@ def main(file: Path) -> None:
             session.run(None, {"input": np.asarray(ImageOps.fit(image, size), np.float32).transpose(2, 0, 1)[None]})
 
         def measure_pair(content: bytes) -> tuple[float, float]:
+            """Return the CPU seconds per image of the worker and of the baseline."""
             cpu_before, bare_s = sum(worker.cpu_times()[:2]), 0.0
             for _ in range(REQUESTS):
                 connection.request("POST", "/v2/models/model/infer", content)

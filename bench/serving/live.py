@@ -1,7 +1,9 @@
-"""A local fleet serves untrained models of the zoo for images of 28 x 28, with one thread.
+"""Measures the start-up time, latency, throughput and memory of serving workers: `python -m bench --only serving`.
 
-The worker, the same HTTP server as an echo, and a bare session take short turns, so that a change of the machine's speed hits all three.
-Each figure is the median of the turns.
+A local fleet serves untrained built-in models for images of 28 x 28 pixels, with one thread each. There are two
+baselines. The "echo" is the same HTTP server without a model, and the "bare" session is onnxruntime alone in this
+process. The worker and the baselines take short turns, so that a change in the machine's speed affects all three. Each
+figure is the median of the turns.
 """
 
 from __future__ import annotations
@@ -20,11 +22,13 @@ from foglearn.fleet.local_fleet import LocalFleet
 from foglearn.inference import InferenceClient
 
 BROKER_REQUESTS: Final = 1500
-"""More than a node remembers."""
+"""The requests that the worker without HTTP gets through the broker. They are more than a node remembers, so its memory
+reaches a steady state.
+"""
 
 
 def measure() -> dict[str, dict[str, Any]]:
-    """The figures of BARS, each with `value` and its parts."""
+    """Return the `serve_*` figures of `bars.BOUNDS`, each with its `value` and further details."""
     with (
         tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder,
         LocalFleet(Path(folder), 3, broker="mosquitto", start_agents=False) as fleet,
@@ -55,6 +59,7 @@ def measure() -> dict[str, dict[str, Any]]:
 
 
 def _latency(served: ServedModel, echo: str, binary: bool) -> dict[str, float]:
+    """Measure the latency of one image. `value` is the worker's, divided by an allowance based on the baselines."""
     request = build_http_request(served.name, IMAGES[:1], binary)
     samples = [
         (
@@ -70,7 +75,10 @@ def _latency(served: ServedModel, echo: str, binary: bool) -> dict[str, float]:
 
 
 def _rate(served: ServedModel, echo: str, rows: int) -> dict[str, float]:
-    """Its parts are images a second; `bare_32` is the bare loop with full batches."""
+    """Measure the throughput with `rows` images in a request. `value` is the worker's, divided by the bare session's.
+
+    `served`, `bare` and `echo` are images per second, and so is `bare_32`, for the bare session with batches of 32.
+    """
     request = build_http_request(served.name, IMAGES[:rows])
     samples = [
         (
@@ -92,7 +100,10 @@ def _rate(served: ServedModel, echo: str, rows: int) -> dict[str, float]:
 
 
 def _floor(served: ServedModel, file: Path) -> dict[str, float]:
-    """Images a second of bench.serving.floor with one image a request, and their share of the bare loop's."""
+    """Measure the minimal server of bench.serving.floor with one image in a request.
+
+    Return its images per second, and their ratio to those of the bare session.
+    """
     file.write_bytes(served.result)
     with reference_process("floor", str(file)) as url:
         samples = [

@@ -1,4 +1,10 @@
-"""`python -m bench.serving.memory [FILE.onnx …]`: the estimate for one version beside the peak of a live worker; without files, for the zoo."""
+"""Compares the estimated memory for serving a model with the peak memory of a real worker that serves it.
+
+    python -m bench.serving.memory [FILE.onnx …]
+
+Without files, it measures all built-in models. Each is served on a new local fleet, and gets first a small batch and
+then the largest allowed one. A row is one example of a batch.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +34,10 @@ from foglearn.submission import serving_job, submit
 
 @contextmanager
 def serving(source: Path | bytes, **keys: Any) -> Iterator[tuple[Client, Export, int, str]]:
-    """Serve a file as `model` on a new fleet; gives the worker's process id and URL, too. keys: of the method."""
+    """Serve a model file under the name `model` on a new fleet. `keys` are added to the job's `method` section.
+
+    Yield a client, the description of the model's ONNX export, and the worker's process id and URL.
+    """
     with tempfile.TemporaryDirectory() as folder, LocalFleet(Path(folder), 1) as fleet, fleet.client(60.0) as client:
         fleet.wait_for_nodes(client, 2)
         push_model(client, "model", source)
@@ -44,7 +53,10 @@ def serving(source: Path | bytes, **keys: Any) -> Iterator[tuple[Client, Export,
 
 
 def estimates_and_peaks(source: Path | bytes) -> dict[int, tuple[float, float]]:
-    """Rows of the largest batch so far -> both in MB. Each size runs twice, with JPEGs if the model takes them."""
+    """Return the estimate and the measured peak in MB, for each batch size.
+
+    Each size runs twice, with JPEGs if the model takes images.
+    """
     with serving(source, deadline_s=600) as (client, export, pid, _):
         model, spec, results = InferenceClient(client, "model"), export.signature.inputs[0], {}
         for rows in (4, 4, DEFAULT_MAX_BATCH, DEFAULT_MAX_BATCH):

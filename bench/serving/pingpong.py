@@ -1,6 +1,9 @@
-"""The reference for a way over the broker: bare paho in two processes, with QoS 0, without threads and without Nagle's delay.
+"""The baseline for a round trip through the MQTT broker: the paho library alone, in two processes.
 
-python -m bench.serving.pingpong PORT BYTES    (the far end, which answers with so many bytes; the bench starts it)
+It uses QoS 0, no threads, and no Nagle delay. The benchmark is the near end, which sends pings and times them. It
+starts the far end, which answers each with BYTES bytes:
+
+    python -m bench.serving.pingpong PORT BYTES
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ PONG: Final = "raw/pong"
 
 
 class PahoEnd:
-    """A client that is subscribed to one topic."""
+    """One end of the round trip: an MQTT client that is subscribed to one topic."""
 
     def __init__(self, port: int, topic: str) -> None:
         self.client, self._events = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, protocol=mqtt.MQTTv5), 0
@@ -40,6 +43,7 @@ class PahoEnd:
         self._events += 1
 
     def receive(self) -> None:
+        """Wait for one message, or for the acknowledgement of the subscription."""
         deadline = time.monotonic() + TIMEOUT_S
         while not self._events:
             if self.client.loop() != mqtt.MQTT_ERR_SUCCESS or time.monotonic() > deadline:

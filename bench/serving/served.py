@@ -1,4 +1,8 @@
-"""The common parts of the benchmarks of serving: an untrained model of the zoo in a job, its images, and the processes of references."""
+"""What the serving benchmarks share: served models, input images, and the processes of the baselines.
+
+The models come from the zoo, the project's built-in architectures. They are untrained, because only speed and memory
+are measured.
+"""
 
 from __future__ import annotations
 
@@ -31,18 +35,28 @@ from foglearn.job_polling import poll, wait_until_serving
 
 SHAPE: Final = (1, 28, 28)
 IN_FLIGHT: Final = 16
+"""The number of concurrent requests that saturates a worker."""
 REPEATS: Final = 9
 SAMPLE_S: Final = 0.15
+"""The length of one measurement. Each is repeated REPEATS times, in turns with its baselines."""
 IMAGES: Final = np.random.default_rng(0).integers(0, 256, (32, *SHAPE)).astype(np.float32)
 
 
 class ServedModel:
-    """A model of the zoo in a job on one node, and in a bare session here."""
+    """A model that a serving job runs on one node, and the same model in a bare onnxruntime session in this process.
+
+    `result` is the model's file, `pid` the worker's process id, and `start_s` the worker's CPU seconds until it was
+    ready.
+    """
 
     def __init__(
         self, fleet: LocalFleet, client: Client, zoo_name: str, node: str, *, via: str = "", **keys: Any
     ) -> None:
-        """via: the node behind a cut. keys: of the method."""
+        """Register the model, serve it on `node`, and wait until it answers.
+
+        If the model is cut in two, `via` names the node that computes the second part. `keys` are added to the job's
+        `method` section.
+        """
         self.name, self.result = f"on-{node}", untrained_model_file(zoo_name)
         self.session = runtime_session(export_source(self.result).full_model_bytes)
         client.ask(PushModel(self.name, stored := upload(client, self.result)))
@@ -63,16 +77,18 @@ class ServedModel:
         self.start_s = sum(psutil.Process(self.pid).cpu_times()[:2])
 
     def run_bare_session(self, rows: int) -> tuple[list[float], float]:
+        """Run batches of `rows` images in this process. Return each run's seconds, and the runs per second."""
         return bare_loop(partial(self.session.run, None, {"input": IMAGES[:rows]}), SAMPLE_S / 2)
 
 
 def memory_mb(pid: int) -> dict[str, float]:
-    """The peak as `value`, and the part of the present memory that is mapped files."""
+    """Return a process's peak memory as `value`, and its current memory in mapped files as `libraries`."""
     kib = dict(re.findall(r"(\w+):\s+(\d+) kB", Path(f"/proc/{pid}/status").read_text()))
     return {"value": int(kib["VmHWM"]) * 1024 / 1e6, "libraries": int(kib["RssFile"]) * 1024 / 1e6}
 
 
 def untrained_model_file(zoo_name: str, shape: tuple[int, ...] = SHAPE) -> bytes:
+    """Return a safetensors file like the result of a training job, but with initial weights."""
     card = ModelCard(
         job="bench",
         model={"name": zoo_name},
@@ -89,7 +105,10 @@ def untrained_model_file(zoo_name: str, shape: tuple[int, ...] = SHAPE) -> bytes
 
 @contextmanager
 def reference_process(name: str, *arguments: str) -> Iterator[str]:
-    """The first line of a module of this package, which runs in a process of its own: the URL of a server, or a process id."""
+    """Run a baseline, the module `name` of this package, in its own process.
+
+    Yield the first line that it prints, which is a server's URL or a process id.
+    """
     command = [sys.executable, "-m", f"bench.serving.{name}", *arguments]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None

@@ -1,1 +1,4 @@
-"""The code that runs inside Flower and FLARE, in their environments. It imports nothing of foglearn."""
+"""The code that Flower and NVIDIA FLARE run when they are compared with foglearn.
+
+It runs in their virtual environments, so it must import nothing of foglearn.
+"""

@@ -1,4 +1,7 @@
-"""FLARE's operator. Arguments: the folder of the startup kit, then `submit JOB_FOLDER`, or `state` to print the state of the only job."""
+"""Submits the benchmark's job to NVIDIA FLARE, or prints the state of that job, as FLARE's admin user.
+
+The first argument is the folder of the admin's startup kit. It is followed by `submit JOB_FOLDER` or by `state`.
+"""
 
 import sys
 from pathlib import Path

@@ -1,4 +1,7 @@
-"""FLARE's training script, on its Client API."""
+"""The training script that each NVIDIA FLARE client runs in the benchmark, written with FLARE's Client API.
+
+The environment names the workload (the job's settings) and the slot, which numbers this node's part of the data.
+"""
 
 import os
 

@@ -1,4 +1,8 @@
-"""FLARE's job: its own FedAvg. Run as a program, it exports the job to the folder `bench` in the working folder."""
+"""Defines the benchmark's job for NVIDIA FLARE, with FLARE's own FedAvg.
+
+Run as a program, it reads the workload (the job's settings) from the environment, and exports the job to the folder
+`bench` in the working directory.
+"""
 
 from pathlib import Path
 from typing import Final
@@ -12,7 +16,10 @@ from bench.peers.apps.flare_server import ArrayPersistor
 from bench.peers.apps.workload import Workload
 
 POLL_S: Final = 0.2
-"""In place of the defaults, 2 s between a client's requests and 0.5 s between the server's checks, which would be most of a round."""
+"""The polling interval, in place of FLARE's defaults.
+
+Those are 2 s between a client's requests and 0.5 s between the server's checks, which would be most of a round.
+"""
 DEFAULT_CHECK_S: Final = 0.5
 
 if __name__ == "__main__":

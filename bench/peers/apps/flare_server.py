@@ -1,4 +1,8 @@
-"""The persistor of FLARE's server. FLARE's own persistor for torch models would always make the server import torch."""
+"""Loads the initial model and saves each round's model for NVIDIA FLARE's server in the benchmark.
+
+FLARE's own persistor for torch models would always make the server import torch. This one does so only if the workload
+(the job's settings) streams tensors. Saving a model also counts the round, which is how the benchmark sees progress.
+"""
 
 from nvflare.apis.fl_context import FLContext
 from nvflare.app_common.abstract.model import ModelLearnable, ModelLearnableKey, make_model_learnable

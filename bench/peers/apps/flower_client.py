@@ -1,4 +1,7 @@
-"""Flower's ClientApp."""
+"""The ClientApp that each Flower node runs in the benchmark.
+
+The environment names the workload (the job's settings) and the slot, which numbers this node's part of the data.
+"""
 
 import os
 

@@ -1,4 +1,8 @@
-"""Flower's ServerApp: its own FedAvg, with a checkpoint after each round."""
+"""The ServerApp that Flower runs in the benchmark: Flower's own FedAvg, with a checkpoint after each round.
+
+The workload (the job's settings) comes from the environment. Its `close_round` writes the checkpoint and counts the
+round, which is how the benchmark sees progress.
+"""
 
 from collections.abc import Iterable
 

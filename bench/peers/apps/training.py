@@ -1,4 +1,7 @@
-"""The local training of a peer's node, and the evaluation of every system's model."""
+"""The local training that Flower's and FLARE's nodes run in the benchmark, and the evaluation of every system's model.
+
+The model is a multilayer perceptron with the same tensor names as foglearn's `mlp`. The workload is the job's settings.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ from bench.peers.apps.workload import Arrays, Workload
 
 
 class Trainer:
-    """The rows of one slot."""
+    """Trains on the rows (examples) of one slot, which is one node's numbered part of the training data."""
 
     def __init__(self, workload: Workload, slot: int) -> None:
         self._workload, self._slot = workload, slot
@@ -21,9 +24,10 @@ class Trainer:
         self.rows = len(self._y)
 
     def train(self, start: Arrays, round: int) -> Arrays:
-        """The weights after the local steps, at most one epoch. round: from 1. Tensors in `start` are trained in place.
+        """Return the weights after the local steps, which cover at most one epoch.
 
-        The step is written out, as in foglearn: torch.optim would make the peers import torch's compiler.
+        `round` counts from 1. Torch tensors in `start` are trained in place. The SGD step is written out, as it is in
+        foglearn, because torch.optim would import torch's compiler.
         """
         workload = self._workload
         weights = {
@@ -41,7 +45,7 @@ class Trainer:
 
 
 def scores(workload: Workload, weights: dict[str, torch.Tensor], rows: torch.Tensor) -> torch.Tensor:
-    """(rows, classes) outputs of foglearn's `mlp` for rows as they are stored."""
+    """Return the model's outputs, of shape (rows, classes), for unscaled input rows."""
     x = (rows.flatten(1).float() - workload.shift) / workload.divide
     for number in range(1, len(workload.hidden) + 1):
         x = functional.linear(x, weights[f"fc{number}.linear.weight"], weights[f"fc{number}.linear.bias"]).relu()
@@ -49,6 +53,6 @@ def scores(workload: Workload, weights: dict[str, torch.Tensor], rows: torch.Ten
 
 
 def accuracy(workload: Workload, model: Arrays, x: np.ndarray[Any, Any], y: np.ndarray[Any, Any]) -> float:
-    """The share of the rows that the model classifies correctly."""
+    """Return the fraction of the rows that the model classifies correctly."""
     weights = {name: torch.tensor(value) for name, value in model.items()}
     return float(np.mean(scores(workload, weights, torch.tensor(x)).argmax(1).numpy() == y))

@@ -1,4 +1,7 @@
-"""The job that every system runs, and its files. Servers import this module, so it needs no torch."""
+"""Describes the job that foglearn and its peers, Flower and FLARE, all run in the benchmark, and locates its files.
+
+The peers' servers import this module, so it must not import torch.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +16,14 @@ import numpy as np
 Arrays = dict[str, np.ndarray[Any, Any]]
 
 WORKLOAD_VARIABLE: Final = "BENCH_WORKLOAD"
+"""The environment variable that holds the Workload as JSON."""
 SLOT_VARIABLE: Final = "BENCH_SLOT"
+"""The environment variable that holds a node's slot, which is the number of its part of the training data."""
 
 
 @dataclass(frozen=True)
 class Workload:
-    """FedAvg of a multilayer perceptron with plain SGD. The model sees (value - shift) / divide."""
+    """FedAvg of a multilayer perceptron with plain SGD. The model's inputs are (value - shift) / divide."""
 
     folder: str
     nodes: int
@@ -32,25 +37,26 @@ class Workload:
     shift: float
     divide: float
     streams: bool = False
-    """FLARE streams tensors and offloads updates to its disk. It does so only for torch's tensors."""
+    """Whether FLARE streams tensors and offloads updates to its disk, which it can do only with torch tensors."""
     polls_fast: bool = True
-    """FLARE's client asks for tasks more often than by default."""
+    """Whether FLARE's clients ask for tasks more often than by default."""
 
     @classmethod
     def from_environment(cls) -> Workload:
         return cls(**json.loads(os.environ[WORKLOAD_VARIABLE]))
 
     def rows_file(self, slot: int) -> Path:
+        """Return the file with the training examples of one node."""
         return Path(self.folder, f"rows-{slot}.npz")
 
     @property
     def model_file(self) -> Path:
-        """The first weights, until a peer's server closes a round."""
+        """The file with the initial weights, which a peer's server replaces after each round."""
         return Path(self.folder, "model.npz")
 
     @property
     def _round_count_file(self) -> Path:
-        """One byte for each closed round."""
+        """A file that grows by one byte for each finished round."""
         return Path(self.folder, "closed")
 
     def model(self) -> Arrays:

@@ -1,4 +1,4 @@
-"""The systems that are compared, in the order of the table's columns."""
+"""The federated learning systems that the benchmark compares, in the order of the table's columns."""
 
 from typing import Final
 

@@ -1,4 +1,4 @@
-"""The steps by which an operator deploys a system and runs a job on it."""
+"""The interface through which the benchmark deploys foglearn, Flower or FLARE, and runs a job on it."""
 
 from __future__ import annotations
 
@@ -11,13 +11,21 @@ from bench.peers.deployment import Deployment, Failed
 from bench.peers.network import ON_NODES, SERVER_ADDRESS, handshake, ports_of_nodes
 
 PORT: Final = 8000
-"""The port to which the nodes connect; every deployment has its own network."""
+"""The port to which the nodes connect. It can be fixed, because every deployment has its own network namespace."""
 
 
 class System(ABC):
+    """A federated learning system, driven by the same commands that its operator would use.
+
+    `deployment` runs its processes, and `workload` describes the job. A slot is the number of a node and of its part of
+    the training data. The server side is everything except the nodes.
+    """
+
     title: ClassVar[str]
     package: ClassVar[str]
+    """The Python package whose version the results show."""
     enrolment_ports: ClassVar[tuple[int, ...]] = ()
+    """Further ports that nodes may use to get their credentials."""
 
     def __init__(self, deployment: Deployment, workload: Workload) -> None:
         self.deployment, self.workload, self.folder = deployment, workload, deployment.folder
@@ -39,7 +47,10 @@ class System(ABC):
         self.deployment.wait("the nodes to join", self.have_nodes_joined)
 
     def encryption(self) -> str:
-        """The TLS version and cipher of the port that the nodes use. Failed if it has no TLS, or if a node uses another port."""
+        """Return the TLS version and cipher of the port that the nodes use.
+
+        Raise Failed if it has no TLS, or if a node uses another port.
+        """
         if others := ports_of_nodes() - {PORT, *self.enrolment_ports}:
             raise Failed(f"nodes are connected to ports that are not checked for TLS: {sorted(others)}")
         try:
@@ -52,7 +63,7 @@ class System(ABC):
 
     @abstractmethod
     def ca_file(self) -> Path:
-        """The certificate of the CA that the nodes trust."""
+        """Return the path of the certificate of the CA that the nodes trust."""
 
     @abstractmethod
     def configure(self) -> None:
@@ -64,11 +75,11 @@ class System(ABC):
 
     @abstractmethod
     def node_command(self, slot: int) -> list[str | Path]:
-        """The daemon of a node."""
+        """Return the command that runs a node's daemon."""
 
     @abstractmethod
     def have_nodes_joined(self) -> bool:
-        """Whether all nodes can take a job."""
+        """Return whether all nodes can take a job."""
 
     @abstractmethod
     def submit(self) -> None:
@@ -76,11 +87,12 @@ class System(ABC):
 
     @abstractmethod
     def job_state(self) -> str:
-        """The state of the job, in the system's own word."""
+        """Return the state of the job, as the system itself names it."""
 
     def closed_rounds(self) -> int:
+        """Return the number of rounds that the server has aggregated so far."""
         return self.workload.closed_rounds()
 
     def model(self) -> Arrays:
-        """The weights after the last round."""
+        """Return the weights after the last round."""
         return self.workload.model()

@@ -1,4 +1,8 @@
-"""NVIDIA FLARE as it is provisioned for production, with mutual TLS: a startup kit for the server, each client and the operator."""
+"""Deploys NVIDIA FLARE for the comparison with foglearn.
+
+It is provisioned as for production, with mutual TLS. The server, each client and the admin get a startup kit, which is
+FLARE's folder of certificates, settings and scripts. A slot is the number of a node.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +41,7 @@ class Flare(System):
         }
         (self.folder / "project.yml").write_text(json.dumps(project))
         self.deployment.run("provision", "nvflare", "provision", "-p", "project.yml", "-w", "kits")
-        # The default stores are shared by all deployments on a machine.
+        # By default, all deployments on a machine would share their job and snapshot stores in /tmp/nvflare.
         local = self._kit(SERVER) / "local"
         (local / "resources.json").write_text(
             (local / "resources.json.default").read_text().replace("/tmp/nvflare", str(self.folder))

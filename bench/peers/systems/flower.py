@@ -1,4 +1,8 @@
-"""Flower's deployment runtime: a SuperLink with TLS and its database, and a SuperNode on each node."""
+"""Deploys Flower for the comparison with foglearn.
+
+It uses Flower's deployment runtime: a SuperLink (the server) with TLS and a database, and a SuperNode on each node. A
+slot is the number of a node.
+"""
 
 from __future__ import annotations
 

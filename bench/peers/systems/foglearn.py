@@ -1,4 +1,9 @@
-"""foglearn as on real machines, with its defaults: TLS, enrolled nodes and sealed jobs."""
+"""Deploys foglearn for the comparison with Flower and FLARE.
+
+It runs as on real machines and with its defaults: TLS, enrolled nodes, and sealed (end-to-end encrypted) jobs. The
+server side consists of the MQTT broker, the coordinator, and the agent of a cloud node that aggregates. A slot is the
+number of a node and of its part of the training data.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +29,12 @@ from foglearn.settings import load_settings
 
 JOB: Final = "bench"
 OPERATOR: Final = "fogctl-operator.yaml"
+"""The configuration file with which the command line tool, fogctl, connects to the fleet."""
 AS_USER: Final = ("unshare", "--map-user=1000", "--map-group=1000")
-"""As root, the broker would change to mosquitto's own user, which the namespace does not have."""
+"""A prefix that runs a command as an ordinary user.
+
+As root, the broker would switch to mosquitto's own user, which does not exist in the benchmark's user namespace.
+"""
 
 
 def job_file(workload: Workload) -> dict[str, Any]:
@@ -103,7 +112,7 @@ class Foglearn(System):
         return self._client.ask(ReadJob(JOB, self._last_round)).state
 
     def closed_rounds(self) -> int:
-        """The rounds in the coordinator's history that have the updates of all nodes."""
+        """Return the number of rounds in the coordinator's history that have the updates of all nodes."""
         with contextlib.suppress(Unreachable):
             status = self._client.ask(ReadJob(JOB, self._last_round))
             if status.state == FAILED:
@@ -120,5 +129,5 @@ class Foglearn(System):
 
     @cached_property
     def _client(self) -> Client:
-        """The operator's connection, which lasts as long as the trial's process."""
+        """The operator's connection, which stays open until this process ends."""
         return Client(load_settings(str(self.folder / OPERATOR))).__enter__()
