@@ -1,4 +1,8 @@
-"""Many agents in one process: real cores on real connections, no workers. One thread owns all cores."""
+"""Runs many agents in one process, for tests of a coordinator with a large fleet.
+
+Each agent has a real core (the daemon's logic, without I/O) and its own connection to the broker, but starts no
+workers. One thread drives all cores.
+"""
 
 from __future__ import annotations
 
@@ -19,12 +23,14 @@ from fog_common.wire.control.messages import Announce, Presence, Profile
 
 
 class SwarmAgent:
+    """One agent's core and its connection. `put` receives each event of the connection, on the connection's thread."""
+
     def __init__(
         self, node: str, broker: BrokerConfig, fleet: str, put: Callable[[SwarmAgent, BusEvent], None], seed: int
     ) -> None:
         self.node, self.fleet, self.number = node, fleet, seed
         self.timer: float | None = None
-        """The newest of its timers in the heap."""
+        """The time of its newest entry in the swarm's heap of timers."""
         profile = Profile(
             tier="edge", site="home", cores=1, memory_bytes=1 << 30, memory_free_bytes=1 << 30, torch=True
         )
@@ -34,9 +40,10 @@ class SwarmAgent:
         self.bus = MqttBus(broker, f"{node}_agent", lambda event: put(self, event), will)
         self.bus.subscribe(*topics.inbox_filters(fleet, "home", node, topics.CONTROL), self.topic, qos=1)
         self.announced_at: list[float] = []
-        """When it meant to announce itself, monotonic: what its core chose, however long this machine took to get there."""
+        """The monotonic times at which its core chose to announce the node, even if a busy machine sent it later."""
 
     def perform_effects(self, now: float) -> None:
+        """Publish the messages that the core wants sent, and ignore its other requests."""
         for effect in self.core.take_effects():
             match effect:
                 case do.SendControl(message):
@@ -48,11 +55,11 @@ class SwarmAgent:
 
 
 class AgentSwarm:
-    """`with Crowd(broker, "main", 200) as crowd: crowd.run(until)`: they live only while `run` runs; the connections stay."""
+    """A group of agents that stay connected inside a `with` block, but react only while `run` is running."""
 
     def __init__(self, broker: BrokerConfig, fleet: str, size: int) -> None:
         self._timers: list[tuple[float, int]] = []
-        """A heap of (when, number of the member)."""
+        """A heap of (due time, index in `members`)."""
         self._inbox: queue.SimpleQueue[tuple[SwarmAgent, BusEvent]] = queue.SimpleQueue()
         self.members = [
             SwarmAgent(f"pi-{n:03d}", broker, fleet, lambda member, event: self._inbox.put((member, event)), n)
@@ -66,12 +73,15 @@ class AgentSwarm:
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
         for member in self.members:
-            member.bus.close_request.requested.set()  # all at once; close() would wait for one after another
+            member.bus.close_request.requested.set()  # signal all first, since each close() waits
         for member in self.members:
             member.bus.close()
 
     def run(self, is_done: Callable[[], bool], timeout_s: float) -> None:
-        """Until done(); AssertionError after patience_s. Asking takes at most a fifth of the time: the members live on the same thread."""
+        """Drive the agents until `is_done()` is true, or raise AssertionError after `timeout_s`.
+
+        The agents run on this thread, so calls of `is_done` are spaced to take at most a fifth of the time.
+        """
         end = time.monotonic() + timeout_s
         next_check_at = 0.0
         while (now := time.monotonic()) < end:
@@ -83,7 +93,7 @@ class AgentSwarm:
             due_at = self._timers[0][0] if self._timers else next_check_at
             try:
                 member, event = self._inbox.get(timeout=max(0.0, min(next_check_at, due_at) - time.monotonic()))
-                while True:  # all that came before any timer: what is due may be due no more
+                while True:  # handle all events first, since they may cancel a timer that is due
                     self._handle(member, event, time.monotonic())
                     member, event = self._inbox.get_nowait()
             except queue.Empty:
@@ -92,7 +102,7 @@ class AgentSwarm:
         raise AssertionError(f"not within {timeout_s:.0f} s")
 
     def _fire_timers(self, now: float) -> None:
-        """Timers that are due. An entry of the heap that its member does not want any more is left out."""
+        """Fire the timers that are due, and skip those that their core has since moved."""
         while self._timers and self._timers[0][0] <= now:
             at, number = heapq.heappop(self._timers)
             member = self.members[number]

@@ -1,4 +1,7 @@
-"""Real agent daemons for tests, and the coordinator's side of the wire by hand."""
+"""Starts real agent daemons for tests, and lets a test play their coordinator over a real broker.
+
+By default the agents run `fake_worker.py` in place of real workers, so nothing is trained.
+"""
 
 from __future__ import annotations
 
@@ -26,11 +29,21 @@ TIMEOUT_S = 60.0
 
 
 def desired_job(name: str, view: int = 1, floor: int = 0, **spec: Any) -> DesiredJob:
+    """Return a job without tasks, as the coordinator would ask a node to run it.
+
+    Args:
+        view: The version number of its placement on nodes.
+        floor: The lowest incarnation (a number that rises with each restart) that its worker may have.
+        spec: Further keys of the job file.
+    """
     return DesiredJob(name, {"name": name, **spec}, Placement(name, view, "server", ()), floor)
 
 
 class FakeCoordinator:
-    """Hears what agents say, says what it is told to. Every wait has an end and tells what came instead."""
+    """Receives the agents' messages, and sends those that the test gives it.
+
+    Every wait has a timeout, whose error lists what arrived instead.
+    """
 
     def __init__(self, broker: BrokerConfig) -> None:
         self._events: queue.SimpleQueue[BusEvent] = queue.SimpleQueue()
@@ -73,7 +86,7 @@ class FakeCoordinator:
         predicate: Callable[[Any], bool] = lambda message: True,
         timeout_s: float = TIMEOUT_S,
     ) -> Any:
-        """The next message of that kind that is good; others are dropped."""
+        """Return the next message of this type that satisfies `predicate`. Messages before it are dropped."""
 
         def matches(event: BusEvent) -> bool:
             message = _decode_message(event)
@@ -84,7 +97,7 @@ class FakeCoordinator:
     def wait_for_worker(
         self, name: str, predicate: Callable[[WorkerState], bool], timeout_s: float = TIMEOUT_S
     ) -> WorkerState:
-        """The state of the worker of job `name`, once it is good."""
+        """Wait for a heartbeat in which the worker of the job `name` satisfies `predicate`, and return its state."""
 
         def matching_workers(heartbeat: Heartbeat) -> list[WorkerState]:
             return [state for state in heartbeat.workers if state.job == name and predicate(state)]
@@ -98,12 +111,13 @@ class FakeCoordinator:
             self.bus.publish(topics.from_coordinator(FLEET, SITE, node), payload, qos=1)
 
     def send_desired(self, node: str, *jobs: DesiredJob, release: bool = False) -> None:
+        """Tell a node to run exactly these jobs. `release` tells a node that is draining that it may now stop."""
         self.desired_number += 1
         self.send(node, Desired(self.desired_number, "c1", jobs, release))
 
 
 class AgentProcess:
-    """`fog-agent run` as a process of its own."""
+    """Runs `fog-agent run` as a child process. `keys` override its configuration, and None removes a key."""
 
     def __init__(self, folder: Path, broker: BrokerConfig, node: str = "pi-1", **keys: Any) -> None:
         folder.mkdir(parents=True, exist_ok=True)
@@ -159,14 +173,14 @@ class AgentProcess:
 
 
 def is_alive(pid: int) -> bool:
-    """A process that runs; a zombie does not."""
+    """Return whether the process is running. A zombie counts as dead."""
     with contextlib.suppress(OSError):
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
     return False
 
 
 def wait_for_exit(pid: int, timeout_s: float = TIMEOUT_S) -> bool:
-    """Waits for the end of a process that is not our child."""
+    """Wait for a process that need not be our child, and return whether it ended in time."""
     try:
         fd = os.pidfd_open(pid)
     except ProcessLookupError:
@@ -195,7 +209,7 @@ def _describe_event(event: BusEvent) -> str:
 
 
 def _to_yaml(value: Any) -> str:
-    """Flow style is JSON here."""
+    """Return the value as JSON, which is also valid YAML."""
     import json
 
     return json.dumps(value)

@@ -1,4 +1,4 @@
-"""A small job that finds anomalies, and its rows."""
+"""A small job that detects anomalies with an autoencoder, and synthetic pump readings on which tests run it."""
 
 from __future__ import annotations
 
@@ -19,7 +19,11 @@ JOB: Final[dict[str, Any]] = {
 
 
 def pump_readings(rows: int, seed: int, broken: bool = False) -> Any:
-    """(rows, 4) readings that all follow one load. A broken pump has the flow of the opposite load, which is within its usual range."""
+    """Return sensor readings of shape (rows, 4), whose columns all depend on one random load per row.
+
+    A broken pump has the flow of the opposite load. That flow is within the normal range, so no single column reveals
+    the fault.
+    """
     rng = np.random.default_rng(seed)
     load = rng.choice([-1, 1], rows) * rng.uniform(0.5 if broken else 0, 1, rows)
     readings = np.outer(load, [2, -30 if broken else 30, 1, -1]) + rng.normal(0, 0.05, (rows, 4)) * [2, 30, 1, 1]
@@ -27,5 +31,6 @@ def pump_readings(rows: int, seed: int, broken: bool = False) -> Any:
 
 
 def write_pumps(file: Path, rows: Any) -> None:
+    """Write readings as a CSV file, with the columns in reverse order."""
     file.parent.mkdir(exist_ok=True)
     np.savetxt(file, rows[:, ::-1], "%.3f", ",", header="y,x,flow,current", comments="")

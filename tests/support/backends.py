@@ -1,4 +1,7 @@
-"""Torch backends for the tests of ops: the digits on a small model, without files of this machine."""
+"""Builds torch backends for tests of ops, the tensor computations such as `train` that a backend runs by name.
+
+The default job trains a small model on the bundled digits, so no data files of this machine are read.
+"""
 
 from __future__ import annotations
 
@@ -21,27 +24,27 @@ JOB: Final = JobFile(
     seed=3,
 )
 SHARED_SAMPLES_JOB: Final = replace(JOB, method={"name": "centralized"}, privacy=Privacy(share_samples=True))
-"""Samples leave their nodes."""
+"""A job whose training samples may leave their nodes."""
 
 
 def backend_for(job: JobFile = JOB, slots: int = 4, **options: Any) -> TorchBackend:
-    """Tasks t0, t1 … own the slots 0, 1 …; the node evaluates too."""
+    """Return a backend that also evaluates, on data that is split into `slots` parts. The task tN trains on part N."""
     return TorchBackend(
         job, {f"t{slot}": slot for slot in range(slots)}, slots, env={}, **{"evaluates": True, **options}
     )
 
 
 def initial_weights_of(backend: TorchBackend) -> Weights:
-    """The first weights of the whole model."""
+    """Return the initial weights of the full model."""
     return backend.run("init", "server", {}, {})[0]["weights"]
 
 
 def weights_equal(one: dict[str, torch.Tensor], other: dict[str, torch.Tensor]) -> bool:
-    """Same names in the same order, same bits."""
+    """Return whether both have the same names in the same order, and exactly equal tensors."""
     return list(one) == list(other) and all(torch.equal(one[name], other[name]) for name in one)
 
 
 def gridded(weights: Weights) -> Weights:
-    """On the grid of updates, in place."""
+    """Round the weights in place to the fixed-point grid that FedAvg uses for updates, and return them."""
     round_to_grid(as_arrays(weights))
     return weights

@@ -1,4 +1,7 @@
-"""Folders that look like the /sys of a board with an energy sensor, and the output of a Pi's vcgencmd."""
+"""Fakes the energy sensors of several kinds of computer, for tests of the code that reads them.
+
+Each `*_tree` function writes the files that Linux has under /sys below a folder `root`, and returns that folder.
+"""
 
 from __future__ import annotations
 
@@ -13,10 +16,11 @@ VCGENCMD_OUTPUT = """ 3V7_WL_SW_A current(0)=0.10000000A
      EXT5V_V volt(24)=5.15000000V
       BATT_V volt(25)=0.00000000V
 """
+"""The currents and voltages that a Raspberry Pi's program `vcgencmd` prints."""
 
 
 def write_tree(root: Path, **files: str) -> Path:
-    """Files below root; '__' in a name is a '/'."""
+    """Write files below `root`. A `__` in a name stands for a slash."""
     for name, content in files.items():
         path = root / name.replace("__", "/")
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -25,6 +29,7 @@ def write_tree(root: Path, **files: str) -> Path:
 
 
 def rapl_tree(root: Path, package: int, dram: int | None = None, span: int = 262_143_328_850) -> Path:
+    """Write Intel's RAPL energy counters. `package` and `dram` are readings in microjoules, which wrap at `span`."""
     base = root / "sys/class/powercap"
     domains = {"intel-rapl:0": ("package-0", package), "intel-rapl:0:0": ("core", 999), "intel-rapl:1": ("psys", 77)}
     if dram is not None:
@@ -39,6 +44,7 @@ def rapl_tree(root: Path, package: int, dram: int | None = None, span: int = 262
 
 
 def jetson_tree(root: Path, total_label: str = "VDD_IN") -> Path:
+    """Write the INA3221 power monitor of an NVIDIA Jetson. `total_label` names the channel of the whole board."""
     folder = "sys/bus/i2c/devices/1-0040/hwmon/hwmon3/"
     labels = {1: (total_label, 5000, 2000), 2: ("VDD_CPU_GPU_CV", 5000, 800), 3: ("VDD_SOC", 5000, 400)}
     files = {folder + "name": "ina3221", folder + "in7_label": "sum of shunt voltages", folder + "in7_input": "3"}

@@ -1,4 +1,7 @@
-"""Private brokers for tests, and an inbox that waits for what must come. No test waits for time to pass."""
+"""Starts private MQTT brokers for tests, and collects the events of a client that is connected to one.
+
+Tests wait for the event that they expect, and never sleep for a fixed time.
+"""
 
 from __future__ import annotations
 
@@ -18,12 +21,12 @@ from fog_common.bus.mqtt import MqttBus
 from foglearn.fleet.broker import Broker, find_mosquitto, start_process
 
 TIMEOUT_S = 20.0
-"""How long something may take that must come. Reached only when a test fails."""
+"""How long to wait for an expected event. Only a failing test waits this long."""
 E = TypeVar("E", bound=BusEvent)
 
 
 def require_program(program: str, path: str | None) -> str:
-    """The program's path. Without it: skip on a laptop, fail where CI is set."""
+    """Return `path`. If the program was not found, skip the test, or fail it if the variable CI is set."""
     if path:
         return path
     message = f"{program} is not installed (apt-get install {program})"
@@ -39,7 +42,7 @@ def nats_server() -> str:
 
 
 def start_nats(folder: Path, port: int = 0) -> Broker:
-    """Debian's nats-server with its MQTT listener: 3.1.1 only, and a broker that is not mosquitto."""
+    """Start Debian's nats-server with its MQTT listener, as a second kind of broker. It speaks only MQTT 3.1.1."""
     program = nats_server()
     with socket.create_server(("127.0.0.1", port)) as mqtt, socket.create_server(("127.0.0.1", 0)) as native:
         port, native_port = mqtt.getsockname()[1], native.getsockname()[1]
@@ -52,14 +55,14 @@ def start_nats(folder: Path, port: int = 0) -> Broker:
 
 @pytest.fixture
 def broker(tmp_path: Path) -> Iterator[Broker]:
-    """A private mosquitto on a free port; its log is kept in tmp_path."""
+    """Run a private mosquitto on a free port, with its log in `tmp_path`."""
     require_program("mosquitto", find_mosquitto())
     with Broker.start("mosquitto", log=tmp_path / "mosquitto.log") as running:
         yield running
 
 
 class Inbox:
-    """An on_event that keeps what comes."""
+    """An `on_event` callback for an MQTT client, which stores the events so that a test can wait for them."""
 
     def __init__(self) -> None:
         self._queue: queue.Queue[BusEvent] = queue.Queue()
@@ -69,7 +72,7 @@ class Inbox:
         self._queue.put(event)
 
     def next(self, kind: type[E], where: Callable[[E], bool] = lambda event: True) -> E:
-        """The next event of that kind for which `where` holds; others on the way are kept in `seen`."""
+        """Return the next event of this type that satisfies `where`. Every event that is read is added to `seen`."""
         while True:
             try:
                 event = self._queue.get(timeout=TIMEOUT_S)
@@ -82,18 +85,18 @@ class Inbox:
                 return event
 
     def payloads_before(self, payload: bytes) -> list[bytes]:
-        """Payloads that came before the one given, in order."""
+        """Wait for `payload`, and return the payloads that arrive before it, in order."""
         received: list[bytes] = []
         self.next(Received, lambda event: bool(event.payload == payload or received.append(event.payload)))
         return received
 
     def wait_for_all(self, payloads: Collection[bytes]) -> None:
-        """Wait until each of these has come, in whatever order."""
+        """Wait until all of these payloads have arrived, in any order."""
         while missing := set(payloads).difference(self.payloads()):
             self.next(Received, lambda event: event.payload in missing)
 
     def payloads(self) -> list[bytes]:
-        """All that came so far."""
+        """Return all payloads that have arrived so far."""
         while not self._queue.empty():
             self.seen.append(self._queue.get())
         return [event.payload for event in self.seen if isinstance(event, Received)]
@@ -104,7 +107,7 @@ class Inbox:
 
 
 def first_event(config: BrokerConfig) -> BusEvent:
-    """The outcome of one attempt to connect."""
+    """Try once to connect, and return the resulting `Connected` or `Disconnected` event."""
     bus = MqttBus(config, "test", inbox := Inbox(), backoff=Backoff(initial_s=60.0))
     bus.start()
     try:

@@ -1,4 +1,4 @@
-"""A person at the web page, in Debian's Chromium."""
+"""Drives the web page of `fogctl ui` in Debian's Chromium, for tests that use it as a person would."""
 
 import shutil
 from contextlib import contextmanager
@@ -11,7 +11,7 @@ TIMEOUT_MS = 120_000
 
 @contextmanager
 def chromium():
-    """It resolves no name, so nothing leaves loopback."""
+    """Start a browser that resolves no host names, so that its requests stay on loopback."""
     expect.set_options(timeout=TIMEOUT_MS)
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(
@@ -23,10 +23,12 @@ def chromium():
 
 
 class BrowserUser:
+    """One browser tab, opened at `link`, with shortcuts for the page's cards, tiles, buttons and dialogs."""
+
     def __init__(self, browser, link, width=1440, height=900, **options):
         self.origin = link.partition("#")[0]
         self.errors = []
-        """Console errors, exceptions, alerts and requests to other origins."""
+        """The console errors, uncaught exceptions, alert boxes and requests to other origins so far."""
         self.context = browser.new_context(viewport={"width": width, "height": height}, locale="en-GB", **options)
         self.context.set_default_timeout(TIMEOUT_MS)
         self.context.on("console", lambda message: message.type == "error" and self.errors.append(message.text))
@@ -43,6 +45,7 @@ class BrowserUser:
         expect(self.page.locator("h1")).to_be_visible()
 
     def open(self, path):
+        """Go to a part of the page, such as `jobs` or `jobs/NAME`, and wait until it has loaded."""
         self.page.goto(f"{self.origin}#/{path}")
         expect(self.page).to_have_title(f"{path.partition('/')[2] or path.capitalize() or 'Fleet'} · foglearn")
         expect(self.page.locator(".loading")).to_have_count(0)
@@ -60,7 +63,10 @@ class BrowserUser:
         return (within or self.page).get_by_role("button", name=name, exact=True)
 
     def run_action(self, name, within=None, **fields):
-        """Press a button, fill its dialog by the fields' labels, and confirm. Returns the fogctl line that it showed."""
+        """Press a button, fill in its dialog by the fields' labels, and confirm.
+
+        Return the equivalent fogctl command that the dialog showed.
+        """
         self.button(name, within).click()
         dialog = self.page.get_by_role("dialog")
         for label, value in fields.items():
@@ -75,6 +81,7 @@ class BrowserUser:
         expect(self.page.locator(".heading .badge")).to_have_text(state)
 
     def plan(self, text):
+        """Enter a job file in the form for submitting jobs, and press Plan."""
         self.open("submit")
         self.page.get_by_label("YAML").fill(text)
         self.button("Plan").click()

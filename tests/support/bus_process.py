@@ -1,6 +1,9 @@
-"""A bus in a process of its own, to be killed and frozen: python -m support.bus_process PORT CLIENT_ID FILTER [KEEPALIVE_S]
+"""An MQTT client (a "bus") in a separate process, which tests can kill or freeze.
 
-Prints one line per event; the will is `will/CLIENT_ID`, retained. What it reads from stdin it publishes on `said/CLIENT_ID`.
+    python -m support.bus_process PORT CLIENT_ID FILTER [KEEPALIVE_S]
+
+It subscribes to FILTER, prints one line for each event, and publishes each line of its standard input on
+`said/CLIENT_ID`. Its last will is a retained message on `will/CLIENT_ID`.
 """
 
 from __future__ import annotations

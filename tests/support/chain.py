@@ -1,4 +1,10 @@
-"""The machines of a chain, driven by plain calls: ops run at once, and each message waits until the test hands it on."""
+"""Drives the state machines of split inference by direct calls, for unit tests of their protocol.
+
+A model is cut into blocks of layers. The entry task takes requests and computes the first blocks, and helper tasks on
+other nodes compute the rest. The path of a request through these tasks is a chain. Here the ops (the tensor
+computations that a machine requests) run at once on a stand-in model, and each message waits until the test delivers
+it.
+"""
 
 from __future__ import annotations
 
@@ -34,10 +40,11 @@ from support.serving import serving_job
 BLOCKS: Final = StandinBlocks(random.Random(0))
 ENTRY, FIRST, LAST, SPARE = "entry-pi", "segment-edge", "segment-cloud", "segment-spare"
 CHAIN: Final = SegmentChain(ENTRY, 1, (Hop(FIRST, 1), Hop(LAST, 3)))
+"""For version 1 of the model: ENTRY computes block 0, FIRST the blocks 1 and 2, and LAST those from 3 on."""
 
 
 def rows_request(seed: int = 0, rows: int = 1, first: float | None = None, **fields: Any) -> InferRequest:
-    """first: its first value."""
+    """Return a request with random input rows. `first` replaces its very first value."""
     values = np.random.default_rng(seed).random((rows, *INPUT.shape[1:]), np.float32)
     values[0, 0] = values[0, 0] if first is None else first
     return InferRequest((InferTensor(INPUT.name, "FP32", values.shape, values.tobytes()),), **fields)
@@ -50,12 +57,16 @@ def is_correct_answer(request: InferRequest, reply: object) -> bool:
 
 
 def peer_of(task: str, incarnation: int = 1) -> Peer:
+    """Describe a task that is named ROLE-NODE. Its `incarnation` rises with each restart."""
     role, _, node = task.partition("-")
     return Peer(task, role, 0 if role == "entry" else -1, node, "home", "edge", incarnation, since=incarnation)
 
 
 class ManualChain:
-    """ENTRY, FIRST and LAST are ready for CHAIN; SPARE is a helper without a part in it."""
+    """Four started tasks, of which ENTRY, FIRST and LAST are ready to serve CHAIN, and SPARE is an idle helper.
+
+    `plan` holds further keys of the job's `method` section.
+    """
 
     def __init__(self, export: Export = BLOCKS.export, **plan: Any) -> None:
         self._job = job_from(serving_job(method={"name": "serve", "cut": "b1,b3", **plan}))
@@ -70,12 +81,13 @@ class ManualChain:
         self.pending_messages: list[tuple[str, Send]] = []
         self.replies: dict[int, Any] = {}
         self.sent: list[Send] = []
-        """All letters so far."""
+        """All messages that have been sent so far."""
         for task in (ENTRY, FIRST, LAST, SPARE):
             self.start(task)
         self.deliver_all()
 
     def start(self, task: str, incarnation: int = 1) -> None:
+        """Start or restart a task, and deploy its blocks. With `fallback`, the entry can also compute all blocks."""
         method, plan = resolve_method(self._job)
         self.machines[task] = method.build(self._job, plan, peer_of(task, incarnation))
         chains = (CHAIN,) * (task != SPARE) + (SegmentChain(ENTRY, 1),) * (task == ENTRY and self._fallback)
@@ -87,7 +99,7 @@ class ManualChain:
         self.step(task, Deployed(Deployment("m", release, task=task, is_helper=task != ENTRY)))
 
     def step(self, task: str, *events: Event) -> list[Any]:
-        """The ops of these events end after the last of them. Returns the messages that the task sends."""
+        """Give events to a task, and return the messages that it sends. Its ops complete after the last event."""
         pending_events, first_new = list(events), len(self.pending_messages)
         while pending_events:
             for command in self.machines[task].step(pending_events.pop(0), self.now):
@@ -105,14 +117,14 @@ class ManualChain:
         return [send.message for _, send in self.pending_messages[first_new:]]
 
     def send_requests(self, *requests: InferRequest) -> list[int]:
-        """Returns the keys of their replies. All but the first share a batch."""
+        """Give requests to the entry, and return their keys in `replies`. All but the first share one batch."""
         request_ids = list(range(self._next_request_id, self._next_request_id + len(requests)))
         self._next_request_id += len(requests)
         self.step(ENTRY, *map(RequestReceived, request_ids, requests))
         return request_ids
 
     def deliver_all(self, dropped_types: type | tuple[type, ...] = ()) -> list[Any]:
-        """Hand on letters until none is left; returns the messages of the types that are lost."""
+        """Deliver messages until none is left. Those of `dropped_types` are lost instead, and are returned."""
         dropped = []
         while self.pending_messages:
             sender, send = self.pending_messages.pop(0)
@@ -128,6 +140,7 @@ class ManualChain:
         return [self.replies[request_id] for request_id in request_ids]
 
     def wait(self, seconds: float, dropped_types: type | tuple[type, ...] = ()) -> None:
+        """Advance the virtual time, firing timers and delivering messages as `deliver_all` does."""
         end = self.now + seconds
         self.deliver_all(dropped_types)
         while due := sorted((at, task) for task, at in self._timers.items() if at <= end):

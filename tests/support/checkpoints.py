@@ -1,4 +1,7 @@
-"""Tiny checkpoints of transformers with random weights. The extra `models` is all that this file needs."""
+"""Writes tiny Hugging Face checkpoints with random weights, for tests of pretrained models that download nothing.
+
+Tests also run this file by its path in other environments, so it may need only foglearn's extra `models`.
+"""
 
 from __future__ import annotations
 
@@ -6,10 +9,16 @@ import json
 from pathlib import Path
 
 WORDS = {"fault": ["leak", "noise", "smoke", "crack"], "fine": ["clean", "quiet", "steady", "dry"]}
+"""The words of each text class. They make up the vocabulary of the BERT checkpoint."""
 
 
 def checkpoint(folder: Path, kind: str, **save_options) -> Path:
-    """kind: vit, resnet or bert, each with a head of its own as most on the hub have; or dinov3 or vit_mae, which have no classifier class."""
+    """Write a checkpoint into `folder`, and return the folder.
+
+    Args:
+        kind: `vit`, `resnet` or `bert`, which come with an output head, as most models on the hub do. Or `dinov3` or
+            `vit_mae`, for which transformers has no classifier class.
+    """
     import torch
     import transformers as t
 

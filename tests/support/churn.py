@@ -1,18 +1,27 @@
-"""Tasks of one model over several sources that die and come back while they run in one thread."""
+"""Lets tasks leave and rejoin a job that runs in one thread, for tests of vertical federated learning.
+
+A task is one participant of the job. The sources are the tasks with data, each of which holds its own features of the
+same examples.
+"""
 
 from __future__ import annotations
 
 from support.inline import InlineRun
 
 MAX_EVENTS = 20_000
-"""Events."""
+"""A run that takes this many events is taken to be stuck."""
 
 
 class ChurningRun(InlineRun):
-    """See `drive`."""
+    """A run in which tasks leave and rejoin before given events."""
 
     def drive(self, churn_events: dict[int, tuple[str, bool]]) -> None:
-        """Run to the end. acts: number of the event before which something happens -> (task, it leaves; otherwise it comes back)."""
+        """Run the job to its end, and check that it succeeded.
+
+        Args:
+            churn_events: Maps the number of an event to what happens before it: (task, True) if the task leaves, and
+                (task, False) if it rejoins. A task leaves only if it has a checkpoint to come back from.
+        """
         count, sources = 0, {name for name, peer in self.peers.items() if peer.slot >= 0}
         while self.finished is None:
             count += 1

@@ -1,4 +1,7 @@
-"""Commands of fogctl, in this process or one of their own, and their envelopes."""
+"""Runs commands of fogctl, the command-line client, for tests, and unwraps the JSON that they print.
+
+With `--json`, a command prints an envelope: an object with a schema version, a status, and either `data` or `error`.
+"""
 
 from __future__ import annotations
 
@@ -16,14 +19,14 @@ JOB = "name: digits\nmethod: {name: fedavg}\nmodel: {name: mlp}\n"
 
 
 def run(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, str, str]:
-    """(exit code, stdout, stderr) of a command in this process."""
+    """Run a command in this process, and return (exit code, stdout, stderr)."""
     code = fogctl.run(list(arguments))
     captured = capsys.readouterr()
     return code, captured.out, captured.err
 
 
 def completions(capsys: pytest.CaptureFixture[str], line: str) -> list[str]:
-    """The words that bash is offered for the last word after `fogctl`."""
+    """Return the completions that bash is offered for the last word of `fogctl LINE`."""
     with pytest.MonkeyPatch.context() as patch:
         for name, value in {
             "_FOGCTL_COMPLETE": "complete_bash",
@@ -53,7 +56,7 @@ def data_of(text: str) -> dict[str, Any]:
 
 
 def fogctl_output(port: int, *arguments: str) -> str:
-    """What a command in a process of its own prints. port: of the broker."""
+    """Run a command in a child process against the local broker on `port`, and return its output. It must succeed."""
     command = [sys.executable, "-c", "from fogctl.app import main; raise SystemExit(main())", *arguments]
     result = subprocess.run(
         command,

@@ -1,7 +1,15 @@
-"""Schedules of a compressed star with the real ops on a tiny model, in which disks are lost and the server falls back.
+"""Tests compressed FedAvg under random schedules of faults, in which tasks (the server and trainers) lose their disks.
 
-Each value carries books beside its tensors, which no product code reads: a residual the sum of all that its trainer has computed, the server's
-weights the sum of each trainer's updates in them. So the books go back with every Save that is undone.
+The real ops (named tensor computations) of compression run on a tiny model. A "coded" value is a compressed one. With
+error feedback, each trainer keeps a residual (`rest` in the ops), which is what it has computed but the server has not
+counted. The tests check that nothing is lost or counted twice.
+
+For that purpose each value carries running totals beside its tensors, under the key `books`, which the product never
+reads. A residual carries the sum of all that its trainer has computed. The server's weights carry the sum of each
+trainer's updates that went into them. Being part of the values, the totals are rolled back with every checkpoint that
+is undone. They are kept by disk, because a trainer that has lost its disk counts from zero.
+
+A slot is the number of a trainer's part of the data.
 """
 
 from __future__ import annotations
@@ -27,6 +35,8 @@ Value = dict[str, Any]
 
 
 class TinyBackend:
+    """Describes a model with 36 trained values and two tensors of statistics, as far as the ops need to know it."""
+
     untrained_tensors: Final = frozenset({"a.mean", "a.count"})
 
     def initial_arrays(self) -> Arrays:
@@ -45,6 +55,7 @@ class TinyBackend:
 
 BACKEND: Final = TinyBackend()
 FORM: Final = VectorLayout(BACKEND.initial_arrays(), BACKEND.untrained_tensors)
+"""Converts between the model's tensors and one flat vector of its trained values."""
 
 
 def job(compression: dict[str, Any], rounds: int = 8, method: dict[str, Any] | None = None, **sections: Any) -> JobFile:
@@ -69,7 +80,7 @@ def value_of(arrays: Arrays, totals: Value | None = None) -> Value:
 
 
 def train_step(model: Arrays, slot: int, round_number: int) -> Arrays:
-    """A step towards the slot's own target, with noise."""
+    """Return the model after one noisy step towards a target that differs for each slot."""
     target, noise = (np.random.default_rng(seed).normal(size=36) for seed in (slot + 1, (slot, round_number)))
     vector = (0.8 * FORM.flatten(model) + 0.2 * target + 0.05 * noise).astype(np.float32)
     return FORM.unflatten(
@@ -78,6 +89,7 @@ def train_step(model: Arrays, slot: int, round_number: int) -> Arrays:
 
 
 def decode_change(coded: Value, known: Value | None) -> Array:
+    """Return a compressed update as a vector. `known` is the model's previous change, which some codecs need."""
     return decode_update(FORM, arrays_of(coded), known and FORM.unpack(arrays_of(known))[0])[0].astype(np.float64)
 
 
@@ -102,6 +114,7 @@ def _add_totals(*totals: Value) -> Value:
 
 
 def _run(op_spec: Op, task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
+    """Run a real op, and work out the running totals of its outputs from those of its inputs."""
     arrays = {name: arrays_of(value) for name, value in inputs.items()}
     outputs, metrics = run_numpy_op(BACKEND, op_spec, task, arrays, params)
     input_totals = {name: value["books"] for name, value in inputs.items()}
@@ -138,7 +151,11 @@ REAL_OPS: Final = {
 
 
 class CodedSchedule(RandomSchedule):
-    """Of the tasks that are killed, every third loses its disk: a trainer begins anew, the server from the copy of one of its last Saves."""
+    """A random schedule in which a killed task loses its disk one time in three.
+
+    A trainer then starts afresh. The server, which is the job's root, resumes from a replica of one of its last four
+    checkpoints.
+    """
 
     def __init__(self, *args: Any, **options: Any) -> None:
         self.root_checkpoints: list[Any] = []
@@ -168,10 +185,14 @@ class CodedSchedule(RandomSchedule):
                 self.root_saved = host.records[0].label
 
     def value(self, host: TaskHost, ref: Any) -> Value:
+        """Return the value behind a reference that the task on `host` holds."""
         return self.contents[self._blob(host, ref).digest]
 
     def imbalances(self) -> dict[str, float]:
-        """Trainer -> |counted + residual − computed| / |computed|, once it has the server's last receipt."""
+        """Return |counted + residual − computed| / |computed| for each trainer, which should be close to 0.
+
+        Each trainer first gets the server's last receipt, which says which of its updates were counted.
+        """
         root: Any = self.hosts[self.root]
         counted, errors = self.value(root, root.machine.weights)["books"], {}
         for name, host in self.hosts.items():

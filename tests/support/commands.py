@@ -1,4 +1,4 @@
-"""Programs as a user starts them: fogctl and the daemons as processes of their own, and a mark by which all of their offspring is found."""
+"""Runs fogctl and the daemons from shell command lines, as a user would, for end-to-end tests."""
 
 from __future__ import annotations
 
@@ -21,9 +21,10 @@ TIMEOUT_S = 90.0
 
 
 class CommandRunner:
-    """`with Commands(home) as commands:` runs programs with `home` as home and working folder; what is left at the end is killed.
+    """Runs programs with `home` as their home and working folder, and kills what is left after its `with` block.
 
-    Every process that comes of them inherits a mark in its environment, so that none hides in another session or under another parent.
+    Every descendant inherits a unique marker in its environment. So it is found even if it has moved to another session
+    or has got another parent.
     """
 
     def __init__(self, home: Path, environment: Mapping[str, str] | None = None) -> None:
@@ -53,9 +54,11 @@ class CommandRunner:
             process.kill()
 
     def start(self, line: str, home: Path | None = None, **options: Any) -> subprocess.Popen[str]:
-        """A line as it is typed, in a process group of its own (its pid), as a shell gives one to the job in the foreground.
+        """Start a command line without waiting for it. Like a shell's foreground job, it leads a new process group.
 
-        home: of another machine, so to speak.
+        Args:
+            home: Another home folder, with which the command acts as if it ran on another machine.
+            options: Passed to `subprocess.Popen`.
         """
         home = home or self.home
         environment = {**self.environment, "HOME": str(home)}
@@ -70,7 +73,7 @@ class CommandRunner:
         )
 
     def run(self, line: str, timeout_s: float = TIMEOUT_S) -> subprocess.CompletedProcess[str]:
-        """A whole line, `&&` included, to its end."""
+        """Run a shell line, which may contain `&&`, and wait for its end."""
         return subprocess.run(
             ["bash", "-c", line],
             cwd=self.home,
@@ -83,7 +86,7 @@ class CommandRunner:
         )
 
     def json(self, line: str) -> tuple[int, dict[str, Any]]:
-        """(exit code, `data` or `error`) of a command with --json, which says nothing else."""
+        """Run a command with `--json`, and return (exit code, its `data` or `error`). It must print nothing else."""
         result = self.run(f"{line} --json")
         envelope = json.loads(result.stdout)
         assert set(envelope) == {"schema_version", "status", "data" if result.returncode == 0 else "error"}, (
@@ -93,7 +96,7 @@ class CommandRunner:
         return result.returncode, envelope["data" if result.returncode == 0 else "error"]
 
     def live_processes(self) -> list[psutil.Process]:
-        """All processes that carry the mark and have not ended."""
+        """Return all processes that carry the marker and have not ended."""
         found = []
         for process in psutil.process_iter():
             try:
@@ -104,7 +107,7 @@ class CommandRunner:
         return found
 
     def leftover_processes(self, timeout_s: float = 10.0) -> list[str]:
-        """Command lines of those that do not end within patience_s."""
+        """Return the command lines of the marked processes that do not end within `timeout_s`."""
         end = time.monotonic() + timeout_s
         while (alive := self.live_processes()) and time.monotonic() < end:
             psutil.wait_procs(alive, timeout=0.2)

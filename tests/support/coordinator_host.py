@@ -1,4 +1,8 @@
-"""A machine whose clocks and disk a test controls, with the coordinator as `fog-coordinator run` builds it. Its loop is turned by hand."""
+"""Runs the coordinator on a pretend computer whose clocks and disk a test controls.
+
+The coordinator is built as `fog-coordinator run` builds it, with a real journal (its SQLite database) and real keys. It
+has no broker and no thread: each call here runs one pass of its event loop. Requests come from the operator `ada`.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,11 @@ REQUEST_TOPIC = topics.REQUEST.format(fleet="main", sender="ada", kind="request~
 
 
 class CoordinatorHost:
-    """`now` is the true Unix time, `clock_error_s` what the machine's clock adds to it, and `published` what the coordinator has published."""
+    """The computer, which also stands in for the coordinator's MQTT client.
+
+    `now` is the true Unix time, and the computer's clock is ahead of it by `clock_error_s`. `published` lists the
+    messages that the coordinator has sent.
+    """
 
     def __init__(self, folder: Path, patch: pytest.MonkeyPatch) -> None:
         self.identities = Identities(folder / "keys", "main")
@@ -54,6 +62,7 @@ class CoordinatorHost:
         patch.setattr(app, "log_to_stderr", lambda *_: None)
 
     def start(self, clock_error_s: float = 0.0, down_s: float = 5.0) -> None:
+        """Start or restart the coordinator after `down_s` seconds, with this error in its clock."""
         self.stop()
         self.now, self.clock_error_s = self.now + down_s, clock_error_s
         app.serve(self.config)
@@ -64,7 +73,10 @@ class CoordinatorHost:
             self.service._journal.close()
 
     def fill_disk(self, full: bool = True) -> None:
-        """Every transaction of the journal writes to one of these tables."""
+        """Make the journal's writes fail as on a full disk, or let them succeed again.
+
+        Triggers refuse inserts into two tables, to one of which every transaction writes.
+        """
         with closing(sqlite3.connect(self.journal_file)) as database:
             for (table,) in database.execute(
                 "SELECT name FROM sqlite_master WHERE name IN ('meta', 'ballast')"
@@ -80,7 +92,7 @@ class CoordinatorHost:
         self.service._process_batch(None)
 
     def send(self, topic: str, message: ControlMessage) -> list[Any]:
-        """What the coordinator says to it."""
+        """Deliver a message, and return the messages that the coordinator publishes in response."""
         before, self.now = len(self.published), self.now + 0.001
         self.service._process_batch(Received(topic, messages.encode(message)))
         return self.published[before:]
@@ -92,12 +104,12 @@ class CoordinatorHost:
         )
 
     def reply(self, request: Request) -> Reply | None:
-        """None if its stamp is too old."""
+        """Send a signed request, and return the verified reply, or None if the request's time stamp was too old."""
         (reply,) = [message for message in self.send(REQUEST_TOPIC, request) if isinstance(message, Reply)]
         return self.signer.open_reply(reply)
 
     def ask(self, api_request: ApiRequest[Any]) -> Reply:
-        """The reply, with its body as a struct."""
+        """Sign and send a request, up to three times, and return the reply with its body decoded into a struct."""
         reply = (
             self.reply(self.sign(api_request))
             or self.reply(self.sign(api_request))
@@ -107,6 +119,7 @@ class CoordinatorHost:
         return reply if reply.error else replace(reply, body=msgspec.convert(reply.body, api_request.reply_type))
 
     def invite(self, node: str) -> EnrolmentToken:
+        """Return a token with which a new node can enrol, that is, get its certificate."""
         reply = self.ask(EnrolNodes((node,), f"t{self._request_count}"))
         assert not reply.error, reply.error
         (token,) = reply.body.tickets
@@ -123,13 +136,14 @@ class CoordinatorHost:
         )
 
     def join(self, invitation: EnrolmentToken, key: PrivateKey) -> EnrolAnswer:
+        """Ask for a certificate for `key`, as the invited node would."""
         published = self.send(
             topics.to_coordinator("main", invitation.key.user, topics.ENROL), request_of(invitation, key)
         )
         return next(message for message in published if isinstance(message, EnrolAnswer))
 
     def announce(self, node: str, valid_s: float = 1e7, tier: str = "edge", **heartbeat_fields: Any) -> list[Any]:
-        """The node announces a certificate, and sends a heartbeat."""
+        """Let a node announce itself with a new certificate and send a heartbeat. Return the coordinator's messages."""
         profile = Profile(
             tier, "home", certificate=Keyring.read(self.identities.issue(node, "node", valid_s=valid_s)).certificate
         )

@@ -1,4 +1,7 @@
-"""Sensor tables on a few nodes, and a client that reaches their readers without a broker."""
+"""Helpers for tests of `fogctl data stats`, which asks nodes for statistics of their local data.
+
+They write small sensor tables, and provide a client that calls the nodes' statistics code directly, without a broker.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ from support.identities import keyring
 
 
 def sensor_columns(seed: int, rows: int = 400) -> dict[str, Any]:
-    """The columns of one node."""
+    """Return the columns of one node's table, by name."""
     rng = np.random.default_rng(seed)
     return {
         "temperature": rng.normal(21, 3, rows).round(2),
@@ -33,6 +36,7 @@ def sensor_columns(seed: int, rows: int = 400) -> dict[str, Any]:
 
 
 def write_table(file: Path, columns: Mapping[str, Any]) -> Path:
+    """Write columns as a CSV file, in which NaN becomes an empty cell."""
     rows = [columns, *zip(*columns.values(), strict=True)]
     file.write_text(
         "".join(",".join("" if str(value) == "nan" else str(value) for value in row) + "\n" for row in rows)
@@ -41,7 +45,9 @@ def write_table(file: Path, columns: Mapping[str, Any]) -> Path:
 
 
 def write_skewed_tables(folder: Path) -> dict[str, Path]:
-    """Node -> its table. pi-2 has gaps and no faults, and pi-3 measures in Fahrenheit."""
+    """Write the tables of three nodes, and return each node's file. pi-2 has missing values and no row of the class
+    `fault`, and pi-3 measures in Fahrenheit.
+    """
     tables = {f"pi-{number}": sensor_columns(number) for number in (1, 2, 3)}
     tables["pi-2"]["pressure"][:40] = np.nan
     tables["pi-2"]["label"][tables["pi-2"]["label"] == "fault"] = "idle"
@@ -50,7 +56,13 @@ def write_skewed_tables(folder: Path) -> dict[str, Path]:
 
 
 class DirectStatsClient:
-    """Stands for the client of operator ada, the coordinator and the agents. Each node has the data set `machines`."""
+    """Stands in for the client of the operator `ada`, for the coordinator and for the agents, all in one.
+
+    Args:
+        paths: The file of each node's data set, which is named `machines`.
+        authority: Issues keys to the operator and the nodes. Without it, they have none.
+        withholding: The nodes that are configured to withhold their statistics.
+    """
 
     def __init__(
         self,
@@ -63,7 +75,7 @@ class DirectStatsClient:
         self.signer = Signer(keyring(authority, "ada", "operator"), "s", insecure=False) if authority else None
         self.messages: list[StatsQuery | StatsAnswer] = []
         self.intercept: Callable[[Any], Any] = lambda message: message
-        """May change each query and each answer."""
+        """Receives each query and each answer, and returns the message to pass on in its place."""
 
     def __enter__(self) -> DirectStatsClient:
         return self

@@ -1,6 +1,8 @@
-"""Debian machines for the tests of the packages: blank chroots that boot their own systemd in namespaces, on a network of their own. Needs root.
+"""Boots blank Debian machines, on which tests install foglearn's .deb packages. It needs root.
 
-A machine is an overlay on a base in build/chroots. A base has no Python, and holds the downloads of what the packages depend on.
+Each machine is a chroot that runs its own systemd in separate namespaces, on an isolated network. Its file system is an
+overlay on a base image in build/chroots. A base has no Python installed, but has already downloaded the packages that
+foglearn's depend on.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ from support.paths import ROOT
 BASES_DIR: Final = ROOT / "build/chroots"
 NATIVE_ARCH: Final = {"x86_64": "amd64", "aarch64": "arm64"}.get(platform.machine(), "")
 SUITES: Final = {"3.11": "bookworm", "3.13": "trixie"}
-"""python3 -> the release of Debian that has it."""
+"""Maps a version of Python to the Debian release that ships it."""
 USER: Final = "ada"
 PROCESSOR: Final = "cortex-a72"
 """The processor that qemu emulates: that of a Raspberry Pi 4, without the later instructions."""
@@ -54,7 +56,7 @@ exec systemd-nspawn --boot --directory root --machine "$NAME" --register=no --ke
 
 
 def debs(arch: str = NATIVE_ARCH, python: str = "3.11") -> list[Path]:
-    """The files of `make packages`."""
+    """Return the .deb files that `make packages` has built, or skip the test if there are none."""
     files = sorted((ROOT / f"dist/{arch}-python{python}").glob(f"*_{version().replace('.dev0', '~dev*')}_*.deb"))
     if not files:
         pytest.skip(f"no packages for {arch}; run `make packages ARCH={arch} PY={python}`")
@@ -62,7 +64,10 @@ def debs(arch: str = NATIVE_ARCH, python: str = "3.11") -> list[Path]:
 
 
 def require_programs(**packages: str) -> None:
-    """Skip unless this user is root and has these programs. packages: program, with _ for -, -> Debian's package."""
+    """Skip the test unless it runs as root and these programs are installed.
+
+    Each keyword is a program, with `_` in place of `-`, and its value is the Debian package that provides it.
+    """
     if os.geteuid() != 0:
         pytest.skip("chroots and namespaces need root")
     if missing := sorted(
@@ -72,7 +77,7 @@ def require_programs(**packages: str) -> None:
 
 
 def require_emulation() -> None:
-    """Let the kernel run arm64 programs by qemu, as the package qemu-user-static does at boot; skip where that is impossible."""
+    """Register qemu for arm64 programs, as the package qemu-user-static does at boot, or else skip the test."""
     if NATIVE_ARCH == "arm64" or (BINFMT / "qemu-aarch64").exists():
         return
     require_programs(qemu_aarch64_static="qemu-user-static")
@@ -86,7 +91,7 @@ def require_emulation() -> None:
 
 
 def base_chroot(arch: str, python: str) -> Path:
-    """Made at the first call, from this machine's mirror of Debian."""
+    """Return the folder of a base image. If it is missing, build it from this computer's Debian mirror."""
     folder = BASES_DIR / f"{SUITES[python]}-{arch}"
     if not folder.exists():
         draft = folder.with_suffix(".new")
@@ -111,7 +116,7 @@ def base_chroot(arch: str, python: str) -> Path:
 
 
 def _mirror() -> list[str]:
-    """Empty for debootstrap's own choice."""
+    """Return the URL of apt's Debian mirror as a list of one item, or an empty list to let debootstrap choose."""
     command = ["apt-get", "indextargets", "--format", "$(REPO_URI)", "Label: Debian"]
     return subprocess.run(command, capture_output=True, text=True, check=False).stdout.split()[:1]
 
@@ -128,15 +133,15 @@ def wait_until(predicate: Callable[[], object], description: str, timeout_s: flo
 
 
 class DebianMachine:
-    """A booted chroot. pid: of its systemd."""
+    """A booted machine. `pid` is the process id of its systemd, as seen from outside."""
 
     def __init__(self, name: str, pid: int) -> None:
         self.name, self._pid = name, pid
         self.root = Path(f"/proc/{pid}/root")
-        """The machine's files; absolute links in it lead astray."""
+        """The machine's root folder. Absolute symbolic links in it resolve to files outside the machine."""
 
     def call(self, script: str) -> subprocess.CompletedProcess[str]:
-        """Run a script as root."""
+        """Run a shell script as root on the machine, and return the result even if it fails."""
         command = [
             "nsenter",
             "--target",
@@ -161,7 +166,7 @@ class DebianMachine:
         )
 
     def run(self, script: str) -> str:
-        """Standard output of a script that must succeed."""
+        """Run a shell script that must succeed, and return its standard output."""
         result = self.call(script)
         assert result.returncode == 0, (
             f"{self.name}: {script}\n{result.stdout}{result.stderr}\n{self.call('journalctl -n 40 -o cat').stdout}"
@@ -169,7 +174,7 @@ class DebianMachine:
         return result.stdout
 
     def run_as_user(self, line: str) -> str:
-        """A command of the machine's user, in the home folder."""
+        """Run a command as the machine's ordinary user, in that user's home folder."""
         return self.run(f"runuser --login {USER} --command {shlex.quote(line)}")
 
     def copy_to_home(self, files: list[Path]) -> None:
@@ -182,7 +187,7 @@ class DebianMachine:
 
 
 class Lan:
-    """Machines on one bridge, in a network namespace without a way out."""
+    """A bridge that connects machines, inside a network namespace that has no route to the outside."""
 
     def __init__(self, folder: Path, stack: contextlib.ExitStack) -> None:
         self._folder, self._stack = folder, stack
@@ -194,7 +199,7 @@ class Lan:
             pytest.skip("no bridge can be made in a network namespace here")
 
     def boot(self, name: str, address: str, lower: Path) -> DebianMachine:
-        """A blank machine on a base; it ends with the network."""
+        """Boot a blank machine on the base image `lower`. It is killed when the network is closed."""
         folder = self._folder / name
         for part in ("upper/etc", "work", "root"):
             (folder / part).mkdir(parents=True)
@@ -245,7 +250,7 @@ def lan(folder: Path) -> Iterator[Lan]:
 
 
 def _systemd_pid(nspawn: subprocess.Popen[bytes]) -> int:
-    """Process id of the machine's systemd; 0 before its start."""
+    """Return the process id of the machine's systemd, or 0 if it has not started yet."""
     with contextlib.suppress(psutil.Error, OSError):
         return next(
             (
@@ -266,6 +271,7 @@ def _kill_machine(nspawn: subprocess.Popen[bytes]) -> None:
 
 
 def _remove_group(group: Path) -> None:
+    """Remove a cgroup once all its processes have ended."""
     wait_until(lambda: "populated 0" in (group / "cgroup.events").read_text(), f"end of the processes in {group}")
     for folder, _, _ in os.walk(group, topdown=False):
         os.rmdir(folder)

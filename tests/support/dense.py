@@ -1,4 +1,4 @@
-"""An ONNX model of a given size, with random weights."""
+"""Builds an ONNX model of one dense layer with random weights, for tests that need a model of a given size."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""An installed package that offers a method: `dice`, which rolls."""
+"""Installs a minimal third-party training method named `dice`, for tests of how plug-ins are found and allowed.
+
+The method only declares itself, and trains nothing.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ METHOD = Method(
 
 
 def install_dice(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The package lies in the folder, which this process imports from until the test ends."""
+    """Write the package into `folder`, and make it importable until the test ends."""
     module = folder / "dice_method.py"
     module.write_text(METHOD_SOURCE)
     install_method(folder / "site", monkeypatch, "dice", module, "METHOD")

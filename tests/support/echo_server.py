@@ -1,4 +1,8 @@
-"""The HTTP server before a worker that answers with its inputs, and a plain client."""
+"""Helpers for tests of the HTTP server through which a node answers inference requests.
+
+The real server runs in front of a fake worker, which returns each request's inputs as its outputs. The other functions
+are minimal HTTP clients for it.
+"""
 
 from __future__ import annotations
 
@@ -25,14 +29,14 @@ INFER_PATH = "/v2/models/pets/infer"
 
 
 def request_body(request: dict[str, Any] | None = None, **tensor: Any) -> bytes:
-    """A good request for SIGNATURE, with changes."""
+    """Return a valid request for SIGNATURE as JSON. `request` overrides its keys, and `tensor` those of its input."""
     return json.dumps(
         {"inputs": [{"name": "x", "shape": [1, 2], "datatype": "FP32", "data": [1, 2], **tensor}], **(request or {})}
     ).encode()
 
 
 def fetch(url: str, path: str, content: Any = None, headers: dict[str, Any] | None = None) -> tuple[int, Any]:
-    """(status, JSON) of a GET, or with content of a POST."""
+    """Send a GET, or a POST if there is `content`, and return (status, decoded JSON)."""
     with closing(HTTPConnection(urlsplit(url).netloc, timeout=60)) as connection:
         connection.request("GET" if content is None else "POST", path, content, headers or {})
         response = connection.getresponse()
@@ -40,25 +44,30 @@ def fetch(url: str, path: str, content: Any = None, headers: dict[str, Any] | No
 
 
 def send_raw(url: str, content: bytes) -> socket.socket:
-    """A connection over which these bytes went."""
+    """Connect to the local server, send these bytes, and return the open connection."""
     connection = socket.create_connection(("127.0.0.1", urlsplit(url).port), timeout=60)
     connection.sendall(content)
     return connection
 
 
 def request_head(*lines: str, path: str = INFER_PATH) -> bytes:
+    """Return the request line of a POST with these header lines, and no body."""
     return "\r\n".join([f"POST {path} HTTP/1.1", *lines, "", ""]).encode()
 
 
 def read_response(connection: socket.socket) -> tuple[int, Any]:
-    """(status, JSON) of the next response; the connection is closed."""
+    """Read one response, close the connection, and return (status, decoded JSON)."""
     with connection, HTTPResponse(connection) as response:
         response.begin()
         return response.status, json.loads(response.read())
 
 
 class EchoWorker:
-    """Serves pets:3. The id of a request may name a refusal (`refuse REASON`), or be `hold`: then the test answers by calling what is in `held_replies`."""
+    """Serves the model `pets` by echoing the inputs. Version 3 is the default, and version 4 is also known.
+
+    A request with the id `refuse REASON` is refused for that reason. One with the id `hold` is answered only when the
+    test calls the function that it finds in `held_replies`.
+    """
 
     def __init__(self, signature: Signature = SIGNATURE) -> None:
         self.served_versions = ServedVersions("pets", 3, {3: signature, 4: signature}, 8_000_000)
@@ -85,7 +94,7 @@ class EchoWorker:
 
 @contextmanager
 def echo_server(signature: Signature = SIGNATURE, **options: Any) -> Iterator[EchoWorker]:
-    """options: of HttpConfig."""
+    """Serve on a free port, and yield the worker, whose `url` is the address. `options` go to `HttpConfig`."""
     worker, config = EchoWorker(signature), HttpConfig(port=0, **options)
     app = InferenceApp(worker, config)
     with closing(HttpServer(app, config, app.count_error)) as server:

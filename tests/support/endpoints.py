@@ -1,4 +1,8 @@
-"""Pairs and groups of endpoints on a net in memory."""
+"""Sets up and inspects transfer endpoints on a simulated network, for tests of reliable message delivery.
+
+A host is a simulated node with one endpoint. A message may carry blobs (byte strings such as model weights), which are
+cut into chunks. A frame is one payload on the network.
+"""
 
 from __future__ import annotations
 
@@ -24,25 +28,26 @@ def host_pair(net: FaultyNetwork, limits: TransferLimits | None = None) -> tuple
 def host_group(
     net: FaultyNetwork, size: int, limits: TransferLimits | None = None
 ) -> tuple[EndpointHost, list[EndpointHost]]:
+    """Return the sender `ada`, and `size` hosts that receive the broadcasts to trainers."""
     return net.add_host("ada", limits=limits), [
         net.add_host(f"n{i}", roles=["trainer"], limits=limits) for i in range(size)
     ]
 
 
 def chunk_index(frame: PublishFrame) -> int | None:
-    """Index of the chunk in a frame, None for a message."""
+    """Return the index of the chunk in a frame, or None if the frame holds no chunk."""
     return frames.decode_chunk(frame.payload).chunk_index if frame.payload[0] == frames.CHUNK_MAGIC else None
 
 
 def only_blob(host: EndpointHost) -> bytes:
-    """The one blob of the one letter that came."""
+    """Return the blob that the host has received. Exactly one message with one blob must have arrived."""
     (message,) = host.arrived
     (blob,) = message.content.blobs
     return bytes(host.blobs[blob.digest])
 
 
 def unacked_messages(endpoint: Endpoint) -> list[tuple[Hashable, str, int]]:
-    """(key, node, bytes that the node lacks) of each message that is not acknowledged, oldest first per node."""
+    """Return (key, receiver, bytes that it still lacks) for each unacknowledged message, oldest first per receiver."""
     queues = endpoint._sender.outbox.connections.values()
     return [
         (outgoing.key, queue.peer, sum(flow.bytes_left for flow in outgoing.flows))
@@ -52,6 +57,6 @@ def unacked_messages(endpoint: Endpoint) -> list[tuple[Hashable, str, int]]:
 
 
 def frames_in_flight(endpoint: Endpoint, node: str) -> int:
-    """Number of frames to that node that it has not acknowledged."""
+    """Return the number of frames to `node` that it has not acknowledged."""
     queue = endpoint._sender.outbox.connections.get(node)
     return 0 if queue is None else queue.in_flight

@@ -1,4 +1,8 @@
-"""A coordinator with a CA, without a broker, and the other two parties of an enrolment."""
+"""Plays all three parties of an enrolment, by which a new node gets its certificate, for tests without a broker.
+
+An operator asks the coordinator for a token that invites the node. The node presents the token and its public key, and
+the coordinator's certificate authority issues the certificate.
+"""
 
 from __future__ import annotations
 
@@ -28,10 +32,14 @@ START_TIME = 1.8e9
 
 
 class EnrolmentHarness:
-    """`effects` holds those of the last call, `rows` the journal."""
+    """A coordinator's core (its logic, without I/O), to which the test speaks as the operator `ada` or as a node.
+
+    `effects` lists the actions that the core asked for in the last call. `journal_rows` stands in for its database, and
+    survives `restart`.
+    """
 
     def __init__(self, **options: Any) -> None:
-        """options: of Core."""
+        """Start the core, to which `options` are passed."""
         self.authority = CertificateAuthority.new("main")
         self.operator = keyring(self.authority, "ada", "operator")
         self.credentials = Credentials(keyring(self.authority, "coordinator", "coordinator"), self.authority)
@@ -48,7 +56,7 @@ class EnrolmentHarness:
         self.exchange = Exchange("main", self.core, 1, lambda topic, payload: None)
 
     def take_messages(self) -> list[Any]:
-        """The messages for nodes."""
+        """Apply the core's writes to `journal_rows`, and return its new messages to nodes."""
         self.effects = self.exchange.take_effects()
         for row in (row for effect in self.effects if isinstance(effect, JournalRecord) for row in effect.rows):
             self.journal_rows.pop((row.table, row.key), None)
@@ -57,7 +65,10 @@ class EnrolmentHarness:
         return [effect.message for effect in self.effects if isinstance(effect, SendToNode)]
 
     def ask(self, api_request: ApiRequest[Any], keys: Keyring | None = None, signed: bool = True) -> Reply:
-        """The opened reply, with its body as a struct. keys: of another operator than ada."""
+        """Send an operator's request, and return the verified reply with its body decoded into a struct.
+
+        `keys` are those of an operator other than `ada`.
+        """
         self.request_count += 1
         signer, reply = Signer(keys or self.operator, "s1", insecure=True), None
         request = Request(f"r{self.request_count}", api_request.command, msgspec.to_builtins(api_request))
@@ -101,7 +112,7 @@ class EnrolmentHarness:
         return answer
 
     def announce(self, node: str, certificate: bytes) -> list[Any]:
-        """The node announces this certificate and sends a heartbeat; returns the messages for it."""
+        """Let a node announce this certificate and send a heartbeat. Return the coordinator's messages to nodes."""
         self.core.on_announce(
             self.now, Announce(node, "n1", Profile(tier="edge", site="home", certificate=certificate))
         )
@@ -110,6 +121,7 @@ class EnrolmentHarness:
 
 
 def request_of(invitation: EnrolmentToken, key: PrivateKey, **changes: Any) -> EnrolRequest:
+    """Return the invited node's request for a certificate for `key`. `changes` are applied before it is signed."""
     request = replace(
         EnrolRequest(invitation.node, invitation.key.user, "cloud", encode_public_key(key.public_key())), **changes
     )

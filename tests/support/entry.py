@@ -1,4 +1,8 @@
-"""The core of a worker that serves, driven by hand: ops run, and time passes, when the test says so."""
+"""Drives the core (the logic, without I/O) of a worker that serves a model, for unit tests of serving.
+
+The worker runs one entry task, which is the task that takes inference requests. Its ops, the computations `load` and
+`infer`, run only when the test says so, and time passes only then too.
+"""
 
 from __future__ import annotations
 
@@ -37,11 +41,20 @@ def request(rows: Any = ((1, 2, 3),), **fields: Any) -> InferRequest:
 def desired_job(
     deployment: Deployment | None, view: int = 1, tasks: tuple[Peer, ...] = (PEER,), **plan: Any
 ) -> DesiredJob:
+    """Return the serving job as the coordinator would send it.
+
+    Args:
+        deployment: The versions of the model to serve.
+        view: The version number of the job's placement on nodes.
+        plan: Further keys of the job's `method` section.
+    """
     spec = {"name": "digits", "method": {"name": "serve", **plan}, "model": {"registry": "digits:1"}}
     return DesiredJob("digits", spec, Placement("digits", view, "", tasks), deployment=deployment, torch_free=True)
 
 
 class ManualWorker:
+    """A prepared and connected worker, whose replies, log lines (`notes`) and errors are collected for the test."""
+
     def __init__(self, backend: str = "standin_sessions", **plan: Any) -> None:
         self.now, self.files, self.last_request_id = 0.0, MemoryFileStore(), 0
         self.pending_ops: list[Compute] = []
@@ -59,18 +72,20 @@ class ManualWorker:
         self.host = self.core.host
 
     def release(self, version: int, content: bytes = b"", signature: Signature = SIGNATURE) -> Release:
+        """Store a model file on the node, and return the version that serves it."""
         return Release(
             version, Export("float32", self.files.put(content or b"v%d" % version), signature), is_stored=True
         )
 
     def deploy(self, active: Release, standby: Release | None = None, load: bool = True, **fields: Any) -> None:
+        """Tell the worker which version to serve and which to keep ready. With `load`, also let it load them."""
         self.core.on_assign(self.now, desired_job(Deployment("digits", active, standby, **fields), self.host.view))
         self.perform_effects()
         while load and self.run_op("load"):
             pass
 
     def send_request(self, infer_request: Any) -> int:
-        """Returns the key of its reply."""
+        """Give a request to the worker, and return the key that its reply will have in `replies`."""
         self.last_request_id += 1
         self.core.on_request(self.now, self.last_request_id, infer_request)
         self.perform_effects()
@@ -80,14 +95,14 @@ class ManualWorker:
         return self.replies_to([infer_request])[0]
 
     def replies_to(self, requests: list[Any]) -> list[Any]:
-        """Replies to requests that come at once."""
+        """Send all requests before any is computed, and return their replies."""
         request_ids = [self.send_request(each) for each in requests]
         while self.run_op():
             pass
         return [self.replies.pop(request_id) for request_id in request_ids]
 
     def run_op(self, op: str = "infer", seconds: float = 0.0) -> Compute | None:
-        """End the oldest op of that name, if there is one."""
+        """Run the oldest pending op of this name as if it took `seconds`. Return it, or None if there is none."""
         compute = next((each for each in self.pending_ops if each.op == op), None)
         if compute is not None:
             self.pending_ops.remove(compute)
@@ -107,6 +122,7 @@ class ManualWorker:
         self.now = end
 
     def perform_effects(self) -> None:
+        """Collect all that the core has asked for since the last call."""
         for effect in self.core.take():
             match effect:
                 case Compute():

@@ -1,4 +1,7 @@
-"""Environments of a user's own, sound and broken."""
+"""Environments for multi-agent reinforcement learning as a user might write them, with optional faults.
+
+Tests name them in a job to check that a correct one trains, and that a broken one gets a clear error.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,11 @@ from fog_learning.research.environments.spaces import Spaces
 
 
 class Signals:
-    """Each agent sees one of two signals and earns 1 by repeating it. fault: what goes wrong in step `at`, in the last copy and agent."""
+    """A batch of episodes in which each agent sees one of two signals, and earns 1 by repeating it.
+
+    `fault` names what goes wrong in the step `at`. A fault in a single value hits the last episode and the last agent.
+    In the result of a step, `team` is the team's reward and `own` is each agent's.
+    """
 
     def __init__(self, agents: int, steps: int, fault: str = "", at: int = 2, **spaces: object) -> None:
         self.spaces = Spaces(
@@ -70,7 +77,10 @@ class Signals:
 
 
 def corridor(fault: str = "") -> object:
-    """A parallel environment: two agents walk from cell 0, by the actions -1, 0 and 1, until both are in cell 2."""
+    """Return a PettingZoo parallel environment, which is broken in the way that `fault` names.
+
+    Two agents start in cell 0, and move by the actions -1, 0 and 1 until both are in cell 2.
+    """
     from gymnasium.spaces import Box, Discrete
     from pettingzoo import ParallelEnv
 

@@ -1,4 +1,4 @@
-"""Running the example projects with the commands that a user types."""
+"""Helps tests run the projects in examples/ on a fleet of local processes, with the commands that a user types."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from support.paths import ROOT
 
 EXAMPLES: Final = ROOT / "examples"
 SLOW_TIMEOUT_S: Final = 300.0
-"""Patience with nodes that import torch on a busy machine."""
+"""Long enough for nodes to import torch on a busy machine."""
 
 
 def fogctl(capsys: pytest.CaptureFixture[str], *arguments: object) -> dict[str, Any]:
-    """The data of a command that succeeds."""
+    """Run a command that must succeed, and return the `data` of its JSON output."""
     code, out, err = run(capsys, *map(str, arguments), "--json")
     assert code == 0, out + err
     return data_of(out)
@@ -34,9 +34,9 @@ def set_options(*changes: str) -> list[str]:
 
 @contextlib.contextmanager
 def fleet_with_client(folder: Path, forked: bool = False, **agent_options: Any) -> Iterator[tuple[Fleet, Client]]:
-    """Two agents and the cloud's. fogctl talks to them, and signs with the key that they trust.
+    """Start a fleet with two edge agents and a cloud agent. fogctl connects to it, and signs with a key that it trusts.
 
-    forked: workers come from the fleet's spawner. Otherwise each agent starts its own.
+    With `forked`, all workers are forked from one shared process, the spawner. Otherwise each agent starts its own.
     """
     require_program("mosquitto", find_mosquitto())
     options = agent_options if forked else {"spawner": "", **agent_options}

@@ -1,4 +1,8 @@
-"""Small results and their exports, made without torch and without a job."""
+"""Builds small models for tests of export and serving, without torch and without running a job.
+
+A result is the safetensors file that a training job produces. Its metadata holds a model card, which describes the
+architecture and the inputs. An export is the same model as ONNX files, both in full and cut into blocks of layers.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +21,7 @@ from fog_learning.serving.export.source import export_source
 
 
 def with_card(weights: dict[str, Any], card: ModelCard) -> bytes:
+    """Return the bytes of a result with these weights and this card."""
     return bytes(Arrays(weights).encode({MODEL_CARD_KEY: msgspec.json.encode(card).decode()}))
 
 
@@ -27,7 +32,10 @@ def small_result(
     dtype: str = "float32",
     **fields: Any,
 ) -> bytes:
-    """JOB.safetensors of an untrained model. fields: of the card, such as model={"name": "cnn"}, or scale="per_node" with scales={node: Scale}."""
+    """Return the result of an untrained model.
+
+    `fields` go to the card, for example `model={"name": "cnn"}`, or `scale="per_node"` with `scales={node: Scale}`.
+    """
     inputs = Inputs(shape, (0.5,), (2.0,), classes=classes)
     card = ModelCard(
         **{"job": "small", "model": {"name": "mlp", "hidden": [8]}, "outputs": len(classes), "inputs": inputs, **fields}
@@ -37,12 +45,12 @@ def small_result(
 
 
 def small_export(seed: int = 0, **options: Any) -> ExportFiles:
-    """The export of `small_result`; by default `input` FP32 (B, 4) -> `output` FP32 (B, 3)."""
+    """Export `small_result`. By default it maps `input` (batch, 4) to `output` (batch, 3), both in float32."""
     return export_source(small_result(seed, **options))
 
 
 def run_export(files: ExportFiles, **values: Any) -> Any:
-    """The first output for these inputs; the chain of the blocks must give the same bits."""
+    """Return the full model's first output for these inputs, and check that its blocks in turn give the same bits."""
     full_output = ProbeSession(files.full_model_bytes).run(values)[0]
     block_output = full_output
     for block in files.export.blocks.values():

@@ -1,4 +1,8 @@
-"""Learners whose results the tests load and export. Those that need torch import it late."""
+"""Learners (users' own training code) for tests that load a job's result or export it to ONNX.
+
+A Learner's `module` method turns trained weights into the model to export. torch is imported only where it is needed,
+so that tests of the other Learners run without it.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ import foglearn
 
 
 class Mean(foglearn.Learner):
-    """Has no module."""
+    """Adds 1 to its weights in each round, and has no module to export."""
 
     def num_examples(self):
         return 10
@@ -24,7 +28,10 @@ class Mean(foglearn.Learner):
 
 
 class Offset(Mean):
-    """Its frozen base is a random number, and with `pretrained` a file. Its module is a list."""
+    """Has a frozen base, the part of a model that is not trained, and returns a plain list as its module.
+
+    The base is a random number, plus the number in the file that `pretrained` names.
+    """
 
     def __init__(self, context, data="", pretrained=""):
         self.base = np.random.random() + (float(context.weights(pretrained).read_text()) if pretrained else 0)
@@ -38,14 +45,14 @@ class Offset(Mean):
 
 
 class Given(Mean):
-    """Gives the module, the example and the declarations that it is built with."""
+    """Returns the module and the example input that it is built with, and has `declared` as its attributes."""
 
     def __init__(self, module, example, **declared):
         vars(self).update(declared, module=lambda weights: module, example_input=lambda: example)
 
 
 class Line(Mean):
-    """Its module is an ONNX model of `input @ w * gain`. Exporting it fails in the way that `fault` names."""
+    """Its module is an ONNX model of `input @ w * gain`. Its export fails in the way that `fault` names."""
 
     def __init__(self, context, gain=1.0, fault=""):
         self.gain, self.fault = gain, fault
@@ -71,7 +78,7 @@ class Line(Mean):
 
 
 class Noisy(Mean):
-    """Its module gives other outputs each time."""
+    """Its module gives different outputs in each call."""
 
     def module(self, weights):
         import torch
@@ -87,7 +94,7 @@ class Noisy(Mean):
 
 
 def tokens(context):
-    """Token ids and their mask go through a frozen random embedding and a trained head; the output is a dict."""
+    """Return a text classifier with a frozen random embedding and a trained head, whose output is a dict."""
     import torch
 
     class Net(torch.nn.Module):

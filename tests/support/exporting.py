@@ -1,4 +1,4 @@
-"""A simulated fleet with real ops that trains and exports the model `m`."""
+"""A simulated fleet for tests of `fogctl model export`, which really trains the model `m` and converts it to ONNX."""
 
 from __future__ import annotations
 
@@ -20,6 +20,8 @@ JOB = {"name": "m", "method": {"name": "fedavg", "local_steps": 30}, "model": {"
 
 
 class ExportFleet:
+    """Two simulated nodes, and a terminal that runs fogctl against them. `allow_models` are modules they may import."""
+
     def __init__(
         self, monkeypatch: pytest.MonkeyPatch, allow_models: tuple[str, ...] = ("support.own_models",)
     ) -> None:
@@ -29,6 +31,7 @@ class ExportFleet:
         self.world.kernel.after(600.0, lambda: pytest.fail("a command waits without end"))
 
     def run_command(self, command: str, code: int = 0) -> str:
+        """Run a fogctl command that must end with this exit code, and return its output."""
         self.terminal.run_commands(command, request_delay_s=0.5, code=code)
         return self.terminal.screens[-1][1]
 
@@ -37,6 +40,7 @@ class ExportFleet:
         assert status["state"] == "finished", status["line"]
 
     def push(self, content: bytes) -> None:
+        """Add a safetensors file to the registry as a version of `m`."""
         Path("m.safetensors").write_bytes(content)
         self.run_command("model push m.safetensors")
 

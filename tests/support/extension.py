@@ -1,4 +1,4 @@
-"""A package from outside the product that offers a method, as `pip install` would leave it."""
+"""Installs a training method as a third-party plug-in, for tests. It leaves the metadata that `pip install` would."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from fog_learning.core.registry import METHODS
 
 
 def install_method(folder: Path, monkeypatch: pytest.MonkeyPatch, name: str, module: Path, attribute: str) -> None:
-    """Offer the Method `attribute` of a test module to this process and its children, under the entry point `name`.
+    """Register `attribute` of the file `module` as the method `name`, for this process and its children.
 
-    The package's metadata is written into `folder`.
+    The package's metadata, with the entry point, is written into `folder`.
     """
     info = folder / f"{name}_method-1.0.dist-info"
     info.mkdir(parents=True)
@@ -28,5 +28,5 @@ def install_method(folder: Path, monkeypatch: pytest.MonkeyPatch, name: str, mod
 
 
 def allow_method(name: str) -> AbstractContextManager[None]:
-    """Let this process load the installed method, as `methods: [name]` in a configuration does."""
+    """Allow this process to load the installed method, as `methods: [name]` in a configuration file does."""
     return METHODS.allow_temporarily([name])

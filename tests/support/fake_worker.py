@@ -1,8 +1,13 @@
-"""A worker without torch: speaks the daemon's pipe and does what the job's spec says under `behaviour`.
+"""A stand-in for a job's worker process, for tests of how the agent daemon supervises workers. It needs no torch.
 
-ready (default): reports ready and its pid, ends when asked    crash: complains and exits with 3
-refuse: reports problems                                       deaf: reports ready, then hears nothing, not even the end
-abort: complains and aborts, as a library under Python does
+It speaks the daemon's protocol on the socket `--fd`, and behaves as the key `do` of the job's spec says:
+
+    ready     (default) reports that it is ready, with its process id, and ends when it is asked to
+    refuse    reports that it cannot run the job
+    deaf      reports that it is ready, and then ignores everything, even a request to stop
+    nonsense  sends bytes that are no valid message, and hangs
+    crash     writes to stderr and exits with code 3
+    abort     writes to stderr and aborts, as a native library does
 """
 
 from __future__ import annotations

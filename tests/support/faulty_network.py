@@ -1,4 +1,9 @@
-"""A network for endpoints in virtual time: it loses, repeats, reorders, corrupts, freezes and cuts as it is told."""
+"""A simulated network in virtual time, for tests of the transfer endpoints that deliver messages reliably.
+
+It loses, repeats, reorders and corrupts frames (single payloads on the broker), and it freezes, disconnects and
+restarts nodes. A message may carry blobs, which are byte strings such as model weights, named by their digest. A node's
+incarnation is a number that rises with each restart. In a sealed job, every frame is encrypted with the job's key.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +57,7 @@ def blob_meta(content: bytes) -> BlobMeta:
 
 @dataclass(kw_only=True)
 class NetworkFaults:
-    """Chances per frame, until `until`; afterwards the network is ideal."""
+    """The probability of each fault per frame. After the time `until`, the network has no faults."""
 
     loss: float = 0.0
     repeat: float = 0.0
@@ -63,7 +68,7 @@ class NetworkFaults:
 
 @dataclass
 class EndpointHost:
-    """One host: an endpoint, its table of blobs, what it heard."""
+    """One simulated node, with its endpoint, its blobs, and a record of what the endpoint has reported."""
 
     address: Address
     limits: TransferLimits
@@ -71,15 +76,18 @@ class EndpointHost:
     roles: frozenset[str] = frozenset()
     blobs: MemoryBlobs = field(default_factory=MemoryBlobs)
     arrived: list[ReceivedMessage] = field(default_factory=list)
-    """Of this incarnation."""
+    """The messages that this incarnation has received."""
     acked: list[tuple[Any, str]] = field(default_factory=list)
+    """(key of the message, receiver) for each sent message that was acknowledged."""
     refused: list[tuple[Any, str, str]] = field(default_factory=list)
+    """(key of the message, receiver, reason) for each sent message that was refused."""
     frozen: bool = False
     online: bool = True
     backlog: list[tuple[topics.Route, bytes]] = field(default_factory=list)
+    """The frames that have arrived while the node was frozen."""
     address_of: Callable[[str], Address | None] = lambda node: Address(node, "hall", "edge", TOPIC_KIND)
     key: FrameKey | None = None
-    """None: the job is not sealed."""
+    """The job's key, or None if the job is not sealed."""
 
     def __post_init__(self) -> None:
         self.sealer = None if self.key is None else new_sealer(self.key, self.address.node, self.incarnation)
@@ -88,12 +96,15 @@ class EndpointHost:
         )
 
     def add(self, content: bytes, name: str = "") -> BlobMeta:
+        """Store a blob under `name`, or else under its digest, and return its description."""
         blob = BlobMeta(name, len(content)) if name else blob_meta(content)
         self.blobs.put(blob.digest, content)
         return blob
 
 
 class FaultyNetwork:
+    """Carries frames between its hosts as an MQTT broker would. All faults are drawn from `seed`."""
+
     def __init__(
         self, seed: int = 0, faults: NetworkFaults | None = None, delay_s: float = 0.01, key: FrameKey | None = None
     ) -> None:
@@ -104,13 +115,13 @@ class FaultyNetwork:
         self.delay_s = delay_s
         self.rng = random.Random(seed)
         self.payload_bytes: dict[str, int] = {}
-        """Published, by plane."""
+        """The bytes published on each plane, which is a kind of route such as `up`, `down` or `cast` (broadcast)."""
         self.frame_count = 0
         self.decide: Callable[[EndpointHost, ReceivedMessage], str] = lambda host, message: "accept"
-        """accept, park, or the reason of a refusal."""
+        """Says what a host does with a message: `accept`, `park` (leave it unanswered), or a reason to refuse it."""
         self.on_step: Callable[[FaultyNetwork], None] = lambda net: None
         self.should_drop: Callable[[PublishFrame, str], bool] = lambda frame, receiver: False
-        """Frames that are lost on purpose."""
+        """Selects frames that are lost, in addition to the random losses."""
         self._heap: list[tuple[float, int, Callable[[], None]]] = []
         self._order = itertools.count()
         self._last_arrival_at: dict[tuple[str, str], float] = {}
@@ -135,16 +146,16 @@ class FaultyNetwork:
         return host
 
     def address_of(self, node: str) -> Address | None:
-        """The table of all sites; a name without a site is one of the test's own frames."""
+        """Return a node's address. An unknown node, in whose name a test has made frames, gets a default one."""
         return self.hosts[node].address if node in self.hosts else Address(node, "hall", "edge", TOPIC_KIND)
 
-    # -- what happens to them --------------------------------------------------------------
+    # -- faults of nodes -------------------------------------------------------------------
 
     def call_at(self, when: float, action: Callable[[], None]) -> None:
         heapq.heappush(self._heap, (when, next(self._order), action))
 
     def restart(self, node: str) -> EndpointHost:
-        """The host dies and comes back as a new incarnation that knows nothing, but has its blobs on disk if it was a sender."""
+        """Replace a host by a new incarnation, which has none of the old one's state or blobs."""
         old = self.hosts[node]
         new = EndpointHost(
             old.address, old.limits, old.incarnation + 1, old.roles, address_of=self.address_of, key=self.key
@@ -167,7 +178,7 @@ class FaultyNetwork:
         self.call_at(reconnect_at, reconnect)
 
     def freeze(self, node: str, until: float, keep: int = 1000) -> None:
-        """It reads nothing; the broker keeps `keep` frames for it and drops the rest."""
+        """Stop a node from reading until that time. It then gets the first `keep` frames, and the rest are lost."""
         host = self.hosts[node]
         host.frozen = True
 
@@ -183,7 +194,7 @@ class FaultyNetwork:
     # -- running ---------------------------------------------------------------------------
 
     def run(self, until: float = 3600.0) -> None:
-        """Until nothing is to be done any more, or that time."""
+        """Run until nothing is left to do, or until that time."""
         for host in list(self.hosts.values()):
             self.pump(host)
         while self._heap and self._heap[0][0] <= until:
@@ -192,6 +203,7 @@ class FaultyNetwork:
             self.on_step(self)
 
     def pump(self, host: EndpointHost) -> None:
+        """Act on the pending outputs of the host's endpoint, and schedule its next timer."""
         if self.hosts.get(host.address.node) is not host:
             return
         while outputs := host.endpoint.take():

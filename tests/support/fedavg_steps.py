@@ -1,4 +1,9 @@
-"""Builders for single steps of fedavg, and symbolic ops: weights say whose updates they hold."""
+"""Helpers for unit tests of FedAvg's state machines, which get events and return commands.
+
+The ops, the tensor computations that a machine requests by name, are replaced by symbolic ones. Their "weights" are
+plain dicts that say which updates went into them. An update is [slot, round], where a slot is the number of a trainer's
+part of the data. A sum is a list of [slot, round, number of examples].
+"""
 
 from __future__ import annotations
 
@@ -62,6 +67,7 @@ def job(
 
 
 def peer(task: str, slot: int = -1) -> Peer:
+    """Describe a trainer, or the server if no slot is given."""
     return Peer(task, "server" if slot < 0 else "trainer", slot, f"n-{task}", "site", "edge", incarnation=1)
 
 
@@ -69,11 +75,11 @@ SERVER, ADA, BOB, CYD = peer("server"), peer("ada", 0), peer("bob", 1), peer("cy
 
 
 BRANCH = ""
-"""Of the first weights."""
+"""The branch of the initial weights. A branch is a hash of the updates that went into a model."""
 
 
 def started_server(*trainers: Peer, **options: Any) -> Server:
-    """A server in round 1, opened at t=0."""
+    """Return a server that has opened round 1 at time 0. `options` go to `job`."""
     the_job = job(**options)
     method, plan = resolve_method(the_job)
     server = method.build(the_job, plan, SERVER)
@@ -88,4 +94,5 @@ def update(slot: int, round_: int = 1, examples: int = 10, branch: str = BRANCH)
 
 
 def command_names(commands: list[Command]) -> list[str]:
+    """Return the class name of each command, or the op's name if the command runs one."""
     return [command.op if isinstance(command, RunOp) else type(command).__name__ for command in commands]

@@ -1,5 +1,10 @@
-"""The filters of a unit without a manager: `python filters.py UNIT [DROP-IN…] -- COMMAND…` runs a command under the unit's system calls,
-address families and devices. Needs libseccomp, systemd-analyze, and a mount namespace (`command_prefix` makes one)."""
+"""Runs a command under the sandbox settings of a systemd unit, so that tests can check them without a running systemd.
+
+    python filters.py UNIT [DROP-IN…] -- COMMAND…
+
+The command gets only the system calls, address families and devices that the unit files allow. This needs libseccomp,
+systemd-analyze, and a private mount namespace, which `command_prefix` provides.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +20,7 @@ from typing import Final
 
 DEFAULT_DEVICES: Final = ("null", "zero", "full", "random", "urandom", "tty")
 """Devices that systemd leaves to every service."""
+# SCMP_ACT_ALLOW, SCMP_ACT_ERRNO and SCMP_CMP_EQ of libseccomp, and two flags of mount(2).
 ALLOW: Final = 0x7FFF0000
 ERRNO: Final = 0x00050000
 EQUAL: Final = 4
@@ -25,6 +31,8 @@ MAX_ADDRESS_FAMILIES: Final = 64
 
 
 class Comparison(ctypes.Structure):
+    """libseccomp's `struct scmp_arg_cmp`, a condition on one argument of a system call."""
+
     _fields_ = (
         ("argument", ctypes.c_uint),
         ("operator", ctypes.c_int),
@@ -34,7 +42,7 @@ class Comparison(ctypes.Structure):
 
 
 def command_prefix(*units: Path) -> list[str]:
-    """The words before a command. A device that the unit allows and this machine lacks becomes /dev/null."""
+    """Return the words to put before a command so that it runs in the sandbox of these unit files."""
     return [
         "unshare",
         "--mount",
@@ -48,6 +56,7 @@ def command_prefix(*units: Path) -> list[str]:
 
 
 def unit_values(units: Sequence[str], key: str) -> list[str]:
+    """Return the value of each line `KEY=VALUE` with this key in the unit files, in order."""
     return [
         line.partition("=")[2]
         for unit in units
@@ -57,6 +66,7 @@ def unit_values(units: Sequence[str], key: str) -> list[str]:
 
 
 def system_calls(units: Sequence[str]) -> set[str]:
+    """Return the system calls that the units allow, with groups such as `@system-service` expanded."""
     groups: dict[str, list[str]] = {}
     for block in subprocess.run(
         ["systemd-analyze", "syscall-filter"], capture_output=True, text=True, check=True
@@ -74,7 +84,10 @@ def system_calls(units: Sequence[str]) -> set[str]:
 
 
 def filter_calls(units: Sequence[str]) -> None:
-    """Two filters, as systemd loads them; libseccomp also sets no_new_privs and bars other architectures."""
+    """Load one seccomp filter for address families and one for system calls, as systemd does.
+
+    libseccomp also sets no_new_privs, and blocks the system calls of other architectures.
+    """
     seccomp = ctypes.CDLL("libseccomp.so.2")
     seccomp.seccomp_init.restype = ctypes.c_void_p
     syscall_number = seccomp.seccomp_syscall_resolve_name
@@ -97,7 +110,7 @@ def filter_calls(units: Sequence[str]) -> None:
 
 
 def filter_devices(units: Sequence[str]) -> None:
-    """Replace /dev by a folder with the allowed devices."""
+    """Replace /dev by a folder with the allowed devices. /dev/null stands in for each one that the units add."""
     assert unit_values(units, "PrivateDevices")[-1] == "yes" or unit_values(units, "DevicePolicy")[-1] == "closed"
     libc = ctypes.CDLL(None, use_errno=True)
 

@@ -1,4 +1,9 @@
-"""Schedules of `fog` whose weights carry how much of each slot they hold, so that every count can be checked."""
+"""Runs the method `fog`, which averages models in a tree of clusters, under random schedules of faults.
+
+Stand-ins replace the ops (the named tensor computations), so that tests can check every mean. Their weights are
+[parameter, share of slot 0, share of slot 1, …], where a slot is one trainer's numbered part of the data. Training
+halves the parameter and adds an increment. The shares show how much each slot has contributed.
+"""
 
 from __future__ import annotations
 
@@ -22,14 +27,20 @@ def job(rounds: int = 3, stragglers: Stragglers = Stragglers(), **method: Any) -
 
 
 class RoundChecker:
-    """Checks the weights of every round that the root saves: each slot counted once, in proportion, trained from the round before."""
+    """Watches each step of a run, and checks the weights of every round that the tree's root checkpoints.
+
+    Each slot must count once, in proportion to its examples, and must have trained from the previous round's weights. A
+    `tolerance` of 0 turns these checks off. In any case, no cluster's head may average the same round twice.
+    """
 
     def __init__(self, tolerance: float = 1e-9) -> None:
         self.tolerance = tolerance
         self.errors: list[float] = []
+        """The consensus errors that the tasks have reported."""
         self.rounds: dict[int, list[float]] = {0: [0.0] * (1 + SLOTS)}
         self.included_slots: dict[int, list[int]] = {}
         self.means: dict[str, list[Any]] = {}
+        """The tags (ids) of the averaging ops that each running instance of a cluster's head has requested."""
 
     def __call__(self, schedule: RandomSchedule, host: TaskHost, event: Event, commands: list[Command]) -> None:
         for command in commands:
@@ -64,6 +75,7 @@ class RoundChecker:
 def run(
     peers: tuple[Peer, ...], spec: JobFile, seed: int = 0, faults: FaultRates = FaultRates(), tolerance: float = 1e-9
 ) -> tuple[RandomSchedule, Finish, RoundChecker]:
+    """Run a job on the tasks `peers`, and return the schedule, the root's final command and the checker."""
     checker = RoundChecker(tolerance)
     schedule = RandomSchedule(spec, 0, OPS, seed, faults, checker, peers)
     return schedule, schedule.run(), checker
@@ -77,7 +89,13 @@ def weights_of(schedule: RandomSchedule, finish: Finish) -> list[float]:
 
 
 def cluster_with_slow_link(bytes_s: float, byte_j: float, rtt_s: float = 0.02, members: int = 4) -> tuple[Peer, ...]:
-    """One cluster; the last member's link is as given, the others' are ten times as good."""
+    """Return a server and its trainers. The last trainer's link is as given, and the others' are ten times as good.
+
+    Args:
+        bytes_s: The bandwidth in bytes per second.
+        byte_j: The energy per byte in joules.
+        rtt_s: The round-trip time in seconds.
+    """
     server, *trainers = star(members)
     links = [(10 * bytes_s, byte_j / 10, rtt_s / 10)] * (members - 1) + [(bytes_s, byte_j, rtt_s)]
     facts = [

@@ -1,4 +1,4 @@
-"""A trained head on a frozen base, for `model.import`."""
+"""A torch module with a trainable head on frozen layers, which tests name in a job's `model.import`."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ from torch import Tensor, nn
 
 
 class Net(nn.Module):
+    """With `statistics`, the frozen layers include a BatchNorm, whose running statistics still change."""
+
     def __init__(self, input_shape: tuple[int, ...], classes: int, statistics: bool = False) -> None:
         super().__init__()
         self.base = nn.Sequential(

@@ -1,4 +1,8 @@
-"""Modules for the digits with a frozen base under a small head."""
+"""Torch modules for 8x8 digits with a small trainable head on a frozen base, for tests of fine-tuning.
+
+foglearn avoids sending tensors that never change. It finds them in the preflight, a dry run on batches of two rows
+before the job starts. Most modules here have a tensor that looks frozen, but is not.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ WIDTH = 128
 
 
 class Head(nn.Module):
-    """Has only the tensors that `Tuned` trains."""
+    """Has only the tensors that `Tuned` trains, and no base."""
 
     def __init__(self, input_shape: tuple[int, ...], classes: int) -> None:
         super().__init__()
@@ -22,7 +26,7 @@ class Head(nn.Module):
 
 
 class Tuned(Head):
-    """Its base has tied weights, and constant buffers of which one is not finite."""
+    """Its base has tied weights and two constant buffers, one of which is not finite."""
 
     def __init__(self, input_shape: tuple[int, ...], classes: int) -> None:
         super().__init__(input_shape, classes)
@@ -42,7 +46,7 @@ class Tuned(Head):
 
 
 class Normed(Tuned):
-    """A frozen BatchNorm, whose running statistics change unless it stays in evaluation mode."""
+    """Has a frozen BatchNorm, whose running statistics change unless `stays` keeps it in evaluation mode."""
 
     def __init__(self, input_shape: tuple[int, ...], classes: int, stays: bool = False) -> None:
         super().__init__(input_shape, classes)
@@ -53,7 +57,7 @@ class Normed(Tuned):
 
 
 class Following(Tuned):
-    """`average` gets no gradients, and follows the head."""
+    """Its parameter `average` gets no gradients, but changes as a moving average of the head's bias."""
 
     def __init__(self, input_shape: tuple[int, ...], classes: int) -> None:
         super().__init__(input_shape, classes)
@@ -66,7 +70,7 @@ class Following(Tuned):
 
 
 class Counting(Tuned):
-    """`seen` is outside the frozen layers, and changes too late for a trial to notice."""
+    """Its buffer `seen` is outside the frozen layers, and changes only on batches larger than the preflight's."""
 
     def __init__(self, input_shape: tuple[int, ...], classes: int) -> None:
         super().__init__(input_shape, classes)
@@ -78,7 +82,7 @@ class Counting(Tuned):
 
 
 class Unseeded(Tuned):
-    """`noise` is another one each time."""
+    """Its frozen parameter `noise` ignores the seed, so it differs in each instance."""
 
     def __init__(self, input_shape: tuple[int, ...], classes: int) -> None:
         super().__init__(input_shape, classes)
@@ -86,7 +90,7 @@ class Unseeded(Tuned):
 
 
 class Sly(Tuned):
-    """Changes a buffer only on batches that are larger than the preflight's."""
+    """Changes a buffer of its base, but only on batches larger than the preflight's."""
 
     def forward(self, x: Tensor) -> Tensor:
         if self.training and len(x) > 2:
@@ -95,9 +99,10 @@ class Sly(Tuned):
 
 
 class Unfreezing(Head):
-    """Unfreezes the first layer of its base after `after` training batches, and the bias of the second one two batches later.
+    """Unfreezes the base's first layer after `after` training batches, and the second one's bias two batches later.
 
-    Its first weights are multiples of 1/1024, which averaging does not round: a job gives the same bits whether they travel or not.
+    The base's initial weights are multiples of 1/1024, which averaging does not round. So a job gives the same bits
+    whether or not they are sent.
     """
 
     def __init__(self, input_shape: tuple[int, ...], classes: int, after: int = 2) -> None:

@@ -1,4 +1,4 @@
-"""A CA and keyrings in memory."""
+"""Issues keys and certificates in memory, for tests that need signed messages."""
 
 from __future__ import annotations
 
@@ -14,5 +14,6 @@ FAR_FUTURE = 4e9
 def keyring(
     authority: CertificateAuthority, name: str, kind: HolderKind = "node", expires_at: float = FAR_FUTURE
 ) -> Keyring:
+    """Return a new private key together with its certificate and that of the authority."""
     key = generate_key()
     return Keyring(key, authority.issue(name, kind, encode_public_key(key.public_key()), expires_at), authority.ca)

@@ -1,4 +1,8 @@
-"""Jobs, each with keys that have no effect in it."""
+"""Lists jobs that set keys which have no effect, given the job's other settings.
+
+They are the cases for tests of foglearn's detection of such keys. Each is written as overrides of BASE, in the form
+KEY=VALUE that `fogctl --set` takes. The constants before the class are overrides that several cases share.
+"""
 
 from __future__ import annotations
 
@@ -11,10 +15,14 @@ BASE: Final = (
     "8}, nodes: {count: 4}}"
 )
 TREE: Final = "topology.layers=[{on: member, size: 2}]"
+"""Groups the nodes into clusters of two."""
 FEDERATED: Final = "evaluation.where=federated"
 MOVING: Final = ("data.arrive={intervals: 4}", "privacy.share_samples=true", "method.local_steps=2")
+"""Lets training examples arrive during the job and move between nodes."""
 VIEWS: Final = "data.views={a: none, b: none, c: none, d: none}"
+"""Gives each of four nodes its own features of the same examples, as in vertical federated learning."""
 SERVED: Final = ("model={registry: m}", "data={}", "train={}")
+"""Serves a model from the registry instead of training one."""
 UAV: Final = (
     "data={}",
     "nodes={}",
@@ -23,18 +31,20 @@ UAV: Final = (
     "method.episodes=2",
     "method.updates=2",
 )
+"""Sets up reinforcement learning in the built-in environment of drones (unmanned aerial vehicles)."""
 
 
 class IneffectiveKeysCase(NamedTuple):
     method: str
     job: tuple[str, ...]
-    """KEY=VALUE on top of BASE."""
+    """The overrides that turn BASE into this job."""
     ineffective: tuple[str, ...]
-    """KEY=VALUE that changes nothing."""
+    """The overrides that change nothing in this job."""
     enabling_key: str = ""
-    """KEY=VALUE with which they have an effect; '' if it takes more."""
+    """One override that would give them an effect, or an empty string if one is not enough."""
 
     def document(self, *overrides: str) -> config.Document:
+        """Return the job file with these further overrides. The ineffective ones are not included by default."""
         document = config.compose(BASE, "job.yaml")
         for text in (f"method.name={self.method}", *self.job, *overrides):
             document = document.with_override("--set", *config.parse_assignment(text, "--set"))

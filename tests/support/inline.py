@@ -1,4 +1,12 @@
-"""Runs a job's machines with real tensor ops in one thread, letters in order, everything that crosses the wire encoded and decoded."""
+"""Runs a whole job in one thread with real tensor computations, for tests of what a training method computes.
+
+Each task (a server or a trainer, say) is a state machine that gets events and returns commands. It asks for tensor
+computations, called ops, by name, and holds only refs to tensors. A ref is either a handle, which names a value in the
+task's memory, or a blob, which names encoded bytes. A slot is one task's numbered part of the training data. The root
+is the task that closes rounds and ends the job.
+
+Messages arrive in order by default. Messages and checkpoints are encoded and decoded, as they are in a live fleet.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +52,13 @@ from fog_learning.validation.job_reader import resolve_method
 
 
 class InlineRun:
-    """One run, without faults. measured: what the root measured, in order. sites: a letter for the site of each slot's peer; "": one site."""
+    """One run of a job, which has no faults unless the test calls `restart` or `leave`.
+
+    Args:
+        slots: The number of tasks with data.
+        on_checkpoint: Called with (run, task, label) after each checkpoint. A label is a round or step number.
+        sites: One letter for each slot, which names the site (local network) of its node. By default there is one site.
+    """
 
     def __init__(
         self,
@@ -93,33 +107,37 @@ class InlineRun:
         self.may_move = RowPermissions(
             True, {peer.slot: SharingNode(peer.node, peer.site) for peer in self.peers.values() if peer.slot >= 0}
         )
+        """The nodes' consent to share their training rows, which all of them give."""
         self.now = 0.0
-        """Seconds of job time; they pass only while all tasks wait."""
+        """The job's virtual time in seconds. It advances only while all tasks wait."""
         self.order_rng: Random | None = None
-        """Draws the order in which messages arrive; None: as they were sent."""
+        """If set, it draws the order in which messages arrive. Otherwise they arrive as they were sent."""
         self.timers: dict[str, float] = {}
         self.gone_tasks: set[str] = set()
-        """Tasks that hear and say nothing."""
+        """The tasks that have left, and so neither receive nor send."""
         self.records: dict[str, CheckpointRecord] = {}
-        """The newest of each task."""
+        """The newest checkpoint of each task."""
         self.checkpoints: dict[str, dict[int, CheckpointRecord]] = {}
+        """All checkpoints, by task and label."""
         self.measured: dict[str, list[float]] = {}
+        """The values of each metric that the root has reported, in order."""
         self.sent_bytes: dict[str, int] = {}
-        """Payload by type of message; a cast counts once."""
+        """The bytes of blobs sent, by type of message. A broadcast counts once."""
         self.closed_rounds: dict[int, RoundRecord] = {}
         self.finished: Finish | None = None
         self.failures: tuple[type[Exception], ...] = ()
-        """Errors of an op that its machine hears as Failed; any other ends the run."""
+        """The exceptions of an op that its task receives as `OpFailed`. Any other one ends the run."""
         self._name_counter = 0
 
     def run(self) -> Finish:
+        """Run the job to its end, check that it succeeded, and return the root's final command."""
         while self.finished is None:
             self.step()
         assert self.finished.why == "", self.finished.why
         return self.finished
 
     def step(self) -> None:
-        """One event of one task."""
+        """Let one task handle one event. If no event is queued, fire the earliest timer."""
         if not self.queue:
             assert self.timers, f"stuck: {self.machines[self.root].waiting(0.0)}"
             name = min(self.timers, key=lambda each: self.timers[each])
@@ -129,14 +147,14 @@ class InlineRun:
         self._perform(name, self.machines[name].step(event, self.now))
 
     def _pop_event(self) -> tuple[str, Event]:
-        """The oldest event; with `order_rng` any message, or the oldest other event of any task."""
+        """Take the oldest event. With `order_rng`, take any message, or the oldest other event of any task."""
         index = 0 if self.order_rng is None else self.order_rng.randrange(len(self.queue))
         name, event = self.queue[index]
         if not isinstance(event, Delivered):
             index = next(
                 i for i, (to, other) in enumerate(self.queue) if to == name and not isinstance(other, Delivered)
             )
-        else:  # an instance hears first how it began
+        else:  # a task must get Started or Restored before any message
             index = next(
                 (i for i, (to, other) in enumerate(self.queue) if to == name and isinstance(other, Started | Restored)),
                 index,
@@ -150,7 +168,10 @@ class InlineRun:
         return self._value(self.root, self.finished.refs["weights"])
 
     def restart(self, name: str) -> None:
-        """The task dies and comes back from its last Save as a new instance; what it had sent is lost."""
+        """Kill a task, and restore it from its newest checkpoint.
+
+        Its queued events and undelivered messages are lost.
+        """
         peer = self.peers[name]
         self.peers[name] = Peer(
             peer.task, peer.role, peer.slot, peer.node, peer.site, peer.tier, peer.incarnation + 1, peer.since + 1
@@ -168,7 +189,7 @@ class InlineRun:
         self.queue.append((name, Restored(record.label, tuple(self.peers.values()))))
 
     def leave(self, name: str) -> None:
-        """The node of the task is gone, with all that it had sent."""
+        """Remove a task together with its queued events and undelivered messages."""
         self.queue = deque(
             (to, event)
             for to, event in self.queue
@@ -178,7 +199,7 @@ class InlineRun:
         self.gone_tasks.add(name)
 
     def rejoin(self, name: str) -> None:
-        """As `restart`, and the others learn of the new instance."""
+        """Restart a task, and tell the others that it has joined."""
         self.gone_tasks.discard(name)
         self.restart(name)
         self.queue.extend((other, Joined(self.peers[name])) for other in self.machines if other != name)

@@ -1,4 +1,7 @@
-"""A search for secrets in all that other users of a machine can read."""
+"""Searches for secrets in what foglearn's processes expose, for tests that no key or password leaks.
+
+The places searched are the command lines and environments of given processes, logs, and world-readable files.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from fog_common.identity.keys import read_key
 
 
 def private_keys(folder: Path) -> dict[str, bytes]:
-    """File -> the secret number, of all keys below the folder."""
+    """Return the secret number of each elliptic-curve key below the folder, by file name."""
     return {
         path.name: read_key(str(path), "key").private_numbers().private_value.to_bytes(32)
         for path in folder.rglob("*.key")
@@ -22,7 +25,10 @@ def private_keys(folder: Path) -> dict[str, bytes]:
 
 
 def encodings(secret: bytes) -> Iterator[bytes]:
-    """The secret as it is, as a number, as Python prints it, and its middle in both base64 alphabets at each of the three offsets."""
+    """Yield the forms in which a secret might appear: raw, hex, decimal, as Python prints it, and base64.
+
+    Base64 depends on the secret's position in a longer text, so both alphabets are tried at each of the three offsets.
+    """
     yield from (
         secret,
         secret.hex().encode(),
@@ -35,7 +41,7 @@ def encodings(secret: bytes) -> Iterator[bytes]:
 
 
 def process_contents(pids: Iterable[int]) -> dict[str, bytes]:
-    """Arguments and environment of these processes and their descendants."""
+    """Return the command lines and environments of these processes and their descendants, by description."""
     contents = {}
     for root in map(psutil.Process, pids):
         for process in (root, *root.children(recursive=True)):
@@ -48,7 +54,7 @@ def process_contents(pids: Iterable[int]) -> dict[str, bytes]:
 
 
 def readable_file_contents(folder: Path) -> dict[str, bytes]:
-    """Logs, and files that everybody may read, whatever the modes of their folders."""
+    """Return the logs and world-readable files below the folder, by path. The modes of folders are ignored."""
     contents = {}
     for path in folder.rglob("*"):
         with contextlib.suppress(FileNotFoundError):
@@ -58,7 +64,7 @@ def readable_file_contents(folder: Path) -> dict[str, bytes]:
 
 
 def find_leaks(secrets: Mapping[str, bytes], contents: Mapping[str, bytes]) -> set[tuple[str, str]]:
-    """(secret, place) by their names. Line breaks, as in PEM, hide nothing."""
+    """Return (name of the secret, name of the place) for each leak. Line breaks, as in PEM files, are ignored."""
     texts = {location: content.replace(b"\n", b"") for location, content in contents.items()}
     forms = {name: [form.replace(b"\n", b"") for form in encodings(secret)] for name, secret in secrets.items()}
     return {

@@ -1,4 +1,4 @@
-"""Work, counted in lines of Python that run."""
+"""Counts executed lines of Python, so that tests can check how work grows with a fleet's size without timing it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Any
 
 @contextmanager
 def lines_by_file(*folders: str) -> Iterator[Counter[str]]:
-    """Counts inside the block, for files whose path has one of the folders."""
+    """Count the lines that run inside the `with` block, for each file whose path contains one of `folders`."""
     lines, previous_tracer = Counter[str](), sys.gettrace()
     is_traced: dict[str, bool] = {}
 
@@ -33,7 +33,10 @@ def lines_by_file(*folders: str) -> Iterator[Counter[str]]:
 
 
 def superlinear_files(small_counts: Counter[str], large_counts: Counter[str], factor: float) -> dict[str, float]:
-    """File -> its growth per node, where that is above 1.3. factor: between the numbers of nodes."""
+    """Return the files whose work per node grows more than 1.3-fold from a small to a large fleet, with that growth.
+
+    `factor` is the ratio of the two numbers of nodes. Files that run at most 200 lines in the small fleet are ignored.
+    """
     return {
         file: large_counts[file] / factor / lines
         for file, lines in small_counts.items()

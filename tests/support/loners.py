@@ -1,4 +1,9 @@
-"""A method whose nodes share nothing: each trains a model of its own, and a root counts the rounds."""
+"""A minimal plug-in method in which each node trains alone, for tests of jobs that end with personalised models.
+
+Its two state machines get events and return commands. `RoundCounter` is the root, the task that opens and closes the
+rounds. A `LocalTrainer` runs for each slot (a numbered part of the training data), and never sends its weights. It asks
+for ops, which are tensor computations, by name. The roster is the list of live tasks.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +44,10 @@ STEPS = 3
 
 
 class Plan(Struct, frozen=True, forbid_unknown_fields=True):
+    """The method's section of a job file."""
+
     own: PersonalisationKind = "held"
+    """Whether a trainer already holds its personalised model at the end (`held`), or computes it then (`derived`)."""
 
 
 class Go(Struct, frozen=True, tag="Go"):
@@ -51,6 +59,8 @@ class Done(Struct, frozen=True, tag="Done"):
 
 
 class RoundCounter(Machine):
+    """Opens each round with `Go`, and closes it once every live trainer is `Done`."""
+
     round_log: RoundLog
     live: set[str] = field(default_factory=set)
     done: set[str] = field(default_factory=set)
@@ -86,6 +96,7 @@ class LocalTrainer(Machine):
     derives: bool
     weights: Ref | None = None
     at: int = 0
+    """The last round that it has trained."""
 
     def step(self, event: Event, now: float) -> list[Command]:
         match event:
@@ -113,7 +124,7 @@ class LocalTrainer(Machine):
         )
 
     def personalised_model(self, shared: Ref | None) -> Ref | RunOp | None:
-        """derives: one round more."""
+        """Return the weights, or with `derives` an op that trains them for one more round."""
         return self._train(self.weights, self.at + 1) if self.derives and self.weights else self.weights
 
 
@@ -152,14 +163,14 @@ METHOD = Method(
 
 @pytest.fixture
 def loners(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """The method is allowed in this process."""
+    """Install the method, and allow this process to load it."""
     install_method(tmp_path / "offered", monkeypatch, "loners", Path(__file__), "METHOD")
     with METHODS.allow_temporarily(["loners"]):
         yield
 
 
 def spec(rounds: int = 2, **more: Any) -> dict[str, Any]:
-    """A job on the digits."""
+    """Return a job of this method on the bundled digits. `more` replaces its top-level keys."""
     base = {
         "name": "alone",
         "method": {"name": "loners"},

@@ -1,4 +1,8 @@
-"""A monitor that is turned by hand, and a simulated fleet whose nodes report what a test makes up of their labels."""
+"""Helpers for tests of retraining loops, which retrain a served model as labels for its requests arrive.
+
+On each serving node, a monitor captures requests and measures drift. A cycle of a loop is one training job together
+with the rollout of its model.
+"""
 
 import numpy as np
 from msgspec.structs import replace
@@ -22,11 +26,15 @@ from support.operated import spec
 from support.serving import SIGNATURE, ServingWorld, standin_version
 
 LOOP = {"model": "m", "job": spec("m", rounds=4), "trigger": {"labels": 300, "rest_s": 0}, "gate": {"promote": "auto"}}
+# Comparisons of two versions: the labelled rows, and how many both, only the old, and only the new one got right.
 BETTER, SAME = LabelCounts(20, 10, 1, 8), LabelCounts(20, 10, 3, 3)
 
 
 class MonitoredNode:
-    """Its model scores the classes a, b and c by the first three of its four inputs."""
+    """A node's real monitor, which runs only when the test calls it.
+
+    The pretend model's scores for the classes a, b and c are the first three of its four inputs.
+    """
 
     def __init__(self, folder, withhold=(), every_s=0.0, signature=SIGNATURE, **capture):
         (folder / "jobs/s").mkdir(parents=True, exist_ok=True)
@@ -49,6 +57,7 @@ class MonitoredNode:
         return answered, ServedVersions("m", self.version, {self.version: self.signature}), self.deployment
 
     def answer(self, rows, id="", device="", tick=True):
+        """Record that the model has answered a request with these rows. With `tick`, let the monitor process it."""
         x = np.array(rows, np.float32)
         self.answered.offer(
             self.version,
@@ -66,7 +75,11 @@ class MonitoredNode:
 
 
 class LoopWorld(ServingWorld):
-    """The job `s` serves m:1 on three nodes. Each version that a job makes can be served at once."""
+    """A simulated fleet in which the job `s` serves version 1 of the model `m` on three nodes.
+
+    The nodes report the monitor states that the test puts in `monitors`. Each version that a job produces can be served
+    at once, without an export to ONNX.
+    """
 
     def __init__(self, patch):
         super().__init__()
@@ -93,9 +106,11 @@ class LoopWorld(ServingWorld):
         self.serve(self.coordinator.core.models.add(first).ref)
 
     def report(self, *nodes, **fields):
+        """Change fields of the monitor state of these nodes, or of all nodes if none is named."""
         self.monitors |= {node: replace(self.monitors[node], **fields) for node in nodes or self.monitors}
 
     def report_labels(self, rows_per_node, accuracy=0.7):
+        """Let each node report this many labelled rows, of which a fifth are held out from training."""
         self.report(
             capture=CaptureState(
                 rows_per_node, 0, rows_per_node, rows_per_node // 5, rows_per_node, min(200, rows_per_node), accuracy

@@ -1,4 +1,4 @@
-"""Control messages of a node that lies: honest ones with any part replaced."""
+"""Makes malformed control messages by mutating valid ones, for tests that the coordinator survives bad input."""
 
 from __future__ import annotations
 
@@ -36,13 +36,16 @@ ODD_VALUES: Final = (
 
 
 def value_paths(value: Any, path: tuple[Any, ...] = ()) -> list[tuple[Any, ...]]:
-    """Paths of all parts of a value of builtins, but the whole."""
+    """Return the path of keys and indices to every item of nested dicts and lists, except the outermost value."""
     items = value.items() if isinstance(value, dict) else enumerate(value) if isinstance(value, list) else ()
     return [found for key, item in items for found in ((*path, key), *value_paths(item, (*path, key)))]
 
 
 def mutate(message: msgspec.Struct, rng: random.Random, times: int = 1) -> dict[str, Any]:
-    """The message as builtins with some parts replaced by odd values, left out, or doubled."""
+    """Return the message as a dict in which `times` random items are replaced by odd values, removed or repeated.
+
+    The fields that identify the message's type and its sender stay intact.
+    """
     value: dict[str, Any] = msgspec.msgpack.decode(msgspec.msgpack.encode(message))
     for _ in range(times):
         choices = [path for path in value_paths(value) if path not in {("type",), ("node",), ("nonce",)}]
@@ -63,7 +66,7 @@ def mutate(message: msgspec.Struct, rng: random.Random, times: int = 1) -> dict[
 
 
 class MalformedSender:
-    """A user of the broker that says anything to a world's coordinator, through the exchange."""
+    """Passes arbitrary messages from the node `name` to a simulated coordinator, through its real decoding code."""
 
     def __init__(self, world: CoordinatorWorld, name: str) -> None:
         assert world.core is not None
@@ -71,7 +74,7 @@ class MalformedSender:
         self.exchange = Exchange("main", world.core, 1, lambda topic, payload: None)
 
     def send(self, message: dict[str, Any] | msgspec.Struct) -> str:
-        """Returns the reason for which it was refused, or ''."""
+        """Send a message, and return the reason why it was refused, or an empty string if it was not."""
         payload = msgspec.msgpack.encode(message)
         try:
             self.exchange.on_bus(self.world.now, Received(topics.to_coordinator("main", self.name), payload))

@@ -1,4 +1,4 @@
-"""Learners that declare their input."""
+"""Learners (users' own training code) that declare their input as sound or images, for tests of serving such files."""
 
 from __future__ import annotations
 
@@ -8,9 +8,12 @@ from torch import nn
 import foglearn
 
 RATE = 8000
+"""The sample rate in hertz."""
 
 
 class Spectrum(nn.Module):
+    """Classifies 400 samples of sound by their power at 400 Hz and at 1500 Hz."""
+
     def __init__(self):
         super().__init__()
         angles = 2 * torch.pi * torch.arange(400)[:, None] * torch.tensor([400, 1500]) / RATE
@@ -22,7 +25,7 @@ class Spectrum(nn.Module):
 
 
 def tones(context):
-    """Tells a low tone from a high one."""
+    """Return a Learner that tells a low tone from a high one."""
     labels = torch.arange(64) % 2
     samples = 0.5 * torch.sin(
         2 * torch.pi * torch.tensor([400, 1500])[labels, None] * torch.arange(400) / RATE + 6 * torch.rand(64, 1)
@@ -41,12 +44,14 @@ def tones(context):
 
 
 class Spots(nn.Module):
+    """Returns a dict of variable size for each image, as an object detector does."""
+
     def forward(self, images):
         return [{"places": torch.nonzero(image[0] > 0.5), "scores": image[0][image[0] > 0.5]} for image in images]
 
 
 class Finder(foglearn.Learner):
-    """Finds the bright pixels of a grey image of 4 x 4, and learns nothing that matters."""
+    """Finds the bright pixels of a grey 4x4 image. Its training has no effect on that."""
 
     def __init__(self, context):
         self.image = {"scale": (0, 1), "fit": "stretch", "resample": "box"}

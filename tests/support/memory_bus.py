@@ -1,10 +1,11 @@
-"""A broker and its connections in memory, without threads, for tests.
+"""An MQTT broker and its clients (buses) in memory, for tests that need neither sockets nor threads.
 
     broker = MemoryBroker()
     bus = MemoryBus(broker, "ada", events.append)
     bus.start()
 
-Events are delivered within the call that causes them (never nested), or with `manual=True` when `deliver()` is called.
+An event is delivered during the call that causes it, but never while another event is being handled. With
+`manual=True`, events wait until the test calls `deliver()`.
 """
 
 from __future__ import annotations
@@ -21,7 +22,11 @@ log = logging.getLogger(__name__)
 
 
 def matches(pattern: str, topic: str) -> bool:
-    """Whether a filter matches a topic (MQTT 5, 4.7): '+' is one level, '#' the level above and all below; neither matches a first '$…'."""
+    """Return whether a topic filter matches a topic (MQTT 5, section 4.7).
+
+    `+` matches one level, and `#` matches its parent level and all below. Neither matches a first level that starts
+    with `$`.
+    """
     pattern_levels, levels = pattern.split("/"), topic.split("/")
     if topic.startswith("$") and pattern_levels[0] in ("+", "#"):
         return False
@@ -34,7 +39,13 @@ def matches(pattern: str, topic: str) -> bool:
 
 
 class MemoryBroker:
-    """max_payload: bytes, 0 = no limit. drop: (sender's client id, topic) -> whether to lose the message. manual: see the module text."""
+    """Routes messages between buses, with retained messages and last wills.
+
+    Args:
+        manual: Whether events wait for `deliver()`.
+        max_payload: The largest payload in bytes, or 0 for no limit.
+        drop: Gets the sender's client id and the topic, and returns whether the message is lost.
+    """
 
     def __init__(
         self, *, manual: bool = False, max_payload: int = 0, drop: Callable[[str, str], bool] | None = None
@@ -47,10 +58,10 @@ class MemoryBroker:
         self._events: deque[tuple[MemoryBus, BusEvent]] = deque()
         self._delivering = False
 
-    # -- knobs -----------------------------------------------------------------------------
+    # -- called by tests -------------------------------------------------------------------
 
     def deliver(self, limit: int | None = None) -> int:
-        """Deliver waiting events, at most `limit`; returns their number."""
+        """Deliver at most `limit` waiting events, and return how many were delivered."""
         count, self._delivering = 0, True
         try:
             while self._events and (limit is None or count < limit):
@@ -62,7 +73,7 @@ class MemoryBroker:
         return count
 
     def disconnect(self, client_id: str, reason: str = "connection lost", reconnect: bool = True) -> None:
-        """Cut a client's connection and publish its will. back: the client connects again at once."""
+        """Cut a client's connection, and publish its will. With `reconnect`, the client connects again at once."""
         bus = self._buses.get(client_id)
         if bus is not None:
             self._drop_connection(bus, reason)
@@ -71,7 +82,7 @@ class MemoryBroker:
         self._deliver_if_automatic()
 
     def stop(self) -> None:
-        """End all connections without their wills and forget retained messages, as mosquitto does without persistence."""
+        """End all connections without their wills, and forget retained messages, like mosquitto without persistence."""
         self.running = False
         self.retained.clear()
         for bus in list(self._buses.values()):
@@ -133,7 +144,7 @@ class MemoryBroker:
             self._drop_connection(bus, "closed", will=not graceful)
         self._deliver_if_automatic()
 
-    # -- within ----------------------------------------------------------------------------
+    # -- internals -------------------------------------------------------------------------
 
     def _drop_connection(self, bus: MemoryBus, reason: str, will: bool = True) -> None:
         del self._buses[bus.client_id]
@@ -151,7 +162,7 @@ class MemoryBroker:
 
 
 class MemoryBus:
-    """See fog_common.bus.base.Bus."""
+    """One client of a `MemoryBroker`. It implements `fog_common.bus.base.Bus`, as the real MQTT client does."""
 
     def __init__(
         self,
@@ -189,7 +200,7 @@ class MemoryBus:
         return LinkStats()
 
     def set_keepalive(self, seconds: int) -> None:
-        """There is no link to keep alive."""
+        """Do nothing, since there is no link to keep alive."""
 
     def subscribe(self, *filters: str, qos: int = 0) -> None:
         for pattern in filters:
@@ -219,7 +230,7 @@ class MemoryBus:
                 self._broker.leave(self, graceful=True)
 
     def abandon(self) -> None:
-        """End as in a crash: the broker publishes the will."""
+        """End the connection as a crash would, so that the broker publishes the will."""
         if self._state != "closed":
             self._state = "closed"
             self._broker.leave(self, graceful=False)
@@ -233,5 +244,5 @@ class MemoryBus:
     def dispatch(self, event: BusEvent) -> None:
         try:
             self._on_event(event)
-        except Exception:  # as on the wire: a handler cannot break the connection
+        except Exception:  # as with the real client, a handler's error does not end the connection
             log.exception("handler failed on %s", type(event).__name__)

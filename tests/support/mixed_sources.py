@@ -1,4 +1,9 @@
-"""Sources of different kinds that see the same events: two cameras with pictures, and a sensor on the floor with readings."""
+"""Data and a job for tests of vertical federated learning over sources (nodes with data) of different kinds.
+
+Two cameras have pictures of the same events, and a sensor in the floor has numeric readings of them. The job's method
+is `fpl`, flexible parallel learning (Malandrino and Chiasserini 2021). Each source runs its own first layers, and a
+junction layer combines their outputs.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +17,7 @@ FLOOR_MODEL = {"name": "mlp", "hidden": [12, 8], "input_shape": [6]}
 
 
 def write_data_sets(folder: Path) -> dict[str, str]:
-    """Data set -> its file. Each lacks other events, and has them in an order of its own."""
+    """Write the two data sets, and return their files by name. Each lacks different events and has its own order."""
     rng = np.random.RandomState(8)
     y = np.arange(EVENT_COUNT) % 4
     pictures = np.clip(
@@ -36,7 +41,7 @@ def write_data_sets(folder: Path) -> dict[str, str]:
 
 
 def spec(**sections: Any) -> dict[str, Any]:
-    """A job over two cameras and the floor."""
+    """Return the job. Each of its `views` describes one source's input, and `sections` replace its top-level keys."""
     return {
         "name": "gate",
         "method": {"name": "fpl", "junction": {"before": "f1", "init": "random"}, "round_steps": 10},

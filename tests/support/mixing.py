@@ -1,4 +1,8 @@
-"""What `iterations` of a consensus do to its inputs, by plain formulas: the reference of the tests."""
+"""Reference formulas for tests of average consensus, in which nodes repeatedly average with their neighbours.
+
+W is the mixing matrix. Node j starts with a value w_j, a mass m_j (its weight in the mean) and y_j = m_j w_j. Each
+iteration multiplies the vectors y and m by W, and node i estimates the mean as y_i / m_i.
+"""
 
 from __future__ import annotations
 
@@ -8,16 +12,20 @@ from fog_learning.protocols.tree.graphs import MixingWeights
 
 
 def error_bound(eigenvalue: float, iterations: int, spread: float, share: float = 1.0) -> float:
-    """Upper bound of |y_i/m_i - mean| after `iterations`, for every node i.
+    """Return an upper bound on |y_i / m_i - mean| after k `iterations`, for any node i.
 
-    spread: sqrt(sum_j m_j(0)^2 |w_j - mean|^2), the disagreement before the first turn (plain mean: all m = 1); share: m_i
-    after the turns. It follows from y_i - m_i mean = sum_j (W^k)_ij (y_j(0) - m_j(0) mean), whose parts sum to 0.
+    It follows from y_i - m_i mean = sum_j (W^k)_ij (y_j(0) - m_j(0) mean), where the terms in brackets sum to 0.
+
+    Args:
+        eigenvalue: The second largest absolute eigenvalue of W.
+        spread: The initial disagreement, sqrt(sum_j m_j(0)^2 |w_j - mean|^2). For an unweighted mean, all m are 1.
+        share: The mass m_i after the iterations.
     """
     return float(eigenvalue**iterations * spread / share)
 
 
 def mixing_matrix(weights: MixingWeights, iterations: int) -> list[list[float]]:
-    """W^turns as n rows of n numbers: the weight of each input in each node's value after the turns."""
+    """Return W to the power `iterations`. Row i holds the weight of each node's input in node i's final value."""
     n = len(weights)
     rows = [[1.0 if i == j else 0.0 for j in range(n)] for i in range(n)]
     for _ in range(iterations):

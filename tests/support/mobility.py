@@ -1,4 +1,4 @@
-"""Simulated fleets that follow a trace."""
+"""Builds simulated fleets whose nodes move along given tracks, for tests of learning with mobile nodes."""
 
 from fog_lab.campaigns import chaos
 from fog_sim.links import Fleet, MobilityModel
@@ -6,10 +6,14 @@ from fog_sim.world import Simulation
 from support.shares import shares_backend
 
 TWO_GROUPS = {1: [(0, 0)], 2: [(0, 10)], 3: [(0, 20)], 4: [(0, 1000)], 5: [(0, 1010)], 6: [(0, 1020)]}
+"""Tracks of two groups of three stationary nodes, which are out of each other's range."""
 
 
 def fleet_on_a_line(folder, tracks, backend=shares_backend, **options):
-    """ways: number of a node -> (seconds, metres east). The range is 50 m."""
+    """Return a simulation whose nodes move along a line, and reach each other directly within 50 m.
+
+    `tracks` maps a node's number to its waypoints, each of which is (time in seconds, position in metres).
+    """
     trace = folder / "trace.csv"
     trace.write_text(
         "time_s,node,x_m,y_m\n"
@@ -25,6 +29,7 @@ def fleet_on_a_line(folder, tracks, backend=shares_backend, **options):
 
 
 def run_to_finish(world, job):
+    """Run a job, given by its name or as a spec to submit, and return its status. It must succeed."""
     status = world.run(job if isinstance(job, str) else world.submit(job), 600.0)
     assert status["state"] == "finished", status["line"]
     return status

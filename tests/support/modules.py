@@ -1,4 +1,7 @@
-"""Modules such as users write them, good and bad: what `model: {import: …}` may name."""
+"""Torch modules as users write them for `model: {import: …}`, for tests of cutting a model into blocks of layers.
+
+Some can be cut, and others have a trait that prevents a cut or needs care.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from torch.nn import functional as F
 
 
 class Residual(nn.Module):
-    """Functions between the layers, a skip connection inside, its children not in the order of their use."""
+    """Has functions between its layers and a skip connection, and defines its children out of order."""
 
     def __init__(self, input_shape: tuple[int, ...], classes: int, width: int = 6) -> None:
         super().__init__()
@@ -27,7 +30,7 @@ class Residual(nn.Module):
 
 
 class Wrapped(nn.Module):
-    """All of it in one child."""
+    """Has all its layers inside one child module."""
 
     def __init__(self, input_shape: tuple[int, ...], classes: int) -> None:
         super().__init__()
@@ -49,7 +52,7 @@ class _Flat(nn.Module):
 
 
 class Branching(_Flat):
-    """Control flow that depends on data."""
+    """Has control flow that depends on the data."""
 
     def forward(self, x: Tensor) -> Tensor:
         x = self.first(x.flatten(1))
@@ -59,7 +62,7 @@ class Branching(_Flat):
 
 
 class Skipping(_Flat):
-    """A tensor goes past `second`, so that two cross the cut before `third`."""
+    """A tensor bypasses `second`, so two tensors would cross a cut before `third`."""
 
     def forward(self, x: Tensor) -> Tensor:
         x = self.first(x.flatten(1))
@@ -68,7 +71,7 @@ class Skipping(_Flat):
 
 
 class Baked(_Flat):
-    """The size of the batch is written into forward."""
+    """Its `forward` depends on the batch size as a Python number."""
 
     def forward(self, x: Tensor) -> Tensor:
         x = self.first(x.reshape(x.shape[0], -1))
@@ -115,7 +118,7 @@ class Dropping(_Flat):
 
 
 class Pretrained(_Flat):
-    """A frozen first block, and buffers on both sides of it, which only the seed determines."""
+    """Has a frozen first layer, and random buffers at its input and output that depend only on the seed."""
 
     def __init__(self, input_shape: tuple[int, ...], classes: int) -> None:
         super().__init__(input_shape, classes)

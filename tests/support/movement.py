@@ -1,4 +1,10 @@
-"""Random small problems of data movement, and their least cost by a linear program written down from the paper's formulas."""
+"""Random problems and an independent solver, for tests of the planner of network-aware learning (Tu et al. 2020).
+
+Points (training examples) arrive at node i in interval t. Each is processed there, sent over a link and processed by
+the receiver in the next interval, or discarded. The planner minimises the cost of processing, of sending, and of the
+model's error. With a factor f, that error cost is either `linear` (f for each discarded point) or `sqrt` (f / sqrt(G +
+1) for a node that processes G points). `carried` points were sent before the first interval.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +17,11 @@ from fog_learning.protocols.offload.movement.problem import ErrorCost, MovementP
 
 
 def random_problem(seed: int, error: ErrorCost, limits: bool = True) -> MovementProblem:
-    """Up to 5 nodes and 4 intervals. limits: capacities, nodes and links that come and go, points that may not be discarded or were carried over."""
+    """Return a problem with up to 5 nodes and 4 intervals.
+
+    With `limits`, it may also have capacities, nodes and links that are absent at times, points that must not be
+    discarded, carried points and a deadline.
+    """
     rng = np.random.default_rng(seed)
     nodes, intervals = int(rng.integers(1, 6)), int(rng.integers(1, 5))
     pairs = list(itertools.product(range(nodes), repeat=2))
@@ -39,7 +49,7 @@ def random_problem(seed: int, error: ErrorCost, limits: bool = True) -> Movement
 
 
 def check_plan(problem: MovementProblem, plan: MovementPlan) -> None:
-    """Whole points, none lost, none twice, all capacities kept, and the costs of the plan are those of its points."""
+    """Assert that a plan uses each point exactly once, in whole numbers, keeps all capacities and has correct costs."""
     for points in (plan.kept, plan.moved, plan.discarded, plan.processed):
         assert points.dtype == np.int64 and (points >= 0).all()
     assert (plan.moved <= problem.transfer_capacity).all()
@@ -60,12 +70,15 @@ def check_plan(problem: MovementProblem, plan: MovementPlan) -> None:
 
 
 def min_cost(problem: MovementProblem) -> float | None:
-    """Of the linear program over kept, moved, discarded and processed points; None if no plan is possible. The curve of error: sqrt is exact: it has
-    a variable for each point that a node processes."""
+    """Return the least cost of the problem, or None if it is infeasible, by solving it as a linear program.
+
+    The `sqrt` error cost is modelled exactly, by one variable for each further point that a node could process.
+    """
     costs: list[float] = []
     upper_bounds: list[float] = []
 
     def variable(cost: float, limit: float) -> int:
+        """Add a variable, and return its column. One with an infinite cost is fixed at 0."""
         costs.append(cost if np.isfinite(cost) else 0.0)
         upper_bounds.append(limit if np.isfinite(cost) else 0.0)
         return len(costs) - 1

@@ -1,4 +1,7 @@
-"""A plug-in of pytest, `-p support.no_skips`: a test or a file that would be skipped fails, with the same reason."""
+"""A pytest plug-in that turns each skipped test or file into a failure with the same reason.
+
+Load it with `-p support.no_skips` in runs that are meant to have everything installed.
+"""
 
 from __future__ import annotations
 

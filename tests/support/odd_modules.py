@@ -1,4 +1,7 @@
-"""Modules with a trait that few have: some can be trained all the same, the others are refused before a job starts."""
+"""Torch modules with unusual traits, for tests of how foglearn handles a user's own model.
+
+Those in the first part can be trained. Those in the second part are refused before a job starts.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from torch import Tensor, nn
 
 
 class Plain(nn.Module):
-    """Two layers; the others are variations of it."""
+    """Has two ordinary layers. Most other modules here are variations of it."""
 
     def __init__(self, input_shape: tuple[int, ...], classes: int) -> None:
         super().__init__()
@@ -24,7 +27,7 @@ class Plain(nn.Module):
 
 
 class Buffered(Plain):
-    """Buffers that are not finite, whole, unsigned or true and false."""
+    """Has buffers with infinite values, unsigned integers and booleans."""
 
     def __init__(self, input_shape: tuple[int, ...], classes: int) -> None:
         super().__init__(input_shape, classes)
@@ -88,7 +91,7 @@ class Recurrent(nn.Module):
 
 
 class Tokens(nn.Module):
-    """Takes whole numbers below 20."""
+    """Takes integer token ids below 20."""
 
     def __init__(self, input_shape: tuple[int, ...], classes: int) -> None:
         super().__init__()
@@ -136,7 +139,7 @@ class Paired(Plain):
 
 
 class Assisted(Plain):
-    """A second output while it trains."""
+    """Returns a second output in training mode only."""
 
     def forward(self, x: Tensor) -> Any:
         return (super().forward(x), x) if self.training else super().forward(x)
@@ -159,7 +162,7 @@ class Unfinished(Plain):
 
 
 class NotANumber(Plain):
-    """Rated as NaN, though it trains."""
+    """Trains normally, but returns NaN in evaluation mode."""
 
     def forward(self, x: Tensor) -> Any:
         return super().forward(x) * (1.0 if self.training else float("nan"))

@@ -1,4 +1,4 @@
-"""A module as a user has it, with nothing of foglearn."""
+"""Torch modules as a user would write them, with no import of foglearn, for tests that train and export them."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ class Gait(nn.Module):
 
 
 class Level(Gait):
-    """One number per row, without an axis for it."""
+    """Returns one number for each row, in the shape (batch,) instead of (batch, 1)."""
 
     def forward(self, x: Tensor) -> Tensor:
         return super().forward(x)[:, 0]
 
 
 class Skipping(nn.Module):
-    """For 8x8 pictures: BatchNorm, dropout, and a skip connection around `inner` and `outer`."""
+    """Takes 8x8 images, and has BatchNorm, dropout, and a skip connection around `inner` and `outer`."""
 
     def __init__(self, input_shape: tuple[int, ...], classes: int) -> None:
         super().__init__()
@@ -41,7 +41,7 @@ class Skipping(nn.Module):
 
 
 class TwoFaced(nn.Linear):
-    """Computes something else while it is exported."""
+    """Computes different outputs while it is being exported, so that its export does not match it."""
 
     def __init__(self, input_shape: tuple[int, ...], classes: int) -> None:
         super().__init__(input_shape[0], classes)

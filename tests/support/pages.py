@@ -1,4 +1,4 @@
-"""The Markdown pages, their code blocks, and the commands of the tutorial for real machines."""
+"""Reads the project's Markdown pages and their code blocks, for tests that the documentation works as written."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ PAGES: Final = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "CHANGELOG.
 
 
 class Block(NamedTuple):
+    """A fenced code block. Its `title`, such as a file name, is empty if it has none."""
+
     language: str
     title: str
     text: str
@@ -27,7 +29,10 @@ def blocks(page: Path) -> list[Block]:
 
 
 def typed_commands() -> list[tuple[str, str]]:
-    """(machine, command) in the order of typing; a block for several machines is typed on one after the other."""
+    """Return (machine, command) for each command of the tutorial on real machines, in the order of typing.
+
+    Each paragraph of its code block starts with `# on MACHINE, …`, and is typed on each of these machines in turn.
+    """
     (text,) = (block.text for block in blocks(DOCS / "tutorials/real-machines.md") if block.text.startswith("# on "))
     commands = []
     for block in text.strip().split("\n\n"):

@@ -1,4 +1,4 @@
-"""What the dashboards ask: their panels' queries, with Grafana's variables filled in."""
+"""Extracts the Prometheus queries of the shipped Grafana dashboards, so that tests can check and run them."""
 
 from __future__ import annotations
 
@@ -32,6 +32,7 @@ def load(path: Path) -> dict[str, Any]:
 
 
 def queries() -> Iterator[PanelQuery]:
+    """Yield the queries of all panels, with Grafana's variables filled in."""
     for path in DASHBOARDS:
         for panel in load(path)["panels"]:
             for target in panel["targets"]:

@@ -1,4 +1,4 @@
-"""Where the repository and its tests are."""
+"""The folders of the tests and of the repository, for tests that read files from them."""
 
 from pathlib import Path
 from typing import Final

@@ -1,4 +1,4 @@
-"""A private PostgreSQL server for a test. Debian's package `postgresql` is enough."""
+"""A fixture that starts a private PostgreSQL server for a test. It needs only Debian's package `postgresql`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from support.broker import require_program
 
 @pytest.fixture
 def postgresql_url() -> Iterator[str]:
-    """The URL of an empty database, on a server that listens on a free port of loopback and ends with the test."""
+    """Yield the URL of an empty database, whose server listens on a free loopback port until the test ends."""
     require_program("postgresql", engines.find_postgres())
     with engines.scratch_folder() as folder:
         server, url = engines.postgresql(folder / "postgresql")

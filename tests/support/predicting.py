@@ -1,4 +1,4 @@
-"""A small result, and `fogctl predict` asked about it."""
+"""Helpers for tests of `fogctl predict`, which applies a trained model to the inputs in a file."""
 
 from __future__ import annotations
 
@@ -21,7 +21,11 @@ WARM_COLD_INPUTS = Inputs((2,), (1e8, 0.0), (1.0, 1.0), features=("at", "noise")
 
 
 def write_result(folder: Path, inputs: Inputs = WARM_COLD_INPUTS, outputs: int = 2, **card: Any) -> str:
-    """A model whose second output (of one: the only) rises with the first input, or the brightness of a picture."""
+    """Write a safetensors file like the result of a training job, and return its path.
+
+    The model's last output rises with its first input value. `card` holds further fields of the model card, which is
+    the description of the model in the file's metadata.
+    """
     model = {"name": "mlp", "hidden": [1]}
     module = build_module(resolve_model(model, inputs.shape, outputs))
     weights = Weights({name: torch.zeros_like(tensor) for name, tensor in module.state_dict().items()})
@@ -36,12 +40,14 @@ def write_result(folder: Path, inputs: Inputs = WARM_COLD_INPUTS, outputs: int =
 
 
 def predict(capsys: pytest.CaptureFixture[str], *arguments: str | Path) -> dict[str, Any]:
+    """Run the command, which must succeed, and return the `data` of its JSON output."""
     code, output, _ = run(capsys, "predict", *map(str, arguments), "--json")
     assert code == 0, output
     return data_of(output)
 
 
 def predict_error(capsys: pytest.CaptureFixture[str], *arguments: str | Path) -> str:
+    """Run the command, which must reject its input, and return the error message."""
     code, output, _ = run(capsys, "predict", *map(str, arguments), "--json")
     assert code == 2, output
     return str(error_of(output)["message"])

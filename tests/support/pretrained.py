@@ -1,4 +1,7 @@
-"""Photos and texts that even a tiny checkpoint with random weights can tell apart, and jobs that train on them."""
+"""Data and shortcuts for tests that fine-tune and serve pretrained models.
+
+The classes of the photos and texts are so distinct that even a tiny model with random weights can tell them apart.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +28,7 @@ SIZES = ((64, 48), (48, 64), (33, 33), (320, 240))
 
 
 def write_photos(folder: Path, per_class: int = 10, seed: int = 0) -> Path:
+    """Write noisy JPEG files of several sizes into one subfolder for each colour."""
     rng = np.random.RandomState(seed)
     for name, colour in COLOURS.items():
         (folder / name).mkdir(parents=True)
@@ -49,6 +53,7 @@ def write_texts(folder: Path, rows: int = 60, column: str = "report") -> Path:
 
 
 def post(url: str, body: bytes, kind: str = "") -> tuple[int, dict]:
+    """Send a POST with the content type `kind`, and return (status, decoded JSON)."""
     with closing(HTTPConnection(urlsplit(url).netloc, timeout=60)) as connection:
         connection.request("POST", urlsplit(url).path, body, {"Content-Type": kind})
         response = connection.getresponse()
@@ -61,7 +66,7 @@ def encode_image(image: Image.Image, kind: str = "JPEG", **options) -> bytes:
 
 
 def bad_images() -> dict[str, tuple[bytes, str]]:
-    """Name -> (content, the start of what is said of it)."""
+    """Return image files that must be refused, as {file name: (content, beginning of the reason)}."""
     small = encode_image(Image.new("L", (1, 1)), "PNG")
     header = b"IHDR" + struct.pack(">II", 9000, 9000) + small[24:29]
     return {
@@ -76,6 +81,7 @@ def bad_images() -> dict[str, tuple[bytes, str]]:
 
 
 def train_and_load(folder, capsys, name, model, data):
+    """Train a job on the running fleet, check its accuracy, and return the loaded model."""
     job = {
         "name": name,
         "method": {"name": "fedavg"},
@@ -90,5 +96,6 @@ def train_and_load(folder, capsys, name, model, data):
 
 
 def serve_model(capsys, name, *options):
+    """Serve a model on the node agent-1, and return the URL for inference requests."""
     nodes = fogctl(capsys, "serve", name, "--on", "node=agent-1", *options)["serving"]["nodes"]
     return f"{next(each['url'] for each in nodes if each['url'])}/v2/models/{name}/infer"

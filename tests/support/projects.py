@@ -1,4 +1,7 @@
-"""A project of two modules and a config file, whose Learner needs only numpy."""
+"""Writes a small user's project, for tests of sending a project's code to the nodes.
+
+It has two modules and a JSON file. Its Learner (the user's training code) needs only numpy.
+"""
 
 from __future__ import annotations
 
@@ -45,11 +48,15 @@ FILES = {
     "parts/steps.py": "def towards(w, goal):\n    return (w + goal) / 2\n",
     "goal.json": "8.0",
 }
-"""After three rounds the error is an eighth of the goal, which is the last number of the base weights if the job names any."""
+"""The project's files by path.
+
+Each round halves the distance to the goal, so after three rounds the error is an eighth of the goal. If the job names a
+file of pretrained weights as `base`, the goal is the last number in that file.
+"""
 
 
 def write_project(folder: Path, more: dict[str, str] | None = None) -> Path:
-    """Return the job file."""
+    """Write the project, with `more` as added or replaced files, and return the path of its job file."""
     for name, text in {**FILES, "job.yaml": JOB, **(more or {})}.items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_text(text)

@@ -1,4 +1,4 @@
-"""A real Prometheus for a test, and promtool. Debian's package has both."""
+"""Runs a real Prometheus and promtool, for tests of foglearn's metrics and alert rules. Debian's package has both."""
 
 from __future__ import annotations
 
@@ -29,11 +29,13 @@ def promtool(*arguments: str, stdin: bytes | None = None) -> subprocess.Complete
 
 
 class Prometheus:
+    """A client for the query API of a local Prometheus."""
+
     def __init__(self, port: int) -> None:
         self.url = f"http://127.0.0.1:{port}"
 
     def query(self, expression: str) -> list[dict[str, Any]]:
-        """Series of an instant query now. AssertionError with Prometheus' own words if it is none."""
+        """Return the series of an instant query. An invalid query raises AssertionError with Prometheus's message."""
         parameters = urllib.parse.urlencode({"query": expression})
         try:
             with urllib.request.urlopen(f"{self.url}/api/v1/query?{parameters}", timeout=10) as answer:
@@ -46,7 +48,7 @@ class Prometheus:
     def wait_for(
         self, expression: str, predicate: Callable[[list[dict[str, Any]]], bool] = bool, timeout_s: float = TIMEOUT_S
     ) -> list[dict[str, Any]]:
-        """Asked again until the answer is good; by default until there is one."""
+        """Repeat a query until it returns series that satisfy `predicate`, and return them."""
         end = time.monotonic() + timeout_s
         while True:
             try:
@@ -56,12 +58,12 @@ class Prometheus:
             if series and predicate(series):
                 return series
             assert time.monotonic() < end, f"not within {timeout_s:g} s: {expression} gave {series[:3]}"
-            time.sleep(0.1)  # between two questions; nothing is assumed about what happened meanwhile
+            time.sleep(0.1)
 
 
 @contextmanager
 def run_prometheus(folder: Path, config: str) -> Iterator[Prometheus]:
-    """Prometheus with this configuration, on a free port, its data in `folder`."""
+    """Run Prometheus with this configuration on a free port, with its data in `folder`."""
     program = require_program("prometheus", shutil.which("prometheus"))
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "prometheus.yml").write_text(config)
@@ -85,7 +87,7 @@ def run_prometheus(folder: Path, config: str) -> Iterator[Prometheus]:
                 break
             except OSError:
                 assert time.monotonic() < end, (folder / "prometheus.log").read_text()[-2000:]
-                time.sleep(0.05)  # until it answers; the answer is what counts
+                time.sleep(0.05)
         yield server
     finally:
         process.terminate()
@@ -93,7 +95,7 @@ def run_prometheus(folder: Path, config: str) -> Iterator[Prometheus]:
 
 
 def run_shipped_config(folder: Path, port: int) -> AbstractContextManager[Prometheus]:
-    """The shipped configuration and rules, but for times and the target, a coordinator's pages on this machine."""
+    """Run Prometheus with the configuration and rules in deploy/, but scrape the local `port` every second."""
     config = yaml.safe_load((DEPLOY / "prometheus" / "prometheus.yml").read_text())
     config["global"] = {"scrape_interval": "1s", "evaluation_interval": "1s"}
     config["rule_files"] = [str(DEPLOY / "prometheus" / name) for name in config["rule_files"]]

@@ -1,4 +1,7 @@
-"""Stand-ins for the processes of providers, and real exports of each kind on a backend."""
+"""Helpers for tests of serving on ONNX Runtime's execution providers, such as CUDA, without the hardware.
+
+In production each provider runs in a child process, which holds the graphs (loaded ONNX files) of a worker.
+"""
 
 from __future__ import annotations
 
@@ -19,10 +22,20 @@ from support.exported import small_result
 SHAPE: Final = (1, 8, 8)
 ROWS: Final = np.random.default_rng(1).uniform(0, 16, (5, *SHAPE)).astype(np.float32)
 KINDS: Final = ("whole", "float16", "int8", "segment", "int8 segment", "exits", "own scale", "own scale segment")
+"""The ways to serve a model, which `load_model` takes.
+
+`whole` is the plain float32 model. A `segment` is only its first two blocks of layers. `exits` adds an early exit, and
+`own scale` normalises the inputs with the node's own statistics.
+"""
 
 
 class InProcessProvider:
-    """In place of a ProviderProcess and of its graph. opened: file -> (feed -> outputs)."""
+    """Stands in for both a provider's process and a graph in it, without starting a process.
+
+    Args:
+        open_session: Takes an ONNX file, and returns a function from named inputs to outputs.
+        process: For a graph, the instance that stands for its process.
+    """
 
     def __init__(
         self, open_session: Callable[[bytes], Callable[[dict[str, Any]], Any]], process: InProcessProvider | None = None
@@ -41,7 +54,7 @@ class InProcessProvider:
 
 
 def load_model(backend: SessionBackend, kind: str) -> Callable[[], Any]:
-    """Load a small CNN as version 1, and wait for its provider. The result computes ROWS."""
+    """Load a small CNN as version 1, wait for its provider, and return a function that runs it on ROWS."""
     scale = Scale((1.0,), (3.0,)) if "own scale" in kind else None
     card: dict[str, Any] = {"scale": "per_node", "scales": {"a": scale}} if scale else {}
     model = build_result_model(

@@ -1,4 +1,7 @@
-"""Public data sets that the person who tests has in $FOGLEARN_DATA. conftest.py imports this before it clears the variable."""
+"""Finds public data sets in $FOGLEARN_DATA, for tests that run only if someone has downloaded them.
+
+conftest.py imports this module before it clears that variable.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ FOLDER: Final = os.environ.get("FOGLEARN_DATA", "")
 
 
 def real_data(name: str) -> Path:
-    """The folder of a data set. The test is skipped without it."""
+    """Return the folder of a data set, or skip the test if it is missing."""
     if not (FOLDER and Path(FOLDER, name).is_dir()):
         pytest.skip(f"needs $FOGLEARN_DATA/{name}")
     return Path(FOLDER, name).resolve()

@@ -1,4 +1,9 @@
-"""The recorded fleets of tests/compat/fleets: their folders, and a simulation that starts on them."""
+"""Opens the recorded fleets in tests/compat/fleets, for tests that today's code can resume what older versions stored.
+
+A recording holds the state folders of a coordinator and its nodes, which were killed in the middle of a job. The
+coordinator's database is called the journal. A slot is one node's numbered part of the training data. A Learner and a
+Strategy are a user's code for training and for aggregation, and are shipped to the nodes as a project.
+"""
 
 from __future__ import annotations
 
@@ -47,9 +52,10 @@ TOLERANCE = 1e-5
 
 
 class Recording:
-    """The state folders of one fleet, unpacked. The job named in `killed` was under way; `ended` is an undisturbed run of the same job file.
+    """The unpacked state folders of one fleet.
 
-    A backup is restored, and a dump of PostgreSQL is loaded into SQLite, so every recording has a coordinator's folder with a journal.
+    `killed` names the job that was interrupted. The job `ended` is an undisturbed run of the same job file. A backup is
+    restored, and a PostgreSQL dump is loaded into SQLite, so every recording has a coordinator's folder with a journal.
     """
 
     def __init__(self, version: int, name: str, folder: Path) -> None:
@@ -65,7 +71,7 @@ class Recording:
         if name == "postgresql":
             load_dump((folder / "journal.sql").read_text(), folder / "coordinator" / "journal.sqlite")
         self.ended_status = json.loads((folder / "ended.json").read_text())
-        """The status of `ended`, as the coordinator of that commit gave it."""
+        """The status of the job `ended`, as the recorded version's coordinator reported it."""
         self.checkpoints = {path: record.read(path.read_bytes(), str(path)) for path in self.checkpoint_files()}
 
     def checkpoint_files(self) -> list[Path]:
@@ -74,14 +80,14 @@ class Recording:
         )
 
     def nodes(self) -> list[str]:
-        """Those that have a task of the killed job, or a replica of one."""
+        """Return the nodes that ran a part of the killed job, or hold a replica of one of its checkpoints."""
         nodes = [node for node in NODES if (self.folder / node / "jobs" / self.killed).exists()]
         assert nodes
         return nodes
 
     @cached_property
     def journal(self) -> tuple[JournalTables, float]:
-        """Its tables and its clock, as of the first use. That converts the file."""
+        """The journal's tables and its clock. The first access converts the file to today's format."""
         with closing(Journal.in_folder(self.folder / "coordinator")) as journal:
             return journal.load(), journal.clock
 
@@ -89,13 +95,13 @@ class Recording:
         return decode_job(dict(self.journal[0]["jobs"])[name,])
 
     def models(self, job: Job) -> dict[int | None, bytes]:
-        """The result of an ended job in the coordinator's folder, as of `models_of`."""
+        """Return the models of a finished job from the coordinator's folder, in the form of `models_of`."""
         files = FolderFileStore.in_state_dir(self.folder / "coordinator")
         paths = (self.folder / "coordinator" / "results" / f"{job.id}.safetensors", files.folder / job.digest)
         return models_of(job, next((path.read_bytes() for path in paths if path.is_file()), b""), files)
 
     def simulation(self) -> Simulation:
-        """A simulated fleet whose disks hold what today's readers make of the folders, a minute after the kill."""
+        """Return a simulated fleet that boots a minute after the kill, on what today's code reads from the folders."""
         world = Simulation([NodeSpec(node, "edge", "home") for node in NODES[1:]], fleet("wifi"), self._open_backend)
         world.kernel.run(1.0)
         world.coordinator.kill()
@@ -130,9 +136,10 @@ class Recording:
                 disk.log(self.killed, task).append(number, store.log(task).read(number))
 
     def _open_backend(self, job, slots, roster_size):
-        """Open the ops of a live worker, with the project or the pretrained base that the coordinator has stored.
+        """Open a real worker's compute backend, with the project or pretrained weights that the coordinator stored.
 
-        The simulator's own backend measures consensus errors from values that it has seen, and it has seen none of a recording.
+        The simulator's own backend would not do. It measures consensus errors from values that it has seen being
+        computed, and it has seen none of a recording's.
         """
         files = FolderFileStore.in_state_dir(self.folder / "coordinator")
         if job.learner:
@@ -149,16 +156,16 @@ class Recording:
         return backend, model_costs(job, backend.models.spec, 0, roster_size)
 
     def project(self) -> ShippedProject | None:
-        """The code of the job's Learner, and of its Strategy if it has one."""
+        """Return the code of the killed job's Learner and Strategy, or None if it has none."""
         return job_learner_files(self.job(self.killed).worker_spec).shipped
 
     def trusting_policy(self) -> dict[str, Any]:
-        """The section `policy` of an agent that trusts the key with which the project was signed."""
+        """Return the `policy` section of an agent that trusts the key with which the project was signed."""
         return {"modules": {"keys": [self.project().key]}}
 
 
 def load_dump(dump: str, file: Path) -> None:
-    """Create the tables and rows of a dump of PostgreSQL in a SQLite file, with the names and types that they have there."""
+    """Create the tables and rows of a PostgreSQL dump in a SQLite file, keeping their names and types."""
     with closing(sqlite3.connect(":memory:")) as database, database:
         database.execute("ATTACH ? AS public", (str(file),))
         for statement in dump.split(";\n"):
@@ -173,7 +180,7 @@ def _copy_files(state_dir: Path, target: FileStore) -> None:
 
 
 def models_of(job: Job, shared: bytes, files: FileStore) -> dict[int | None, bytes]:
-    """Slot -> the model of its node, and None -> the shared model, as far as the result has them."""
+    """Return a job's personalised models by slot, and its global model `shared`, if there is one, under None."""
     personalised = {
         slot: files.read(model.digest, 0, model.size)
         for slot, model in job.personalised_models.items()
@@ -183,7 +190,7 @@ def models_of(job: Job, shared: bytes, files: FileStore) -> dict[int | None, byt
 
 
 def max_weight_difference(one: bytes, other: bytes) -> float:
-    """The largest difference between the weights of two results, which must have the same tensors."""
+    """Return the largest difference between the weights of two safetensors files, which must have the same tensors."""
     first, second = Arrays.decode(one), Arrays.decode(other)
     assert {name: (each.dtype, each.shape) for name, each in first.items()} == {
         name: (each.dtype, each.shape) for name, each in second.items()
@@ -192,13 +199,16 @@ def max_weight_difference(one: bytes, other: bytes) -> float:
 
 
 def describe_difference(models: dict[int | None, bytes], expected: dict[int | None, bytes]) -> str:
-    """Say how two results of `models_of` differ by more than rounding; '' if they do not."""
+    """Say by how much two results of `models_of` differ, or return an empty string if it is only rounding."""
     largest = np.max([max_weight_difference(models[slot], expected[slot]) for slot in expected])
     return "" if largest <= TOLERANCE else f"a weight differs by {largest:.3g}"
 
 
 def lost_fields(stored, opened, where=""):
-    """The places at which `opened` lacks something of `stored`, or has another value. Both are builtins; `opened` may have more keys."""
+    """List the places at which `opened` lacks a value of `stored` or has a different one.
+
+    Both are nested dicts and lists. `opened` may have additional keys.
+    """
     if isinstance(stored, dict) and isinstance(opened, dict):
         return [
             problem
@@ -215,9 +225,11 @@ def lost_fields(stored, opened, where=""):
 
 
 def without_unused_fields(stored: Any, machine: object) -> Any:
-    """Leave out the fields that a star's machines may drop: `eras` and `stock` of jobs whose rows stay, and those that became the server's Tally.
+    """Remove from a stored state of FedAvg's server or trainer the fields that today's `machine` may drop.
 
-    A checkpoint lies between two rounds, so a stored tally is never used.
+    These are `eras` and `stock` if they are empty, which they are unless the job moves training rows between nodes, and
+    the fields that are now in `RoundTally`. That is the server's count of an open round, which a checkpoint does not
+    need because it lies between two rounds.
     """
     if not isinstance(machine, Server | Trainer):
         return stored

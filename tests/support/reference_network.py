@@ -1,4 +1,9 @@
-"""What a model over several sources is compared with: the same network in one process, with torch's own layers and optimisers."""
+"""A plain torch reference for tests of `fpl`, flexible parallel learning (Malandrino and Chiasserini 2021).
+
+In that method, several sources (nodes with data, numbered by slot) have different views of the same examples. Each runs
+its own copy of the model's first blocks of layers, called its branch. A fully connected junction combines their
+features, and the remaining blocks follow. Here the same network is trained in one process with torch's optimisers.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +25,10 @@ from support.uncut import FLOAT32_RATES, MODELS, OPTIMIZERS, STEPS
 TRANSFORMS = ("none", "gaussian_blur", "horizontal_flip", "vertical_flip", "random_erasure", "random_crop")
 BATCH = 24
 FLOAT64_RATES = {"sgd": 0.05, "momentum": 0.01, "adam": 0.001}
-"""Lower than those of `uncut`: over 200 steps a junction with many weights makes 1e-9 of the last digit at larger rates."""
+"""Learning rates below those of `support.uncut`.
+
+At higher ones, the junction's many weights amplify rounding errors to 1e-9 within 200 steps.
+"""
 
 
 def job_for(
@@ -33,7 +41,7 @@ def job_for(
     evaluation: str = "none",
     **method: Any,
 ) -> JobFile:
-    """An fpl job on the toy data of `uncut`, with `count` sources, each with a view of its own."""
+    """Return an `fpl` job on the toy data of `support.uncut`, with `count` sources that each transform it differently."""
     train = {**OPTIMIZERS[optimizer], "lr": (FLOAT64_RATES if dtype == "float64" else FLOAT32_RATES)[optimizer]}
     method = {"name": "fpl", "round_steps": 10, **method}
     return JobFile(
@@ -48,7 +56,12 @@ def job_for(
 
 
 class Network(nn.Module):
-    """Branches, a fully connected junction over their features side by side, and the other blocks."""
+    """The branches, the junction over their concatenated features, and the remaining blocks.
+
+    Args:
+        before: The index of the block before which the junction stands.
+        init: With `first`, the junction starts by passing on the first source's features. Otherwise it averages all.
+    """
 
     def __init__(self, spec: ModelSpec, before: int, sources: int, seed: int, dtype: torch.dtype, init: str) -> None:
         super().__init__()
@@ -65,7 +78,7 @@ class Network(nn.Module):
         self.rest = build_module(spec, before, None, seed, dtype)
 
     def forward(self, views: list[Tensor], masks: list[Tensor]) -> Tensor:
-        """masks: (B,) bool for each source, the rows that count."""
+        """Return the class scores. Each source's boolean mask, of shape (batch,), selects its rows that count."""
         features = [
             branch(x).flatten(1) * mask[:, None] for branch, x, mask in zip(self.branches, views, masks, strict=True)
         ]
@@ -80,7 +93,12 @@ def train_reference(
     absent: Callable[[int], Collection[int]] = lambda step: (),
     init: str = "average",
 ) -> tuple[list[float], Network]:
-    """Its losses, and the network. absent: step, from 1 -> slots whose features count as 0 and whose branches stay as they are."""
+    """Train the network, and return the loss of each step and the network.
+
+    Args:
+        absent: Maps a step, counted from 1, to the slots that miss it. Their features count as 0, and their branches
+            are not updated.
+    """
     train, share_every = job.train, int(job.method.get("share_branches_every", 0))
     ids = torch.cat([backend.rows.ids(slot) for slot in range(sources)]).unique()
     network = Network(backend.models.spec, before, sources, job.seed, backend.dtype, init)
@@ -118,7 +136,7 @@ def train_reference(
 
 
 def _zero_junction_columns(network: Network, optimizer: Any, slot: int) -> None:
-    """A source takes part for the first time, after others: its columns of the junction begin at 0, with their optimiser state."""
+    """Zero the junction's weights and optimiser state for a source that joins later than the others."""
     weight, width = network.junction.weight, len(network.junction.bias)
     with torch.no_grad():
         for tensor in (

@@ -1,6 +1,12 @@
-"""A team's networks trained in one process on recorded transitions, with ordinary modules, autograd and torch.optim.Adam.
+"""A plain torch reference for tests of `marl`, the method for multi-agent reinforcement learning.
 
-Of the method it takes only what a run is given: the first weights, the ids of the batches, and the entries of the logs.
+A team of agents learns Q-networks independently, by value decomposition (VDN, Sunehag et al. 2018), or with a mixing
+network (QMIX, Rashid et al. 2018). `TeamRun` runs a job in the simulator and records it. `ReferenceTeam` then repeats
+the training in one process, with ordinary modules, autograd and Adam. From the product it takes only the initial
+weights, the ids of the batches, and the recorded experience.
+
+Each agent and the mixer is a task of the job. A task appends one entry for each round to its replay log, and `seen` in
+an entry holds its observations.
 """
 
 from __future__ import annotations
@@ -28,16 +34,16 @@ State = dict[str, Tensor]
 
 
 class TeamRun:
-    """A job in the simulator, and what its ops did."""
+    """Runs a job in the simulator, and records the results of its ops (named tensor computations)."""
 
     def __init__(self, job: JobFile) -> None:
         self.job = job
         self.entries: dict[str, list[Arrays]] = defaultdict(list)
-        """Task -> the entry of each round, as its log had it."""
+        """Each task's entries of the replay log, by round."""
         self.states: dict[str, list[State]] = defaultdict(list)
-        """Task -> its network after each op that has updated it."""
+        """Each task's weights after each of its updates."""
         self.losses: list[float] = []
-        """Of each update that has passed the mixer."""
+        """The loss of each update that went through the mixer."""
         self.world = Simulation(job.nodes.count or 0, PRESETS["lan"], self._open)
         self.status = self.world.run(self.world.submit(job_spec(job)), 600.0)
         assert self.status["state"] == "finished", self.status["line"]
@@ -60,7 +66,7 @@ class TeamRun:
 
 
 class Transitions(NamedTuple):
-    """All transitions of one task, by id."""
+    """All transitions of one task. A transition's id is its index in these tensors."""
 
     observation: Tensor
     next_observation: Tensor
@@ -93,7 +99,7 @@ class Transitions(NamedTuple):
 
 
 class Hypernetworks(nn.Module):
-    """The mixer of Rashid et al. 2018. textbook: with batched matrix products, as their code has it."""
+    """The mixing network of QMIX. With `textbook` it uses batched matrix products, as the authors' code does."""
 
     def __init__(self, agents: int, state: int, width: int, textbook: bool) -> None:
         super().__init__()
@@ -116,13 +122,17 @@ class Hypernetworks(nn.Module):
 
 class TeamStep(NamedTuple):
     loss: float
-    """The mean of the agents' losses, if each learns alone."""
+    """The team's loss, or the mean of the agents' losses if each learns alone."""
     states: dict[str, State]
-    """By task, after the update and before any averaging; valid until the next one."""
+    """Each task's weights after the update and before any averaging. The next update overwrites them."""
 
 
 class ReferenceTeam:
-    """textbook: the loss as the papers write it; otherwise with the order of the nodes' sums."""
+    """Repeats the training of a recorded run.
+
+    With `textbook`, the loss is computed as the papers write it. Otherwise its sums are in the same order as on the
+    nodes, so that they round in the same way.
+    """
 
     def __init__(self, run: TeamRun, textbook: bool) -> None:
         self.run, self.plan, self.textbook, dtype = run, team_plan(run.job), textbook, run.backend.dtype

@@ -1,4 +1,7 @@
-"""The releases in the changelog, each from its commit."""
+"""Unpacks past releases from the git history, for tests of upgrades and of fleets with mixed versions.
+
+The headings of CHANGELOG.md name the commit of each release.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,7 @@ COMMANDS: Final = (
     "topology",
     "audit",
 )
-"""In the upgrade tests, the fogctl of each version runs these with the coordinator of the other."""
+"""The fogctl commands that each version runs against the other version's coordinator in the upgrade tests."""
 RUN_ALL: Final = "import sys; from fogctl import app; sys.exit(max(app.run(line.split()) for line in sys.argv[1:]))"
 """A program that runs each of its arguments as a command of fogctl."""
 
@@ -38,7 +41,10 @@ class PastRelease(NamedTuple):
     commit: str
 
     def unpack(self, folder: Path) -> list[str]:
-        """Returns the words to put before a Python command, so that it runs this version. Skips without the history."""
+        """Unpack the sources, and return the words to put before a Python command so that it runs this version.
+
+        The test is skipped if the checkout lacks the git history.
+        """
         if not (ROOT / ".git").exists() or _git("rev-parse", "--is-shallow-repository").strip() == b"true":
             pytest.skip(
                 f"version {self.version} is built from commit {self.commit}, "

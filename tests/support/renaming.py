@@ -1,4 +1,4 @@
-"""Libraries as a later version might have them: working, but with another name for something private."""
+"""Simulates a later version of a library that has renamed a private name, for tests of code that relies on one."""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Heartbeats of nodes that have every sensor, and of workers that measure everything: for tests of what is exported."""
+"""Builds heartbeats in which every metric has a value, for tests of the metrics that the coordinator exports.
+
+The nodes have every sensor, and their workers measure everything. Counters grow in proportion to the uptime. Traffic is
+counted by plane, a kind of route: `up`, `down`, `d2d` (device to device) or `cast` (broadcast). An op is a named tensor
+computation.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +32,7 @@ GAUGES = {
     "carbon_g": 0.75,
     "rtt_seconds": 0.0042,
 }
-"""All that an agent can know."""
+"""A value for every gauge that an agent can report."""
 LINK = LinkReport(
     day_bytes=1 << 20,
     month_bytes=20 << 20,
@@ -53,7 +58,10 @@ def profile(tier: str = "edge", site: str = "home", **changes: Any) -> Profile:
 
 
 def counters(seconds: float, source: str = "measured") -> dict[str, float]:
-    """Of an agent that has run so long."""
+    """Return the counters of an agent that has run for `seconds`.
+
+    `source` says how its energy figures were obtained.
+    """
     return {
         "cpu_seconds": seconds * 0.4,
         "data_sent_bytes": seconds * 2000,
@@ -70,6 +78,7 @@ def counters(seconds: float, source: str = "measured") -> dict[str, float]:
 def full_heartbeat(
     node: str, seconds: float, *workers: WorkerState, nonce: str = "n1", source: str = "measured", **changes: Any
 ) -> Heartbeat:
+    """Return a node's heartbeat after `seconds`. `nonce` identifies its agent's process."""
     values: dict[str, Any] = {
         "gauges": GAUGES,
         "counters": counters(seconds, source) | ({"disk_written_bytes": seconds * 1000} if workers else {}),
@@ -82,7 +91,7 @@ def full_heartbeat(
 
 
 def with_all_metrics(worker: WorkerState, seconds: float) -> WorkerState:
-    """The same worker with everything that a worker can measure, after so many seconds."""
+    """Return a copy of the worker's state with every metric, as it would be after `seconds`."""
     names = ("received_messages_up", "received_messages_down", "received_messages_d2d", "received_messages_cast")
     sent = tuple(name.replace("received", "sent") for name in names)
     plane = int(seconds * 10_000)
@@ -133,10 +142,10 @@ def with_all_metrics(worker: WorkerState, seconds: float) -> WorkerState:
 
 @dataclass
 class MeasuringNode(FakeNode):
-    """A stand-in node that has every sensor, and whose workers measure everything."""
+    """A fake node that has every sensor, and whose workers measure everything."""
 
     counted_from: float | None = None
-    """When its workers began to count; None: when it booted."""
+    """The time at which its workers began to count, or None for the time of its boot."""
 
     def heartbeat(self, now: float) -> Heartbeat:
         base_heartbeat = super().heartbeat(now)
@@ -157,7 +166,7 @@ class MeasuringNode(FakeNode):
 
 
 def _with_progress(worker: WorkerState) -> WorkerState:
-    """Its root waits for one of two updates, and its rounds have a loss and the worth of a source."""
+    """Let the server wait for one of two updates, and add a loss and one data source's metrics to each round."""
     tasks = []
     for state in worker.tasks:
         rounds = tuple(

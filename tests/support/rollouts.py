@@ -1,4 +1,4 @@
-"""A simulated fleet that serves under a steady load, and rolls versions out."""
+"""A simulated fleet under a steady load of requests, for tests of rollouts, which switch to another model version."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ def on_all_nodes(version: int) -> dict[str, int]:
 
 
 class RolloutWorld(ServingWorld):
-    """The job `s` serves `m:1` on NODES."""
+    """A fleet in which the job `s` serves version 1 of the model `m` on NODES."""
 
     def __init__(self, *busy_nodes: str) -> None:
         super().__init__()
         for node in self.nodes.values():
             node.slowness = 0.01
         self.busy_nodes = busy_nodes
-        """Nodes that get four requests a second."""
+        """The nodes that each get four requests a second."""
         self.replies = Counter[int | None]()
-        """Of these requests, by the version that answered; None: no answer."""
+        """The number of these requests that each version has answered. None counts those without an answer."""
         self.serve()
         self._send_requests()
         self.wait(6.0)
@@ -52,11 +52,12 @@ class RolloutWorld(ServingWorld):
         return self.coordinator.ask(ReadRollout())
 
     def roll_out(self, content: bytes = b"second", **policy: Any) -> RolloutWorld:
+        """Add a version whose file has this content, and start its rollout with these keys of the rollout policy."""
         self.request("rollout.start", job="s", model=self.add_model(content), policy={"min_requests": 20, **policy})
         return self
 
     def delete_file(self, content: bytes) -> None:
-        """Delete a version's file everywhere, once the nodes have dropped it."""
+        """Give the nodes time to unload a version, and then delete its file everywhere."""
         self.wait(5.0)
         for files in (self.coordinator.files, *(node.disk.files for node in self.nodes.values())):
             files.delete(stored_file(content).digest)

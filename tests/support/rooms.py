@@ -1,4 +1,4 @@
-"""A small table with a column of each kind, whose label follows from its words."""
+"""A small CSV table and jobs on it, for tests of tables with dates, booleans, categories and missing numbers."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ LOCAL_JOB: Final = JOB | {
 
 
 def write_rooms(file: Path, rooms: Sequence[str] = ROOMS, rows: int = 90) -> Path:
-    """The last of `rooms` is busy. RARE stands in 9 rows, and every seventh row lacks its temperature."""
+    """Write the table, in which the label is `busy` for the last of `rooms` and `empty` for the others.
+
+    The first 9 rows have RARE_ROOM, and every seventh row lacks its temperature.
+    """
     lines = ["at,open,room,temperature,label"]
     for row in range(rows):
         room, temperature = RARE_ROOM if row < 9 else rooms[row % len(rooms)], "" if row % 7 == 0 else 15 + row % 11

@@ -1,4 +1,7 @@
-"""Fleets of stand-ins with a job that runs, or has trained some rounds."""
+"""Sets up a coordinator with fake nodes in virtual time, as the starting point for unit tests of the coordinator.
+
+The fleet is idle, has a running job, or has a job that has completed some rounds.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Runs that are cheap and that another process can import, and an experiment made of them."""
+"""Cheap functions for tests of the code that runs experiments, once for each seed and in several processes.
+
+They are defined here so that child processes can import them.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +45,7 @@ def stall() -> None:
 
 
 def logged_run(log_file: str, seed: int) -> float:
-    """Notes its seed in a file. The third call of all gets SIGTERM."""
+    """Append the one-digit seed to a file. The call that writes the third digit sends itself SIGTERM."""
     with open(log_file, "a") as file:
         file.write(str(seed))
     if len(Path(log_file).read_text()) == 3:
@@ -51,6 +54,7 @@ def logged_run(log_file: str, seed: int) -> float:
 
 
 def stopped_once(log_file: Path, settings: ExperimentSettings) -> ExperimentOutcome:
+    """Run an experiment of four seeds, which is interrupted at its third run and can then be resumed."""
     values = settings.run_per_seed({"thirds": partial(logged_run, str(log_file))}, settings.seed_range(full=4))[
         "thirds"
     ]

@@ -1,9 +1,18 @@
-"""Runs all machines of a job against each other in random but legal schedules, as hosts and a coordinator would.
+"""Runs all state machines of a job under a random but legal schedule, for tests of a method's fault tolerance.
 
-Letters are shuffled, delayed, duplicated; wake-ups come late, early, or not at all; tasks are killed at any moment and restored from
-their newest durable Save (encoded and decoded; the commands behind it performed again, then Rewound; kept sends repeated), leave and
-come back. Refs are swept after every step as the host does it, so a machine that loses a ref it needs fails here. Ops are plain
-functions on plain values. Everything is a function of the seed.
+Each task (a server or a trainer, say) is a state machine that gets events and returns commands. This module plays the
+coordinator, the network, and each task's host, which is the runtime that carries out the commands. Messages are
+reordered, delayed and duplicated. Timers fire late or early. Tasks are killed at any moment, and leave for good or come
+back from their newest durable checkpoint. The whole run is a function of the seed.
+
+A machine asks for ops (tensor computations) by name, and here they are plain functions on JSON values. It holds only
+refs to their values: a handle names a value in the task's memory, and a blob names content by its digest. Values
+without a ref are freed after every step, so a machine that drops a ref too early fails here.
+
+The root is the task that closes rounds and ends the job, and a slot is one task's numbered part of the data. A
+checkpoint's label is its round or step number. A message that is sent with `keep=label` stays in the sender's spool, to
+be sent again, until the root has written that checkpoint. The view is the version of the list of live tasks, and a
+task's incarnation tells its restarts apart.
 """
 
 from __future__ import annotations
@@ -53,15 +62,15 @@ from fog_learning.validation.job_reader import resolve_method
 from support.task_hosts import FaultRates, InFlightMessage, TaskHost
 
 Op = Callable[[str, dict[str, Any], dict[str, Any]], tuple[dict[str, Any], dict[str, float]]]
-"""(task, inputs, numbers) -> (outputs, numbers). OpError fails it."""
+"""Maps (task, inputs, params) to (outputs, metrics). It raises OpError to fail."""
 
 
 class Stuck(AssertionError):
-    """Nothing can happen any more, and the root does not say what it waits for."""
+    """Nothing can happen any more, although the job has not finished."""
 
 
 class RandomSchedule:
-    """One run. watch(task, event, commands, now) is called after every step of every machine."""
+    """One run of a job."""
 
     def __init__(
         self,
@@ -73,7 +82,13 @@ class RandomSchedule:
         on_step: Callable[[RandomSchedule, TaskHost, Event, list[Command]], None] = lambda *_: None,
         peers: tuple[Peer, ...] = (),
     ) -> None:
-        """peers: the tasks of a job with a tree; without, one of each role and `data_tasks` of the one with data."""
+        """Start the tasks.
+
+        Args:
+            data_tasks: The number of tasks of each role that has data. Every other role gets one task.
+            on_step: Called with (schedule, host, event, commands) after every step of every machine.
+            peers: The tasks of a job with a tree of clusters. If they are given, `data_tasks` is ignored.
+        """
         self.job, self.ops, self.faults, self.on_step = job, ops, faults, on_step
         self.rng = random.Random(seed)
         self.now = 0.0
@@ -83,11 +98,14 @@ class RandomSchedule:
         )
         self.messages: list[InFlightMessage] = []
         self.contents: dict[str, Any] = {}
+        """The value of each blob, by digest."""
         self.view = 1
         self.incarnations = 0
         self.root_saved = -1
+        """The label of the root's newest durable checkpoint, or -1."""
         self.crashes, self.leaves = faults.crashes, faults.leaves
         self.pending_returns: list[tuple[float, str]] = []
+        """(time, task) for each absent task that will come back."""
         self.action_count = 0
         self.sent: dict[str, int] = {}
         self.measured: dict[str, float] = {}
@@ -113,7 +131,7 @@ class RandomSchedule:
     # -- running ---------------------------------------------------------------------------
 
     def run(self, limit: int = 200_000) -> Finish:
-        """Until the root has finished. Stuck if it never can, AssertionError if it takes more than `limit` actions."""
+        """Run until the root finishes. Raise Stuck if it never can, and AssertionError after `limit` actions."""
         while self.hosts[self.root].finished is None:
             assert self.action_count < limit, f"no end after {limit} actions: {self.describe()}"
             self.take_action()
@@ -122,6 +140,7 @@ class RandomSchedule:
         return finish
 
     def take_action(self) -> None:
+        """Take one random action. If none is possible now, advance the time to the next one."""
         self.action_count += 1
         self.now += self.rng.expovariate(10.0)
         self._inject_faults()
@@ -139,7 +158,7 @@ class RandomSchedule:
         if times:
             self.now = max(self.now, min(times) + 1e-6)
             for host in self.hosts.values():
-                host.timer_lost = False  # all is quiet: a wake-up that got lost comes after all
+                host.timer_lost = False  # nothing else can happen, so a lost timer fires after all
             return
         root = self.hosts[self.root]
         waiting = root.machine.waiting(self.now) if root.machine else None
@@ -199,7 +218,7 @@ class RandomSchedule:
             if self.rng.random() < 0.5:
                 self._kill(name, publish=True)
                 self.pending_returns.append((self.now + self.rng.expovariate(0.3), name))
-            else:  # back before anybody noticed
+            else:  # it restarts before the others learn that it was gone
                 old = self._kill(name, publish=False)
                 self._rejoin(name, gone=(old,))
         data_tasks = [name for name in live_tasks if self.hosts[name].peer.slot >= 0]
@@ -212,6 +231,7 @@ class RandomSchedule:
                 self._step(host, TimerFired())
 
     def _kill(self, name: str, publish: bool) -> Peer:
+        """Kill a task, and lose about half of the dead tasks' messages. With `publish`, tell the other tasks."""
         host = self.hosts[name]
         old = host.peer
         for in_flight in self.messages:
@@ -233,7 +253,7 @@ class RandomSchedule:
         host.values.clear()
 
     def _roll_back(self, host: TaskHost, rollback: RollBack) -> None:
-        """As PlacementHandler.roll_back; the disk forgets at once."""
+        """Take a task back to an older checkpoint, as the real host does. Newer ones are deleted at once."""
         name = host.peer.task
         host.records = [
             record for record in (*host.records, *host.pending_checkpoints) if record.label <= rollback.label
@@ -266,6 +286,7 @@ class RandomSchedule:
         return tuple(host.peer for host in self.hosts.values() if host.peer.live)
 
     def _start_machine(self, host: TaskHost, reason: str = "") -> None:
+        """Start a task afresh, or restore it and repeat its spooled messages and the commands after its checkpoint."""
         host.view = self.view
         host.start_count += 1
         if not host.records:
@@ -305,7 +326,7 @@ class RandomSchedule:
             if send.to in arrived and send not in held_commands:
                 self._send(host, send)
 
-    # -- letters ---------------------------------------------------------------------------
+    # -- messages --------------------------------------------------------------------------
 
     def _is_deliverable(self, in_flight: InFlightMessage) -> bool:
         receiver, sender = self.hosts[in_flight.to], self.hosts[in_flight.sender]
@@ -341,7 +362,7 @@ class RandomSchedule:
         )
 
     def _known_live_peers(self, host: TaskHost) -> list[Peer]:
-        """The live tasks as this seat's table has them."""
+        """Return the tasks that are live as far as this host knows, by undoing the changes it has yet to apply."""
         live = {peer.task: peer for peer in self._roster()}
         for _, gone, joined in reversed(host.view_changes):
             for peer in joined:
@@ -361,6 +382,7 @@ class RandomSchedule:
             self._enqueue(host, frozen.to, frozen.message, frozen.latest, frozen.defer_s)
 
     def _blob(self, host: TaskHost, ref: Ref) -> Blob:
+        """Return a ref as a blob, as a host does when it sends or checkpoints the value."""
         if isinstance(ref, Blob):
             assert ref.digest in host.blobs, f"{host.peer.task} names a blob that it let go"
             return ref
@@ -372,7 +394,7 @@ class RandomSchedule:
         host.blobs.add(blob.digest)
         return blob
 
-    # -- ops, saves ------------------------------------------------------------------------
+    # -- ops and checkpoints ---------------------------------------------------------------
 
     def _compute(self, host: TaskHost) -> None:
         run = host.ops[0]
@@ -418,6 +440,7 @@ class RandomSchedule:
         host.checkpoint_counts = (host.checkpoint_counts[0] + 1, host.checkpoint_counts[1])
 
     def _persist(self, host: TaskHost) -> None:
+        """Make the oldest pending checkpoint durable, and release the commands that waited for it."""
         record = host.pending_checkpoints.popleft()
         records = {old.label: old for old in (*host.records, record)}
         host.records = [
@@ -456,6 +479,7 @@ class RandomSchedule:
     # -- steps -----------------------------------------------------------------------------
 
     def _step(self, host: TaskHost, event: Event) -> None:
+        """Give an event to a machine. At times, check that an encoded and decoded copy reacts in the same way."""
         machine = host.machine
         if machine is None or host.finished:
             return

@@ -1,4 +1,13 @@
-"""Hosts of puppets: tasks that do what the test says and remember what they heard. Two nodes hear each other at once; disks and ops wait."""
+"""Runs real hosts with scripted tasks, for unit tests of the host.
+
+A host is the runtime that runs a job's tasks (state machines) on one node and carries out their commands. Its effects
+are the I/O that it asks for. Here a task returns the commands that the test has scripted, and records its events.
+Frames (network payloads) between hosts arrive at once. Disk writes and ops (named tensor computations) wait until the
+test finishes them.
+
+The view is the version number of the table that places tasks on nodes. An incarnation is a number that tells the
+processes of a restarted worker apart. The job is named `j`.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +37,8 @@ class TextMessage(Struct, frozen=True, tag="puppets.Word"):
 
 
 class RowsMessage(RowMessage, frozen=True, tag="puppets.Rows"):
+    """Counts as a message with training rows, which a host passes on only with the nodes' consent."""
+
     text: str
 
 
@@ -36,12 +47,12 @@ class ForwardedRows(ForwardedRowMessage, frozen=True, tag="puppets.Passed"):
 
 
 class ScriptedMachine(Machine):
-    """Answers an event by the commands that stand under its name (`Started`, or `word TEXT`) in orders."""
+    """Answers each event with the commands that its task's script lists under the event's name (see `event_name`)."""
 
     task: str = field(name="me")
     received: list[str] = field(default_factory=list, name="heard")
     scripts: ClassVar[dict[str, dict[str, list[Command]]]] = {}
-    """Of all tasks; no part of the state."""
+    """The commands by task and event name. They are not part of a machine's checkpointed state."""
 
     def step(self, event: Event, now: float) -> list[Command]:
         name = event_name(event)
@@ -53,6 +64,7 @@ class ScriptedMachine(Machine):
 
 
 def event_name(event: Any) -> str:
+    """Return a short name for an event, such as `Started`, or `word TEXT` for a delivered message."""
     kind = type(event).__name__
     match kind:
         case "Delivered":
@@ -67,7 +79,7 @@ def event_name(event: Any) -> str:
 
 
 class IntCodec:
-    """Values are whole numbers."""
+    """Encodes the values of ops, which are integers here."""
 
     def encode(self, value: Any) -> bytes:
         return str(value).encode()
@@ -77,11 +89,17 @@ class IntCodec:
 
 
 def peer(task: str, node: str, incarnation: int = 1, since: int = 1) -> Peer:
+    """Describe a task named ROLE or ROLE-SUFFIX, which has been on `node` since the view `since`."""
     return Peer(task, task.split("-", maxsplit=1)[0], -1, node, "s", "edge", incarnation, since)
 
 
 class ExternalSender:
-    """Somebody without a task. Letters leave under `view` and with `root_saved`; what came of them is in `heard` and `refused`."""
+    """A client that runs no task, but exchanges messages with tasks.
+
+    Its messages claim this `view`, and say of the job's root task that it has a safe checkpoint of the round
+    `root_saved` and has gone back `rollbacks` times. `received` lists the messages to it, and `refused` the reasons why
+    its own were refused.
+    """
 
     def __init__(
         self, name: str, view: int = 0, root_saved: int = -1, incarnation: int = 1, rollbacks: int = 0
@@ -101,7 +119,7 @@ class ExternalSender:
         self.endpoint.send(now, Address(node, "s", "edge", "bulk~j"), content, text)
 
     def take(self, now: float) -> list[tuple[str, bytes]]:
-        """(topic, payload) of what it has to say."""
+        """Process what has arrived, and return (topic, payload) for each frame that it wants to send."""
         frames = []
         self.endpoint.on_timer(now)
         for output in self.endpoint.take():
@@ -119,7 +137,7 @@ class ExternalSender:
 
 
 class ScriptedHosts:
-    """orders: by task, then as in Puppet. Effects since the last look are in `effect_log`, as short texts."""
+    """One host for each node, with the network and the disks. `effect_log` describes their effects in short texts."""
 
     def __init__(
         self,
@@ -130,7 +148,14 @@ class ScriptedHosts:
         lockstep: bool = False,
         gates: Mapping[str, RowConsentGate] = {},
     ) -> None:
-        """gates: by node."""
+        """Boot the hosts.
+
+        Args:
+            scripts: The commands by task and event name.
+            peers: The tasks. The first is the root, whose checkpoints make a round final.
+            lockstep: Whether all tasks advance, and roll back, together.
+            gates: For each node, the check of whether training rows may be passed on.
+        """
         self.now, self.view, self.scripts = 0.0, 0, scripts
         ScriptedMachine.scripts = scripts
         self.machine_type = machine_type
@@ -146,14 +171,14 @@ class ScriptedHosts:
         self.partitioned: set[str] = set()
         self.external_senders: dict[str, ExternalSender] = {}
         self.frames_in_flight: list[tuple[topics.Route, bytes]] | None = None
-        """Frames between hosts on their way; None: each arrives at once."""
+        """If the test sets this to a list, frames from hosts collect in it instead of arriving."""
         self.records_errors = False
-        """Errors of this program are noted in `effect_log` instead of raised."""
+        """Whether a host's internal errors are added to `effect_log` instead of being raised."""
         for node in nodes:
             self.boot(node)
 
     def boot(self, node: str, incarnation: int = 1) -> Host:
-        """A new process on that node, with what is on its disk."""
+        """Start a new host on the node, which keeps only what is on the node's disk."""
         address, blobs = Address(node, "s", "edge", "bulk~j"), BlobTable(self.disks[node])
         self.checkpoint_indexes[node] = self.disks[node].load()
         machine_type = self.machine_type
@@ -174,7 +199,14 @@ class ScriptedHosts:
         return host
 
     def publish_placement(self, *peers: Peer, only: tuple[str, ...] = (), history_seen: int = 0, **fields: Any) -> None:
-        """The next view, with these tasks (as before if none is named); `only` these nodes hear of it. Ingress peers have the place of an Asker."""
+        """Send the hosts a table with the next view.
+
+        Args:
+            peers: The tasks. By default they stay as they are.
+            only: The nodes that get the table. By default all do.
+            history_seen: The number of rounds that the coordinator has stored.
+            fields: Further fields of `Placement`. The clients in `ingress` get the address of an `ExternalSender`.
+        """
         fields.setdefault("places", dict.fromkeys(fields.get("ingress", {}), ("out", "cloud")))
         self.view += 1
         self.peers = peers or self.peers
@@ -184,8 +216,9 @@ class ScriptedHosts:
         self.settle()
 
     def settle(self) -> None:
-        """Perform effects until none is left; what is persisted or computed waits."""
-        for _ in range(100):  # a refused letter leaves again at once, as long as the two tables differ
+        """Perform effects until none is left. Disk writes and ops are only queued."""
+        # The loop is bounded because a refused message is sent again at once while two hosts' tables differ.
+        for _ in range(100):
             progressed = False
             for node, host in self.hosts.items():
                 if (at := host.next_timer()) is not None and at <= self.now:
@@ -243,7 +276,7 @@ class ScriptedHosts:
                 break
 
     def finish_writes(self, *nodes: str) -> list[str]:
-        """What waits for the disk (of these nodes) is on it, first come, first served; returns what it was."""
+        """Complete the queued disk writes of these nodes, or of all, in order, and return a description of each."""
         done = []
         while chosen := next((each for each in self.persists if not nodes or each[0] in nodes), None):
             self.persists.remove(chosen)
@@ -257,7 +290,7 @@ class ScriptedHosts:
         return done
 
     def finish_op(self, value: int = 7) -> None:
-        """The oldest op ends; its outputs are `value`."""
+        """Complete the oldest op, with `value` as each of its outputs."""
         node, compute = self.computes.pop(0)
         host = self.hosts[node]
         for handle in compute.into.values():
@@ -286,10 +319,10 @@ class ScriptedHosts:
 
 
 def moved_peer(old: Peer, node: str, view: int, incarnation: int = 1) -> Peer:
-    """The task as a new instance on another node."""
+    """Describe the task after it has moved to `node` in this view."""
     return replace(old, node=node, incarnation=incarnation, since=view)
 
 
 def gone_peer(old: Peer) -> Peer:
-    """The task's node is thought to be gone."""
+    """Describe the task after the coordinator has lost its node."""
     return replace(old, incarnation=0)

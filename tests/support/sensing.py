@@ -1,6 +1,7 @@
-"""Stand-ins for all energy sensors, and a program that prints the names of those that it can read.
+"""Fakes every kind of energy sensor, for tests that the agent can still read them inside its systemd sandbox.
 
-The stand-ins of a Pi's vcgencmd and of NVIDIA's library open the devices that the real ones open.
+The fakes of a Raspberry Pi's program vcgencmd and of NVIDIA's management library (NVML) open the same devices as the
+real ones.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from fog_common.energy.sensors import SENSORS
 sensors = [kind.detect(EnergyConfig(), Path("/")) or kind.detect(EnergyConfig(), Path(sys.argv[1])) for kind in SENSORS.values()]
 print("sensors:", *(sensor.name for sensor in sensors if sensor and sensor.read_joules(0.0) is not None))
 """
-"""Python; its argument is a folder in place of the root."""
+"""A Python program that prints the sensors that it can read. Its argument is the folder with the fake /sys."""
 DEVICES: Final = ("/dev/vcio_gencmd", "/dev/nvidiactl")
 NVML_SOURCE: Final = """
 #include <fcntl.h>
@@ -31,7 +32,7 @@ int nvmlDeviceGetTotalEnergyConsumption(void *card, unsigned long long *millijou
 
 
 def write_fake_sensors(folder: Path) -> Path:
-    """Write sys/, bin/vcgencmd and lib/libnvidia-ml.so.1 into a folder. Needs cc."""
+    """Write sys/, bin/vcgencmd and lib/libnvidia-ml.so.1 into a folder. This needs a C compiler."""
     battery_tree(jetson_tree(rapl_tree(folder, 1)), "Discharging", energy_now="5000000")
     for part in ("bin", "lib"):
         (folder / part).mkdir()

@@ -1,4 +1,7 @@
-"""Fleets that serve: a simulated one with stand-in models, and what a test needs to let a live one serve."""
+"""Helpers for tests of model serving, on a simulated fleet with stand-in models or on a fleet of real processes.
+
+A model version is written NAME:N, as in `m:1`.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,10 @@ def standin_version(
     memory: Any = UNSET,
     **fields: Any,
 ) -> ModelVersion:
-    """content: see fog_sim.standins.sessions."""
+    """Return a registry entry for a model whose file has this content.
+
+    Any bytes will do. `fog_sim.standins.sessions` lists markers that make the model misbehave.
+    """
     file = stored_file(content)
     return ModelVersion(
         name=name,
@@ -47,16 +53,16 @@ def standin_version(
 
 
 class ServingWorld(OperatedFleet):
-    """`ServingWorld().serve()`: the job `s` serves `m:1` on node-1 to node-3."""
+    """A simulated fleet. After `serve()`, the job `s` serves `m:1` on node-1 to node-3."""
 
     def add_model(self, content: bytes = b"first", name: str = "m", **fields: Any) -> str:
-        """Returns NAME:N. fields: of standin_version."""
+        """Add a version to the registry, and return its NAME:N. `fields` go to `standin_version`."""
         assert self.coordinator.core is not None
         self.coordinator.files.put(content)
         return self.coordinator.core.models.add(standin_version(content, name, **fields)).ref
 
     def serve(self, model: str = "", name: str = "s", **sections: Any) -> ServingWorld:
-        """Submit a job, and wait until none of its nodes is starting. model: '' adds one."""
+        """Submit a serving job, and wait until none of its nodes is still starting. Without `model`, add one first."""
         job = self.submit(serving_job(model or self.add_model(), name, **sections))
         self.wait_until(
             lambda: (servers := self.servers(job).values()) and all(server.state != "starting" for server in servers)
@@ -72,21 +78,21 @@ class ServingWorld(OperatedFleet):
         return {server.node: server for server in self.serving_status(job).nodes}
 
     def infer(self, node: str, request: InferRequest = REQUEST, job: str = "s") -> InferReply | None:
-        """As over HTTP on the node; None: no connection."""
+        """Send a request to a node as an HTTP client would, and return the reply, or None if it cannot connect."""
         replies: list[InferReply | None] = []
         self.nodes[node].send_request(job, request, replies.append)
         self.kernel.run(self.kernel.now + 100.0, lambda: bool(replies))
         return replies[0]
 
     def answering_versions(self, job: str = "s") -> dict[str, int]:
-        """Node -> the version that answers a request there now."""
+        """Send a request to each node, and return the version that answered, by node."""
         return {
             node: reply.version for node in self.nodes if isinstance(reply := self.infer(node, job=job), InferAnswer)
         }
 
 
 def serve_live(client: Client, model: str, name: str = "s", **sections: Any) -> dict[str, str]:
-    """Serve a model of a live fleet's registry; returns node -> URL of those that answer."""
+    """Serve a model from a real fleet's registry, and return the URL of each node that answers."""
     job = client.ask(SubmitJob(serving_job(model, name, **sections))).job
     serving = wait_until_serving(client, job, lambda text: None, 300.0).serving
     assert serving is not None

@@ -1,4 +1,7 @@
-"""A module as a user ships it, which leaves a mark in every process that runs it."""
+"""A user's model file, for tests of shipping such code to nodes and of which processes may run it.
+
+Importing it creates a file `ran-PID`, so that a test can see every process that has done so.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +41,7 @@ class Net(nn.Module):
 
 
 def module_file(folder: Path, extra_source: str = "") -> tuple[Path, ShippedModule]:
-    """gait.py, and the unsigned module gait:1. more: further lines."""
+    """Write gait.py with `extra_source` appended, and return its path and its unsigned description as `gait:1`."""
     path, source = folder / "gait.py", (SOURCE.format(folder=folder) + extra_source).encode()
     path.write_bytes(source)
     return path, ShippedModule(
@@ -47,5 +50,5 @@ def module_file(folder: Path, extra_source: str = "") -> tuple[Path, ShippedModu
 
 
 def importing_pids(folder: Path) -> set[int]:
-    """Ids of the processes that have run the module of this folder."""
+    """Return the ids of the processes that have imported the module that was written into this folder."""
     return {int(marker.name.removeprefix("ran-")) for marker in folder.glob("ran-*")}

@@ -1,4 +1,4 @@
-"""The product's source as syntax trees, for tests of the house."""
+"""Parses the product's source files, for tests of the code's structure, such as its layers and import cycles."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ PACKAGES: Final = {
     "lab": "fog_lab",
     "fogctl": "fogctl",
 }
-"""Folder of the repository -> the package in it."""
+"""Maps each top-level folder of the repository to the package in it."""
 
 
 @dataclass(frozen=True)
 class Module:
-    """A file of the product: its dotted name, its path from the root of the repository, its text and its syntax tree."""
+    """A source file, with its dotted name and its path relative to the repository."""
 
     name: str
     path: str
@@ -38,7 +38,7 @@ class Module:
 
 @cache
 def product_modules() -> dict[str, Module]:
-    """Dotted name -> module, for each file of these packages."""
+    """Return all modules of PACKAGES by dotted name."""
     modules = {}
     for folder, package in PACKAGES.items():
         for file in sorted((ROOT / folder / package).rglob("*.py")):
@@ -51,7 +51,7 @@ def product_modules() -> dict[str, Module]:
 
 @cache
 def deploy_modules() -> dict[str, Module]:
-    """Dotted name -> module, for each script of the folder deploy/."""
+    """Return the Python scripts in the folder deploy/ by dotted name."""
     paths = sorted((ROOT / "deploy").rglob("*.py"))
     texts = {str(path.relative_to(ROOT)): path.read_text(encoding="utf-8") for path in paths}
     return {
@@ -61,12 +61,15 @@ def deploy_modules() -> dict[str, Module]:
 
 @cache
 def imports(name: str) -> set[tuple[str, int]]:
-    """(name of the imported module, line) for each import of the product anywhere in the module: TYPE_CHECKING blocks and functions included."""
+    """Return (imported module, line number) for each import of a product module in the module `name`.
+
+    Imports inside functions and TYPE_CHECKING blocks count too.
+    """
     return set(imports_in(product_modules()[name].tree))
 
 
 def imports_in(tree: ast.Module) -> Iterator[tuple[str, int]]:
-    """As `imports`, for any syntax tree."""
+    """Yield the same pairs as `imports` for any syntax tree."""
     names = product_modules()
     for node in statements(tree):
         if isinstance(node, ast.Import):
@@ -78,7 +81,7 @@ def imports_in(tree: ast.Module) -> Iterator[tuple[str, int]]:
 
 
 def statements(node: ast.AST) -> Iterator[ast.AST]:
-    """Every statement below a node. Most of a tree is expressions, and these hold no statements."""
+    """Yield every statement below a node. This is faster than `ast.walk`, because it skips expressions."""
     for field in ("body", "orelse", "handlers", "finalbody", "cases"):
         for inner in getattr(node, field, ()):
             yield inner
@@ -86,7 +89,7 @@ def statements(node: ast.AST) -> Iterator[ast.AST]:
 
 
 def find_cycles(edges: dict[str, set[str]]) -> list[list[str]]:
-    """The strongly connected components of more than one node, each sorted (Tarjan, 1972)."""
+    """Return the strongly connected components with more than one node, each sorted (Tarjan 1972)."""
     index: dict[str, int] = {}
     low: dict[str, int] = {}
     stack: list[str] = []

@@ -1,4 +1,8 @@
-"""Results of a model over several sources, as files."""
+"""Writes the result file of a vertical federated learning job, for tests that load such a model.
+
+The model has one branch of layers for each source (a node with its own features of the examples). A junction layer may
+combine the branches. The file's metadata holds a model card, which describes the network and its inputs.
+"""
 
 from __future__ import annotations
 
@@ -29,8 +33,13 @@ def write_result(
     without: str | tuple[str, ...] = "none",
     **card: Any,
 ) -> tuple[Path, nn.Module]:
-    """(result of a job, its network without the scale). without: beginning of the names of tensors that are left out.
-    card: fields of the model's card; sources_told: its sources, if they are not those of the network."""
+    """Write a result with random weights, and return its file and its network, which does not normalise its inputs.
+
+    Args:
+        without: Tensors whose names start with this prefix, or with one of these, are left out of the file.
+        card: Further fields of the model card. The key `sources_told` replaces the card's sources, so that they differ
+            from those of the network.
+    """
     shapes = [
         View(channels=list(source.channels)).shape((inputs.for_dataset(source.data) or inputs).shape)
         for source in sources.values()

@@ -1,4 +1,8 @@
-"""A simulated fleet of a slow device, an edge node and the cloud, which serves a real model by blocks."""
+"""A simulated fleet for tests of split inference, in which several nodes each compute some layers of a real model.
+
+The fleet has a slow device (of the tier `thing`), an edge node and the cloud. A cut names the layers at which the model
+is divided among them.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,7 @@ FLEET: Final = Fleet(
     cloud=NodeModel(flops=1e10, op_overhead_s=1e-5),
     tiers={"thing": TierModel(node=NodeModel(flops=1e7, op_overhead_s=1e-5))},
 )
-"""`cnn` takes 41 ms on the device."""
+"""The speeds of the nodes and links. The model `cnn` takes 41 ms on the device."""
 NODES: Final = (NodeSpec("pi-1", "thing", "home"), NodeSpec("edge-1", "edge", "home"))
 
 
@@ -47,7 +51,7 @@ def _full_model_session(seed: int) -> ProbeSession:
 
 
 def is_correct_answer(request: InferRequest, reply: InferReply | None) -> bool:
-    """Whether the reply is the answer of the whole model; version N is `cnn(N - 1)`."""
+    """Return whether the reply matches the output of the uncut model. Version N of the model is `cnn(N - 1)`."""
     if not isinstance(reply, InferAnswer):
         return False
     (input_tensor,), (output,) = request.inputs, reply.outputs
@@ -60,7 +64,7 @@ def is_correct_answer(request: InferRequest, reply: InferReply | None) -> bool:
 
 
 class SplitWorld(ServingWorld):
-    """`SplitWorld().split("c1")`: the job `s` serves `m:1` on the things."""
+    """A fleet in which, after a call such as `split("c1")`, the job `s` serves version 1 of `m` on the devices."""
 
     def __init__(self, nodes: tuple[NodeSpec, ...] = NODES, fleet: Fleet = FLEET) -> None:
         Simulation.__init__(self, nodes, fleet, torch_backend, seed=1)
@@ -77,7 +81,7 @@ class SplitWorld(ServingWorld):
     def split(
         self, cut: str, placement: dict[str, Any] | None = None, files: ExportFiles | None = None, **keys: Any
     ) -> SplitWorld:
-        """Submit the job, and wait until its cuts have settled."""
+        """Add the model, submit the job with `keys` in its `method` section, and wait until the cuts have settled."""
         self.add_export(files or cnn())
         self.submit(self.job(cut, placement, **keys))
         return self.settle()
@@ -92,7 +96,7 @@ class SplitWorld(ServingWorld):
         return server.cut if server is not None and server.cut is not None else ModelSplitInfo()
 
     def start_clients(self, clients: int = 2, pause_s: float = 0.3, node: str = "pi-1") -> None:
-        """Closed-loop clients with requests of one to three rows, from now on."""
+        """Start clients that each send a request of one to three rows, wait for the reply, pause, and repeat."""
 
         def send_request() -> None:
             self._request_count += 1
@@ -107,7 +111,7 @@ class SplitWorld(ServingWorld):
             send_request()
 
     def take_wrong_replies(self) -> list[InferReply | None]:
-        """The replies since the last call that are not right answers; there must have been replies."""
+        """Return the wrong or missing replies since the last call. At least one request must have ended since then."""
         replies, self.replies = self.replies, []
         assert replies
         return [reply for request, reply in replies if not is_correct_answer(request, reply)]

@@ -1,4 +1,12 @@
-"""Agents without processes, and a coordinator's core between them, in virtual time: what tests of the coordinator drive."""
+"""Runs the coordinator's core (its logic, without I/O) against fake nodes in virtual time, for unit tests.
+
+The core returns effects, such as messages to send and rows to write to its journal (its database). It sends each node
+its desired state, which lists the jobs to run there. Each job has a placement table, which assigns its tasks (the
+server and trainers, say) to nodes, and whose version number is the view.
+
+The root is the task whose checkpoints make a round final, and a checkpoint's label is its round. A worker's incarnation
+rises with each restart. A nonce identifies one process of an agent or of the coordinator.
+"""
 
 from __future__ import annotations
 
@@ -46,19 +54,20 @@ SPEC: dict[str, Any] = {
     "train": {"rounds": 6},
 }
 BOOT_S = 0.5
+"""The seconds that a fake worker takes to start."""
 
 
 @dataclass
 class FakeNode:
-    """One node: its agent, and workers that only say what they would do. Saves on its disk survive kill()."""
+    """A node's agent, with workers that report progress but compute nothing. Its `disk` survives `kill()`."""
 
     name: str
     tier: str = "edge"
     site: str = "home"
     problems: dict[str, tuple[str, ...]] = field(default_factory=dict)
-    """job -> what its preflight finds here"""
+    """For each job that this node refuses, the problems that its check before the start finds."""
     busy: bool = False
-    """Its tasks are at something all the time."""
+    """Whether its tasks always report that they are computing."""
     up: bool = False
     boot_count: int = 0
     booted_at: float = 0.0
@@ -67,13 +76,14 @@ class FakeNode:
     released: bool = False
     jobs: dict[str, DesiredJob] = field(default_factory=dict)
     started: dict[str, tuple[int, float]] = field(default_factory=dict)
-    """job -> (incarnation of its worker, when it began)"""
+    """For each job, (incarnation of its worker, time at which that worker started)."""
     task_views: dict[tuple[str, int], dict[str, int]] = field(default_factory=dict)
-    """(job, incarnation of its worker) -> task -> view since which it runs there"""
+    """For each (job, incarnation of its worker), the view since which each task has run there."""
     incarnations: dict[str, int] = field(default_factory=dict)
     disk: dict[str, dict[str, list[int]]] = field(default_factory=dict)
-    """job -> task -> labels"""
+    """The labels of the stored checkpoints, by job and task."""
     coordinator: str = ""
+    """The nonce of the coordinator that it obeys."""
     old_coordinators: list[str] = field(default_factory=list)
 
     @property
@@ -105,7 +115,7 @@ class FakeNode:
         ]
 
     def kill(self) -> Presence:
-        """The will that the broker publishes some time later."""
+        """Take the node down, and return its last will, which the broker would publish some time later."""
         self.up = False
         return Presence(self.name, self.nonce, False)
 
@@ -114,6 +124,7 @@ class FakeNode:
         return Goodbye(self.name, self.nonce)
 
     def receive(self, now: float, message: ControlMessage) -> list[ControlMessage]:
+        """Handle a message from the coordinator, and return the answers."""
         if not self.up:
             return []
         if isinstance(message, Identify):
@@ -145,16 +156,20 @@ class FakeNode:
         return [self.heartbeat(now)]
 
     def restart_worker(self, now: float, job: str) -> None:
+        # The coordinator's decoder accepts no number above MAX_SAFE_INTEGER.
         self.incarnations[job] = min(
             max(self.incarnations.get(job, 0) + 1, self.jobs[job].min_incarnation), MAX_SAFE_INTEGER
-        )  # the decoder passes no larger one
+        )
         self.started[job] = (self.incarnations[job], now)
 
     def is_ready(self, now: float, job: str) -> bool:
         return self.up and job in self.started and now - self.started[job][1] >= BOOT_S and job not in self.problems
 
     def tasks(self, job: str) -> list[str]:
-        """Tasks that run here now, also those that the table counts as gone: they may be live again unchanged."""
+        """Return the job's tasks that run here.
+
+        This includes those that the table counts as gone, because they may become live again without a restart.
+        """
         incarnation = self.started[job][0]
         local_peers = [peer for peer in self.jobs[job].placement.tasks if peer.node == self.name]
         task_views = self.task_views.setdefault((job, incarnation), {})
@@ -225,7 +240,7 @@ class FakeNode:
 
 
 class CoordinatorWorld:
-    """Nodes, one core, its journal, and messages on their way. `now` moves only in run() and step()."""
+    """The nodes, the core, its journal and the messages in flight. Time advances only in `run` and `step`."""
 
     def __init__(
         self,
@@ -236,14 +251,17 @@ class CoordinatorWorld:
         boot: bool = True,
         **trust: Any,
     ) -> None:
-        """trust: nodes and operators, see Core."""
+        """Start the core, and with `boot` the nodes.
+
+        `trust` goes to `Core`, such as the nodes and operators to accept.
+        """
         self.rules, self.check, self.trust = rules, check, trust
         self.rng = random.Random(seed)
         self.now = 0.0
         self.nodes = {node.name: node for node in nodes}
         self.journal_rows: dict[str, dict[tuple[str | int, ...], bytes]] = {}
         self.in_flight: list[tuple[float, str, ControlMessage]] = []
-        """(when it arrives, node or '' for the core, message)"""
+        """(arrival time, receiver, message) for each message. The receiver is a node, or empty for the core."""
         self.delay_s = 0.01
         self.sent_placements: list[tuple[str, Placement]] = []
         self.effects: list[Effect] = []
@@ -252,7 +270,7 @@ class CoordinatorWorld:
         self.start_count = 0
         self.core: Core | None = None
         self.crash_after: int | None = None
-        """The coordinator dies after so many more effects."""
+        """If set, the coordinator crashes after this many more effects."""
         self._next_heartbeat_at = 0.0
         self._request_count = 0
         self.start_core()
@@ -270,7 +288,7 @@ class CoordinatorWorld:
         self.start_count += 1
         self.core = Core(f"c{self.start_count}", self.tables, self.rules, self.check, **self.trust)
         self.core.on_connected(self.now)
-        for node in self.nodes.values():  # retained
+        for node in self.nodes.values():  # the broker has retained their last Presence
             if node.boot_count:
                 self.core.on_presence(self.now, Presence(node.name, node.nonce, node.up))
         self.perform_effects()
@@ -279,7 +297,7 @@ class CoordinatorWorld:
         self.core = None
 
     def perform_effects(self) -> None:
-        """Effects in order, as a shell would; the journal is durable at each Record, the rest may be lost."""
+        """Perform the core's effects in order. Each write to the journal is durable, and a crash loses what follows."""
         if self.core is None:
             return
         for effect in self.core.take_effects():
@@ -309,7 +327,7 @@ class CoordinatorWorld:
                     self.results.append(effect)
 
     def check_sent_message(self, node: str, message: ControlMessage) -> None:
-        """Nobody hears of a view that is not in the journal."""
+        """Assert that no node learns of a view before it is in the journal."""
         if isinstance(message, Desired):
             for job in message.jobs:
                 row = decode_job(self.journal_rows["jobs"][job.job,])
@@ -319,14 +337,14 @@ class CoordinatorWorld:
                 self.sent_placements.append((node, job.placement))
 
     def ask(self, command: str, **arguments: Any) -> Reply:
-        """The reply, its body as the JSON that fogctl prints."""
+        """Send an operator's request, and return the reply, with its body as the JSON that fogctl prints."""
         reply = self._answer(command, arguments)
         return Reply(
             reply.id, reply_to_json(reply.body) if reply.body is not None else {}, reply.exit_code, reply.error
         )
 
     def query(self, request: ApiRequest[ReplyBody]) -> ReplyBody:
-        """The answer to a question that is not refused, as fogctl decodes it."""
+        """Send a request that must succeed, and return the reply's body as the struct that fogctl decodes."""
         reply = self._answer(request.command, msgspec.to_builtins(request))
         assert not reply.exit_code, reply.error
         return msgspec.msgpack.decode(msgspec.msgpack.encode(reply.body), type=request.reply_type)  # type: ignore[return-value]
@@ -358,7 +376,7 @@ class CoordinatorWorld:
         return self.reply_body("job.status", job=job)
 
     def live_tasks(self, job: str = "digits") -> dict[str, str]:
-        """task -> node, of the live ones in the table."""
+        """Return the node of each task that is live in the job's placement table."""
         return {task["task"]: task["node"] for task in self.status(job)["tasks"] if task["live"]}
 
     # -- nodes -------------------------------------------------------------------------------
@@ -423,7 +441,10 @@ class CoordinatorWorld:
     # -- training ----------------------------------------------------------------------------
 
     def train(self, job: str = "digits", until: int = 6) -> None:
-        """One round: the root saves, its buddy gets a copy; after the last one the result comes."""
+        """Complete one round, in which the root writes a checkpoint and its replica holder gets a copy.
+
+        After the round `until`, a call delivers the job's result instead.
+        """
         for node in self.nodes.values():
             if job not in node.jobs or not node.is_ready(self.now, job):
                 continue

@@ -1,4 +1,8 @@
-"""A provider's process without ONNX Runtime. It doubles `x`, unless the file, or the first value of a request, asks for a fault."""
+"""A fake child process for an ONNX Runtime execution provider, for tests of how a worker survives its failures.
+
+It needs no ONNX Runtime, and doubles the input `x`. It crashes, hangs or raises an error if the model file's content is
+a key of FAULTS, or if the first value of a request is one of its values.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Replies of the coordinator, made up."""
+"""Builds job statuses as the coordinator would report them, for tests of the code that shows or logs them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,12 @@ PRIMARY_METRICS: Final = (
 
 
 def status_of(state: str, rounds: int, **changes: Any) -> JobStatus:
-    """Of a job of three rounds, `rounds` of them closed."""
+    """Return the status of a three-round job that has completed `rounds` rounds. `changes` replace its fields.
+
+    In a status, `headline` lists the primary metrics, `numbers` are a round's metrics, `why` is the reason for a
+    failure, `view` is the version of the job's placement, and `buddies` are the nodes that hold replicas of
+    checkpoints.
+    """
     history = tuple(
         RoundInfo(
             round=n,
@@ -65,6 +70,7 @@ def status_of(state: str, rounds: int, **changes: Any) -> JobStatus:
 
 
 def wait_status(what: str, since_s: float, until_s: float | None = None) -> WaitInfo:
+    """Describe a wait for the node pi-3 that began `since_s` seconds ago and ends in `until_s` seconds."""
     return WaitInfo(
         what=what,
         who=("pi-3",),

@@ -1,4 +1,8 @@
-"""The example package of strategies, and the same two algorithms as plain loops, written from their papers."""
+"""Helpers for tests of examples/strategies, which implements SCAFFOLD and FedAdagrad as custom aggregation rules.
+
+They install that package, and repeat both algorithms as plain loops in the notation of their papers. The model x is a
+softmax regression. A Learner is a user's training code, and a slot is the number of a client's part of the data.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,10 @@ class Telling(ScaffoldLearner):
 
 
 def derived_learner(folder: Path, name: str) -> dict[str, str]:
-    """The section of the example's Learner in a project of its own: `Sgd` has no control variates, and `Telling` reports who trained."""
+    """Write a project with variants of the example's Learner, and return a job's `learner` section for one of them.
+
+    `name` is `Sgd`, which has no control variates, or `Telling`, which reports a metric that names its slot.
+    """
     (project := folder / "derived").mkdir(exist_ok=True)
     (project / "scaffold.py").write_text((PACKAGE / "scaffold.py").read_text())
     (project / "derived.py").write_text(DERIVED_SOURCE)
@@ -42,7 +49,7 @@ def derived_learner(folder: Path, name: str) -> dict[str, str]:
 
 
 def install(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Leave the package as `pip install` would, for the children of this process."""
+    """Install the package into `folder` as pip would, so that child processes find it."""
     entry_points = tomllib.loads((PACKAGE / "pyproject.toml").read_text())["project"]["entry-points"][
         "foglearn.strategies"
     ]
@@ -62,13 +69,13 @@ def weights_of(result: Result, folder: Path) -> Arrays:
 
 
 def as_matrix(weights: Arrays) -> Any:
-    """Those of the example's Learner, with the bias as the last column."""
+    """Return the weights of the example's Learner as one matrix, with the bias as its last column."""
     assert sorted(weights) == ["bias", "weight"]
     return np.column_stack([weights["weight"], weights["bias"]])
 
 
 def _local_steps(x: Any, slot: int, round_number: int, correction: Any) -> Any:
-    """Ten steps of 0.1 on the example's data, in float64."""
+    """Take ten SGD steps at the rate 0.1 on the example's data, in float64, adding `correction` to each gradient."""
     rng = np.random.default_rng([SEED, slot])
     labels = (slot + rng.integers(2, size=250)) % 4
     rows = np.column_stack([2 * np.eye(4, 8)[labels] + rng.normal(size=(250, 8)), np.ones(250)])
@@ -79,10 +86,14 @@ def _local_steps(x: Any, slot: int, round_number: int, correction: Any) -> Any:
 
 
 def reference_scaffold(slots: int, rounds: Sequence[Sequence[int]], server_lr: float = 1.0) -> Any:
-    """Algorithm 1 of Karimireddy et al. with option II. rounds: the slots that train in each."""
+    """Return the model of SCAFFOLD (Karimireddy et al. 2020, Algorithm 1 with option II).
+
+    `rounds` lists the slots that train in each round. c is the server's control variate, and y a client's trained
+    model.
+    """
     x, client_variates = np.zeros((4, 9)), np.zeros((slots, 4, 9))
     for round_number, chosen in enumerate(rounds, 1):
-        c = client_variates.mean(0)  # which the server's running sum equals
+        c = client_variates.mean(0)  # the server keeps the same value as a running sum
         ys = {slot: _local_steps(x, slot, round_number, c - client_variates[slot]) for slot in chosen}
         for slot, y in ys.items():
             client_variates[slot] += (x - y) / (10 * 0.1) - c
@@ -91,7 +102,10 @@ def reference_scaffold(slots: int, rounds: Sequence[Sequence[int]], server_lr: f
 
 
 def reference_fedadagrad(slots: int, rounds: int, lr: float, beta1: float, tau: float) -> Any:
-    """Algorithm 2 of Reddi et al., over the Learner `Sgd`."""
+    """Return the model of FedAdagrad (Reddi et al. 2021, Algorithm 2) with the Learner `Sgd`.
+
+    m is the momentum, which decays by `beta1`, and v is the sum of squared changes. `tau` keeps the divisor above 0.
+    """
     x, m, v = np.zeros((4, 9)), 0.0, tau**2
     for round_number in range(1, rounds + 1):
         delta = np.mean([_local_steps(x, slot, round_number, 0.0) - x for slot in range(slots)], axis=0)

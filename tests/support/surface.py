@@ -1,6 +1,8 @@
-"""The public surface of the programs as lines of text, and its record in tests/compat/surface (docs/reference/compatibility.md).
+"""Lists foglearn's public surface as lines of text, for the test that nothing public disappears.
 
-`PYTHONPATH=tests python -m support.surface` adds what is new to the record. It never removes a line.
+The surface consists of commands, keys of job and configuration files, imports, JSON output, metrics and HTTP routes.
+The files in tests/compat/surface record all lines so far (see docs/reference/compatibility.md). `PYTHONPATH=tests
+python -m support.surface` adds new lines to that record, and never removes one.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ COMMAND: Final = "PYTHONPATH=tests .venv/bin/python -m support.surface"
 
 
 def typer_lines(name: str, command: Any, parent: Any = None) -> Iterator[str]:
-    """The command, its flags, arguments, choices and environment variables, and those of the commands below it."""
+    """Yield lines for a typer command and its subcommands, with their arguments, flags, choices and variables."""
     context = command.context_class(command, parent=parent, **command.context_settings)
     yield name
     parameters = command.get_params(context)
@@ -50,7 +52,7 @@ def _choices(option: Any) -> list[str]:
 
 
 def argparse_lines(name: str, parser: argparse.ArgumentParser) -> Iterator[str]:
-    """As `typer_lines`."""
+    """Yield lines like those of `typer_lines` for an argparse parser."""
     yield name
     for position, action in enumerate((each for each in parser._actions if not each.option_strings), 1):
         if isinstance(action, argparse._SubParsersAction):
@@ -90,7 +92,12 @@ def commands() -> Iterator[str]:
 
 
 def key_lines(path: str, kind: kinds.Type, old_keys: dict[str, Any], enclosing: tuple[type, ...] = ()) -> Iterator[str]:
-    """The keys and enumerated values below `path`. old_keys: struct -> its deprecated keys."""
+    """Yield the keys and enumerated values that the type `kind` allows below `path`.
+
+    Args:
+        old_keys: The deprecated keys of each struct, by its qualified name.
+        enclosing: The structs that are being expanded, at which a recursive type stops.
+    """
     match kind:
         case kinds.StructType() if kind.cls not in enclosing:
             if kind.tag_field is not None:
@@ -195,7 +202,7 @@ def routes() -> Iterator[str]:
     )
     with mock.patch("fog_agent.worker.http.routes.bearer_token", return_value=b"t"):
         serving = InferenceApp(mock.Mock(), HttpConfig())
-    for path in ENDPOINTS:  # the refusal of another method names those that the path takes
+    for path in ENDPOINTS:  # the reply to an unsupported method lists the allowed ones
         send = mock.AsyncMock()
         asyncio.run(
             serving(
@@ -229,7 +236,7 @@ EXTRACTORS: Final[dict[str, Callable[[], Iterator[str]]]] = {
     "metrics": metrics,
     "routes": routes,
 }
-"""File of the record -> the lines of today's programs."""
+"""For each file of the record, the function that yields its lines for today's code."""
 
 
 def recorded_lines(kind: str) -> list[str]:
@@ -237,7 +244,7 @@ def recorded_lines(kind: str) -> list[str]:
 
 
 def vanished_lines(kind: str, current_lines: set[str]) -> list[str]:
-    """The recorded lines that no longer hold. An import holds as long as it works, whether or not the docs still name it."""
+    """Return the recorded lines that no longer hold. An import holds while it works, even if no page names it."""
     missing = [line for line in recorded_lines(kind) if line not in current_lines]
     return (
         [f"{line} ({reason})" for line in missing if (reason := surface_imports.breakage(line))]
@@ -247,7 +254,7 @@ def vanished_lines(kind: str, current_lines: set[str]) -> list[str]:
 
 
 def add_to_record(kind: str, lines: set[str]) -> list[str]:
-    """Add lines to the record; returns those that are new."""
+    """Add lines to one file of the record, and return those that are new."""
     before = set(recorded_lines(kind))
     (RECORD_DIR / f"{kind}.txt").write_text("".join(f"{line}\n" for line in sorted(before | lines)), encoding="utf-8")
     return sorted(lines - before)

@@ -1,8 +1,11 @@
-"""The public imports: what the docs, the examples and the test of a plug-in import or name, as lines of the record.
+"""Lists foglearn's public Python names, for the test that code which relies on them keeps working.
 
-fog_sim.links.Fleet                   can be imported
-fog_learning.load(path, node=, *, x=) can be called so; `=`: may be left out, after `*`: by keyword only
-python -m fog_lab.campaigns.chaos      can be run
+A name is public if the docs, the examples or the test of a plug-in import or mention it. Each becomes a line in
+tests/compat/surface, in one of three forms:
+
+    fog_sim.links.Fleet                    can be imported
+    fog_learning.load(path, node=, *, x=)  can be called like this, where `=` marks an optional parameter
+    python -m fog_lab.campaigns.chaos      can be run
 """
 
 from __future__ import annotations
@@ -30,7 +33,7 @@ _POSITIONAL_KINDS: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter
 
 
 def imports(root: Path = ROOT) -> Iterator[str]:
-    """The lines for a source tree, which must be the one that is imported."""
+    """Yield the lines for the checkout `root`, which must be the one that this process imports from."""
     pages = [
         page
         for page in (root / "docs").rglob("*.md")
@@ -40,9 +43,8 @@ def imports(root: Path = ROOT) -> Iterator[str]:
     with warnings.catch_warnings(action="ignore"):
         for file in (root / "README.md", *pages, *examples, *(root / "tests").rglob("test_new_method.py")):
             yield from list(_lines(file.read_text(encoding="utf-8")))
-        for name in _REFERENCED.findall(
-            "".join(page.read_text(encoding="utf-8") for page in pages)
-        ):  # the site shows all of their methods
+        # For a line `::: NAME` in a page, the documentation site shows all public methods of that class.
+        for name in _REFERENCED.findall("".join(page.read_text(encoding="utf-8") for page in pages)):
             if inspect.isclass(target := resolve(name)):
                 methods = {
                     member: each
@@ -59,6 +61,7 @@ def imports(root: Path = ROOT) -> Iterator[str]:
 
 
 def _lines(text: str) -> Iterator[str]:
+    """Yield the lines for the names that one page or source file mentions."""
     imported = {
         f"{module}.{name.split()[0]}"
         for module, names in _FROM_IMPORT.findall(text)
@@ -76,9 +79,8 @@ def _lines(text: str) -> Iterator[str]:
         elif inspect.isclass(target):
             is_constructed = name in imported or f"{target.__name__}(" in text
             yield from signature_lines(name, target) if is_constructed else ()
-            receiver = (
-                "" if is_constructed else rf"\b{target.__name__}"
-            )  # a class that users only get is public by the methods that its reference names
+            # If users never construct the class, only methods that are written as `Class.method(` count.
+            receiver = "" if is_constructed else rf"\b{target.__name__}"
             for member in set(re.findall(rf"{receiver}\.([a-z]\w*)\(", text)):
                 if inspect.isfunction(method := getattr(target, member, None)):
                     yield from signature_lines(f"{name}.{member}", method)
@@ -86,7 +88,7 @@ def _lines(text: str) -> Iterator[str]:
 
 
 def resolve(name: str) -> Any:
-    """The object of a dotted name. ImportError or AttributeError if there is none."""
+    """Return the object with this dotted name, or raise ImportError or AttributeError."""
     parent, _, last = name.rpartition(".")
     if not parent:
         return import_module(name)
@@ -95,7 +97,7 @@ def resolve(name: str) -> Any:
 
 
 def signature_lines(name: str, function: Any) -> list[str]:
-    """The line of a function or class with its parameters; none if it has no signature."""
+    """Return the line for calling a function or class, as a list that is empty if it has no signature."""
     try:
         parameters = inspect.signature(function).parameters.values()
     except ValueError:
@@ -109,7 +111,7 @@ def signature_lines(name: str, function: Any) -> list[str]:
 
 
 def breakage(line: str) -> str:
-    """Why a program that relies on the line fails today; '' if it works."""
+    """Return why a program that relies on the line would fail today, or an empty string if it would work."""
     name, called, parameters = line.removeprefix("python -m ").removesuffix(")").partition("(")
     try:
         with warnings.catch_warnings(action="ignore"):
@@ -133,7 +135,10 @@ def _run_problem(module: str) -> str:
 
 
 def _signature_problem(signature: inspect.Signature, parameters: str) -> str:
-    """TypeError if a call with all of these parameters, or with only the required ones, does not bind."""
+    """Say how the recorded positional parameters have changed, or return an empty string if they have not.
+
+    Raise TypeError if a call with all recorded parameters, or with only the required ones, no longer fits.
+    """
     entries = parameters.split(", ") if parameters else []
     positional = [entry.removesuffix("=") for entry in entries[: entries.index("*") if "*" in entries else None]]
     current = [

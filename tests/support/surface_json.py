@@ -1,6 +1,9 @@
-"""The keys that commands print with --json, as lines of the record. Each command really runs, against a simulated fleet.
+"""Lists the keys that commands print with `--json`, for the test that no key ever disappears.
 
-A command that prints a struct has all keys of its type, also those that this run leaves out. `[]` is an item of a list, `*` any name.
+Each command really runs, against a simulated fleet. A command that prints a struct is credited with all keys of its
+type, even those that this run leaves out. The lines, which tests/compat/surface records, have the form `COMMAND: PATH`.
+In a path, `[]` stands for an item of a list, and `*` for any name. The envelope is the outer object that wraps the
+`data` or `error` of every command.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ import pytest
 from msgspec import Struct
 
 _DATA_KEY: Final = re.compile(r"(node|pi|cloud|site|agent|hall)-\d+|\d+|[abc]|.*[/ ].*|ack_seconds_le_.*")
-"""Keys that are data: names of nodes, sites and classes, and counters that a run may or may not have."""
+"""Matches keys that depend on the run: names of nodes, sites and classes, and counters that may be missing."""
 _FLATTENED_FIELDS: Final = ("history[].numbers", "jobs[].recent")
 """Fields whose entries are printed beside their siblings (`fog_common.wire.api.json_form`)."""
 _JOB: Final = "model: {name: mlp}\ndata: {name: digits}\ntrain: {rounds: 2}\n"
@@ -57,9 +60,11 @@ FILES: Final = {
     "gait.py": "class Net: ...\n",
     "agent.yaml": "node: pi-1\nstate_dir: agent\nbackend: standin\nenergy: {reader: model}\n",
 }
+"""The files that the commands find in their working folder."""
 
 
 def value_keys(value: Any, path: str = "") -> Iterator[str]:
+    """Yield the path of every key in a JSON value."""
     if isinstance(value, dict):
         for key, item in value.items():
             yield (child_path := f"{path}.{'*' if _DATA_KEY.fullmatch(key) else key}".removeprefix("."))
@@ -69,6 +74,7 @@ def value_keys(value: Any, path: str = "") -> Iterator[str]:
 
 
 def type_keys(kind: kinds.Type, path: str = "", enclosing: tuple[type, ...] = ()) -> Iterator[str]:
+    """Yield the path of every key that a value of this type can have. Recursion stops at the `enclosing` structs."""
     match kind:
         case kinds.StructType(array_like=False) if kind.cls not in enclosing:
             for field in kind.fields:
@@ -86,7 +92,7 @@ def type_keys(kind: kinds.Type, path: str = "", enclosing: tuple[type, ...] = ()
 
 
 class KeyCollector:
-    """Types commands, and collects their keys under the command's name."""
+    """Runs commands in this process, and collects their keys in `lines`."""
 
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
         from fogctl.session import Session
@@ -113,7 +119,12 @@ class KeyCollector:
         self.client.request_delay_s = 1.0
 
     def run_commands(self, *commands: str, deep: bool = True, struct_type: Any = None) -> None:
-        """deep: False keeps the outer keys only, of an answer that another command has whole. like: the struct from which the answer is made."""
+        """Run fogctl commands, and collect their keys.
+
+        Args:
+            deep: If False, only the top-level keys are collected, because another command covers the nested ones.
+            struct_type: The struct from which the output is made, if the command does not print a struct itself.
+        """
         from fogctl import app
 
         for command in commands:
@@ -158,9 +169,8 @@ def run_training_commands(collector: KeyCollector) -> None:
     patch.setattr(
         "fogctl.commands.logs._fetch_worker_log", lambda *_: WorkerLog(job="digits", node="node-1", lines=("a line",))
     )
-    patch.setattr(
-        "foglearn.result.with_model_card", lambda content, card: (content,)
-    )  # stand-in weights are no safetensors
+    # The stand-in weights are not a safetensors file, so they cannot take a model card.
+    patch.setattr("foglearn.result.with_model_card", lambda content, card: (content,))
     patch.setattr("fogctl.show.plot.save_plot", lambda status, out: None)
     patch.setattr("fogctl.loggers.base.require_library", lambda extra: None)
     patch.setattr(
@@ -188,10 +198,11 @@ def run_training_commands(collector: KeyCollector) -> None:
     collector.run_commands(
         "job status long", "job list", "node list", "node show node-1", "topology long", "topology --out tree.dot"
     )
+    # Only a real agent measures these.
     live = {
         *(f"gauges.{name}" for name in NODE_GAUGES),
         *(f"counters.{name}" for name in NODE_COUNTERS),
-    }  # only a real agent measures them
+    }
     collector.add("fogctl node show", live)
     collector.run_commands("job pause long", "job resume long")
     collector.run_commands("job stop long", deep=False)
@@ -228,7 +239,7 @@ def run_serving_commands(collector: KeyCollector) -> None:
 
 
 def run_certificate_commands(collector: KeyCollector) -> None:
-    """A simulated coordinator has no CA, so its answers are given."""
+    """Run the commands for certificates, with canned replies, since a simulated coordinator issues none."""
     from fog_common.wire.api.requests import ReadRevocationList
 
     token = SimpleNamespace(node="pi-1", tier="edge", site="home", made_at=0.0, expires_at=0.0)
@@ -247,7 +258,7 @@ def run_certificate_commands(collector: KeyCollector) -> None:
 
 
 def run_torch_commands(collector: KeyCollector) -> None:
-    """The commands that need torch."""
+    """Run the commands that need torch."""
     collector.run_commands("sim own.yaml --nodes 2 --out own", "sim plain.yaml --nodes 2 --local --out plain")
     collector.run_commands("predict plain/plain.safetensors digit.json", "models init digits.yaml first.safetensors")
     collector.patch.setattr("fogctl.marl_replay._load_policy", lambda *_: lambda seen: (0 * seen[..., 0]).astype(int))
@@ -255,7 +266,7 @@ def run_torch_commands(collector: KeyCollector) -> None:
 
 
 def run_loop_commands(collector: KeyCollector) -> None:
-    """`loop demo` starts no fleet."""
+    """Run the commands for retraining loops. `loop demo` gets a canned result, and starts no fleet."""
     from fog_agent import app as agent
     from foglearn.demo.retraining_loop import Accuracies, DemoResult
     from support.loops import LOOP, LoopWorld, MonitoredNode
@@ -278,7 +289,7 @@ def run_loop_commands(collector: KeyCollector) -> None:
 
 
 def run_simulation_commands(collector: KeyCollector) -> None:
-    """`demo` gets a simulated fleet in place of its processes."""
+    """Run the commands that simulate, and `demo` with a simulated fleet in place of its processes."""
     from support.operated import OperatedFleet
 
     collector.patch.setattr("fog_sim.costs.torch_backend", _backend)
@@ -303,7 +314,7 @@ def run_simulation_commands(collector: KeyCollector) -> None:
 
 
 def run_local_commands(collector: KeyCollector) -> None:
-    """Commands without a coordinator. Nothing connects, and no experiment runs."""
+    """Run the commands that need no coordinator. Their connections and experiments are patched out."""
     from fog_agent import app as agent
     from fog_coordinator.shell import app as coordinator
     from fog_lab.papers.base import Experiment, ExperimentOutcome, ResultTable, TableRow

@@ -1,4 +1,22 @@
-"""Jobs of fcddt whose ops check what meets: the trunk's weights hold a log [step, slots], and no value may come from another step."""
+"""Symbolic computations for tests of `fcddt`, a form of split learning (Qian and Barzegaran 2021).
+
+In Fog Computing-based Decomposed Deep Training, the model's first layers (the front) run on each node with data, and
+the rest (the trunk) on one node. A slot is the number of a front's part of the data. The tasks request ops (tensor
+computations) by name. The ops here compute nothing. They pass on small records of slot and step, and assert that values
+of different steps never meet.
+
+These are the main values:
+
+    local  the front's weights, where `at` is the number of steps behind them
+    trunk  the trunk's weights, whose `log` has [step, slots] for each update
+    rows   a front's activations at the cut between front and trunk
+    cut    the gradient of those activations
+    graph  what a forward pass keeps for its backward pass
+    opt    the optimiser's state
+
+In the U-shaped variant the last layers (`tail`) also run on the fronts. The trunk then sends them its `features`, and
+gets back their gradient, `heads`.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +41,13 @@ def job(
 
 
 def symbolic_ops(local_fronts: bool = False, frozen: bool = False) -> dict[str, Op]:
+    """Return the ops by name.
+
+    Args:
+        local_fronts: Whether each front updates its own weights, which are averaged at intervals.
+        frozen: Whether the front does not learn.
+    """
+
     def forward(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
         rows = {"slot": params["slot"], "step": params["step"], "local": inputs["local"]["at"]}
         graph = {} if frozen else {"graph": {**rows, "used": False}}
@@ -119,7 +144,7 @@ def symbolic_ops(local_fronts: bool = False, frozen: bool = False) -> dict[str, 
         return {"local": {"at": max(part["taken"][-1] for part in parts)}}, {}
 
     def front_evaluate(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
-        """Slot k has k + 1 batches. The accuracy tells after how many steps the trunk was evaluated."""
+        """Evaluate the k + 1 batches of slot k, one in each call. The accuracy is the trunk's steps over 100."""
         slot, batch, seen = params["slot"], params["batch"], inputs.get("outputs", [])
         if batch:
             assert inputs["features"]["rows"] == [slot, batch - 1, inputs["local"]["at"]], (

@@ -1,4 +1,4 @@
-"""A client that records all that passes a broker."""
+"""Records all messages that pass through a test's broker, so that the test can check what was sent."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ TIMEOUT_S: Final = 60.0
 def record_traffic(
     broker: BrokerConfig, intercept: Callable[[MqttBus, Received], None] = lambda bus, message: None
 ) -> Iterator[list[Received]]:
-    """All messages that pass meanwhile; complete after the block, and with heartbeats in full. meddle: gets each at once."""
+    """Yield a list that is filled, at the end of the `with` block, with all messages published during it.
+
+    Heartbeats that travelled as deltas are expanded. `intercept` is called with each message as soon as it arrives.
+    """
     events, received, wiretap = queue.SimpleQueue[BusEvent](), list[Received](), Wiretap()
 
     def on_event(event: BusEvent) -> None:

@@ -1,4 +1,8 @@
-"""What `schedules` knows of each task of a run, and how often what goes wrong."""
+"""The state of `support.schedules`, which runs a job's tasks (state machines) under random faults for tests.
+
+An op is a tensor computation that a task requests by name. The view is the version number of the list of live tasks,
+and a task's incarnation tells its restarts apart. A checkpoint's label is its round or step number.
+"""
 
 from __future__ import annotations
 
@@ -12,19 +16,18 @@ from fog_common.runtime.machine import Command, Finish, Machine, Peer, RollBack,
 
 @dataclass(frozen=True)
 class FaultRates:
-    """How often what goes wrong; probabilities per action unless said otherwise."""
+    """The faults of a run. The floats are probabilities: per delivery, per action and per due timer, in that order."""
 
     duplicate: float = 0.1
     early_timer: float = 0.02
     lost_timer: float = 0.0
     crashes: int = 0
-    """Kills of a task, at most; it comes back after a while."""
+    """The maximum number of times that a task is killed and comes back."""
     leaves: int = 0
-    """Tasks of data nodes that go for good, at most."""
+    """The maximum number of tasks with data that leave for good."""
     absent: tuple[str, ...] = ()
-    """Tasks that come only later."""
+    """The tasks that join only after the start."""
     never_killed: tuple[str, ...] = ()
-    """Tasks that are never killed."""
 
 
 @dataclass
@@ -34,15 +37,16 @@ class InFlightMessage:
     to: str
     message: Any
     latest: bool
+    """Whether it was sent to replace earlier messages of its type to the same task."""
     view: int | None = None
-    """Not None: the sender is dead, this was the view of its last word."""
+    """The sender's view when it died, or None while it is alive."""
     due_at: float = 0.0
-    """Time at which the bytes leave, if no other task brings them before."""
+    """The time until which it is held back, unless the receiver gets its tensors from another task first."""
 
 
 @dataclass
 class TaskHost:
-    """One task and the little host around it."""
+    """One task, and the state of the runtime that carries out its commands."""
 
     peer: Peer
     machine: Machine | None = None
@@ -52,18 +56,25 @@ class TaskHost:
     timer_lost: bool = False
     ops: deque[RunOp] = field(default_factory=deque)
     view_changes: deque[tuple[int, tuple[Peer, ...], tuple[Peer, ...]]] = field(default_factory=deque)
+    """(view, tasks that left, tasks that joined) for each change that the task has yet to learn of."""
     pending_checkpoints: deque[CheckpointRecord] = field(default_factory=deque)
     records: list[CheckpointRecord] = field(default_factory=list)
+    """The checkpoints that are on disk, oldest first."""
     held_commands: list[tuple[int, Command]] = field(default_factory=list)
+    """(number of checkpoints that must be on disk first, command) for each command that waits."""
     checkpoint_counts: tuple[int, int] = (0, 0)
+    """(checkpoints taken, checkpoints written to disk) since the task last started."""
     spooled_sends: list[Send] = field(default_factory=list)
+    """The messages that it keeps in order to send them again."""
     values: dict[str, Any] = field(default_factory=dict)
+    """The outputs of ops that are in memory, by name."""
     blobs: set[str] = field(default_factory=set)
+    """The digests of the encoded values that it holds."""
     finished: Finish | None = None
     start_count: int = 0
     history: list[RoundRecord] = field(default_factory=list)
-    """Rounds that it closed."""
+    """The rounds that it has closed."""
     histories: dict[int, list[RoundRecord]] = field(default_factory=dict)
-    """The same at each Save, by label."""
+    """The `history` at each checkpoint, by label."""
     pending_rollback: RollBack | None = None
-    """The Rewind that the machine has just returned."""
+    """The `RollBack` command that the machine has just returned."""

@@ -1,4 +1,4 @@
-"""fogctl on a terminal of a given width, connected to a simulated fleet: the same text on every machine."""
+"""Runs fogctl against a simulated fleet on a fake terminal, so that tests get the same output on every machine."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class _Tty(io.StringIO):
 
 
 class SimClient:
-    """Asks the simulated coordinator; each question takes `pace_s` virtual seconds."""
+    """Stands in for fogctl's client. Each request to the coordinator takes `request_delay_s` virtual seconds."""
 
     def __init__(self, world: Simulation, session: str = "00000000000a") -> None:
         self.world, self.request_delay_s = world, 0.0
@@ -52,7 +52,7 @@ class SimClient:
 
     @cached_property
     def connection(self) -> Connection:
-        """For frames; questions go past the broker."""
+        """The connection to the simulated broker, for files and bulk data. Requests bypass the broker."""
         connection = Connection(
             self.world.broker,
             Port(WIRED),
@@ -98,12 +98,15 @@ class SimClient:
 
 
 class Terminal:
-    """Runs commands in this process and keeps what they print. Of a refreshed view it keeps the last picture, without colours."""
+    """Runs commands in this process, and keeps their output without colours.
+
+    Of a live display, only the final state is kept.
+    """
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, width: int, world: Simulation) -> None:
         self.client = SimClient(world)
         self.screens: list[tuple[str, str]] = []
-        """(command, its output)."""
+        """(command, output) for each command so far."""
         for name, value in {"COLUMNS": str(width), "LINES": "200", "TERM": "dumb", "NO_COLOR": "1"}.items():
             monkeypatch.setenv(name, value)
         for name in ("FORCE_COLOR", "TTY_COMPATIBLE", "TTY_INTERACTIVE"):
@@ -116,7 +119,10 @@ class Terminal:
         monkeypatch.setattr("fogctl.commands.top._pump_for", lambda client, seconds: client.wait(6.0))
 
     def run_commands(self, *commands: str, request_delay_s: float = 0.0, code: int = 0) -> None:
-        """Run commands that end with this exit code. Standard error is kept if they fail; otherwise it has only notes on progress."""
+        """Run commands that must end with the exit code `code`.
+
+        Standard error is kept only if they fail, because otherwise it holds just progress notes.
+        """
         self.client.request_delay_s = request_delay_s
         for command in commands:
             with redirect_stdout(_Tty()) as out, redirect_stderr(_Tty()) as err:

@@ -1,4 +1,4 @@
-"""A small log of two pumps."""
+"""Writes a small CSV log of two pumps, for tests of cutting time series into windows."""
 
 from __future__ import annotations
 
@@ -7,11 +7,14 @@ from pathlib import Path
 import numpy as np
 
 WINDOWS = {"length": 8, "step": 3, "time": "time", "group": "pump"}
-"""Its `data.windows`."""
+"""The `data.windows` section of a job on this log."""
 
 
 def write_log(file: Path, rows: int = 800) -> Path:
-    """Two interleaved pumps that swing at different rates. `count` tells the rows apart."""
+    """Write `rows` rows for each of two pumps, interleaved.
+
+    Their flows oscillate at different rates, and the column `count` identifies a row.
+    """
     file.parent.mkdir(parents=True, exist_ok=True)
     lines = [
         (

@@ -1,4 +1,8 @@
-"""Fleets of fog as trees of tasks, for schedules."""
+"""Builds the tasks of a job that averages models in a tree, for tests of the method `fog`.
+
+The arguments of a `Peer` are the task's name, its role, its slot (the number of its part of the data, or -1 if it has
+none), and its node with that node's site and tier.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +10,7 @@ from fog_common.runtime.machine import Peer
 
 
 def star(trainers: int) -> tuple[Peer, ...]:
+    """Return a server with all trainers directly below it."""
     return (
         Peer("root", "server", -1, "c", "cloud", "cloud"),
         *(Peer(f"t{i}", "trainer", i, f"n{i}", "s0", "thing", parent="root") for i in range(trainers)),
@@ -13,7 +18,10 @@ def star(trainers: int) -> tuple[Peer, ...]:
 
 
 def tree(*clusters: int, between: int = 0) -> tuple[Peer, ...]:
-    """A server over aggregators of so many trainers; between > 0: groups of so many aggregators under one more layer."""
+    """Return a server with one aggregator for each of `clusters`, which are the numbers of their trainers.
+
+    If `between` is above 0, each group of that many aggregators gets a further aggregator between it and the server.
+    """
     peers, slot = [Peer("root", "server", -1, "c", "cloud", "cloud")], 0
     for index, size in enumerate(clusters):
         parent = f"g{index // between}" if between else "root"

@@ -1,4 +1,4 @@
-"""A reader who types the commands of a page."""
+"""Follows a tutorial page as its reader would, for tests that the tutorials work as written."""
 
 from __future__ import annotations
 
@@ -21,7 +21,11 @@ DEMO = "make demo ARGS=--stay"
 
 
 class TutorialReader:
-    """Does what the blocks of a page say, with the demo's values in place of PORT, FILE and URL. `printed` has each command's output."""
+    """Runs the shell and Python blocks of a page, and saves other blocks that have a title as files of that name.
+
+    Placeholders such as PORT, FILE and URL get the values of the running demo fleet. A Python block must print what its
+    comments say. `printed` holds the output of each shell command.
+    """
 
     def __init__(self, commands: CommandRunner) -> None:
         self.commands, self.printed = commands, dict[str, str]()
@@ -40,6 +44,7 @@ class TutorialReader:
                 (self.commands.home / block.title).write_text(block.text)
 
     def open_a_new_terminal(self) -> None:
+        """Forget the environment variables that point at the demo fleet."""
         for name in self._exports:
             del self.commands.environment[name]
 
@@ -72,6 +77,10 @@ class TutorialReader:
 
 @pytest.fixture
 def reader(tmp_path: Path) -> Iterator[TutorialReader]:
+    """Yield a reader in a folder with the examples.
+
+    Afterwards, stop the demo and check that it leaves nothing behind.
+    """
     require_program("curl", shutil.which("curl"))
     foglearn.write_examples(tmp_path)
     with CommandRunner(tmp_path, {"no_proxy": "127.0.0.1"}) as commands:

@@ -1,7 +1,12 @@
-"""What a cut model's training is compared with: torch's own optimiser on the whole model and the union of the nodes' batches.
+"""A plain torch reference for tests of split learning, in which a model is cut into parts on several nodes.
 
-In float32 the rates are small on purpose. A ReLU input that crosses zero in its last digit moves later losses by 1e-4 at large
-rates, in the whole model too when nothing but the order of its rows changes; in float64 that does not happen, and rates are large.
+The method under test is `fcddt`, Fog Computing-based Decomposed Deep Training (Qian and Barzegaran 2021). The front of
+the model runs on each node with data, and the trunk on one node. Its losses must match those of torch's optimiser on
+the uncut model and the union of the nodes' batches. A slot is the number of a node's part of the data.
+
+The learning rates for float32 are small on purpose. At large rates, a ReLU input whose sign depends on rounding moves
+later losses by 1e-4, even in the uncut model if only the order of its rows changes. That does not happen in float64, so
+the rates are large there.
 """
 
 from __future__ import annotations
@@ -22,7 +27,7 @@ MODELS: Final[dict[str, tuple[dict[str, Any], int]]] = {
     "cnn": ({"name": "cnn", "channels": [4, 6], "hidden": 12}, 4),
     "lenet5": ({"name": "lenet5"}, 5),
 }
-"""Model, and how many blocks it has."""
+"""For each model, (its section of a job file, its number of blocks of layers)."""
 OPTIMIZERS: Final[dict[str, dict[str, Any]]] = {
     "sgd": {"lr": 0.1},
     "momentum": {"lr": 0.05, "momentum": 0.9},
@@ -30,15 +35,15 @@ OPTIMIZERS: Final[dict[str, dict[str, Any]]] = {
 }
 FLOAT32_RATES: Final = {"sgd": 0.02, "momentum": 0.005, "adam": 1e-4}
 TOLERANCES: Final = {"float32": 1e-5, "float64": 1e-9}
-"""Largest relative distance of a loss from the whole model's."""
+"""The largest relative difference that a loss may have from the uncut model's."""
 STEPS: Final = {"float32": 50, "float64": 200}
 SEEDS: Final = {1: 1, 2: 11, 3: 10, 4: 0, 5: 1}
-"""By number of nodes: seeds with which their batches are unequal, at 4 nodes from 1 row to 24."""
+"""For each number of nodes, a seed that makes their batch sizes unequal. With 4 nodes they range from 1 to 24."""
 BATCH: Final = 24
 
 
 def write_toy_data(folder: Path) -> Path:
-    """180 images of 12x12 in 4 classes that a model can learn, with noise enough that the loss stays away from 0."""
+    """Write 180 images of 12x12 pixels in 4 classes. They can be learnt, but noise keeps the loss away from 0."""
     rng = np.random.RandomState(5)
     y = np.arange(180) % 4
     means = rng.uniform(60, 190, (4, 1, 12, 12))
@@ -58,7 +63,7 @@ def job_for(
     evaluation: str = "none",
     **method: Any,
 ) -> JobFile:
-    """An fcddt job on the toy data whose nodes' batches are unequal. steps: as many as STEPS compares."""
+    """Return an `fcddt` job on the toy data, with unequal batches on its nodes. `steps` defaults to STEPS[dtype]."""
     train = OPTIMIZERS[optimizer] if dtype == "float64" else {**OPTIMIZERS[optimizer], "lr": FLOAT32_RATES[optimizer]}
     method = {"name": "fcddt", "round_steps": 10, **method}
     return JobFile(
@@ -85,7 +90,7 @@ def batch_sizes(backend: TorchBackend, nodes: int, step: int = 0) -> list[int]:
 def uncut_losses(
     job: JobFile, backend: TorchBackend, steps: int, nodes: int, frozen: tuple[str, ...] = ()
 ) -> list[float]:
-    """The losses of torch's own optimiser on the uncut model. frozen: beginnings of the names that stay."""
+    """Return the loss of each step on the uncut model. Parameters whose names start with one of `frozen` stay fixed."""
     module = build_module(backend.models.spec, seed=job.seed, dtype=backend.dtype)
     for name, parameter in module.named_parameters():
         parameter.requires_grad_(not name.startswith(frozen or ("-",)))
@@ -107,5 +112,4 @@ def uncut_losses(
 
 
 def max_relative_error(cut: list[float], uncut: list[float]) -> float:
-    """The largest relative distance."""
     return max(abs(a - b) / abs(b) for a, b in zip(cut, uncut, strict=True))

@@ -1,11 +1,12 @@
-"""Starts the programs of a local fleet by forking a process that has imported them already.
+"""Speeds up tests of local fleets by forking their programs from "warm" processes that have already imported them.
 
-Imports are most of what a short-lived fleet costs. Each program gets one warm process, which has that program's modules and no others, and a
-fork of it runs `main` with the arguments, environment and folder of the real command. Agents get their workers from the fleet's spawner.
+Imports are most of the cost of a short-lived fleet. Each program gets one warm process with only that program's
+modules. A fork of it runs `main` with the arguments, environment and folder of the real command. Agents get their
+workers from the fleet's spawner, which is the product's own fork server.
 
-A test needs the mark `cold_start` if it reads the command line or the first environment of a process, or is about an agent's own children.
-`--tier chaos` starts everything cold.
-The mark `worker_imports(MODULE, ...)` names heavy libraries that several workers of a test need.
+A test needs the mark `cold_start` if it reads the command line or the initial environment of a process, or if it is
+about an agent's own children. `--tier chaos` starts everything cold. The mark `worker_imports(MODULE, ...)` names heavy
+libraries that several workers of a test need.
 """
 
 from __future__ import annotations
@@ -34,16 +35,17 @@ LAZY_IMPORTS = {
     "fog_coordinator.shell.app": ("fog_coordinator.shell.leadership", "sqlalchemy.dialects.sqlite"),
     SPAWNER: (),
 }
-"""Program -> modules that it imports once it runs."""
+"""The programs that can be forked, each with the modules that it imports only once it runs."""
 STARTUP_VARIABLES = ("PYTHON", "LD_")
-"""Prefixes of the variables that a running interpreter no longer reads."""
+"""Prefixes of the environment variables that Python reads only at its start, so that a fork cannot change them."""
 
 
 @contextlib.contextmanager
 def warm_starts(worker_imports=()):
-    """Let every LocalFleet fork its programs. A command with anything before `python -m` is run as it stands.
+    """Make every LocalFleet fork its programs. A command with anything before `python -m` is started normally.
 
-    worker_imports: modules that the fleet's spawner imports once, in place of each of its workers.
+    Args:
+        worker_imports: Modules that the fleet's spawner imports once, so that its workers need not.
     """
     from foglearn.fleet.local_fleet import LocalFleet  # not at the top, since a warm process runs this file
 
@@ -65,7 +67,7 @@ def warm_starts(worker_imports=()):
             fleet.processes[name] = WarmProcess(command, env, imports, log.fileno())
 
     def forks_workers(fleet):
-        """A warm spawner costs nothing, so it also pays for workers without torch."""
+        """Use the spawner even for workers without torch, because a warm one costs nothing to start."""
         return type(fleet).spawn is spawn or cold_forks_workers(fleet)
 
     LocalFleet.spawn, LocalFleet._uses_spawner = spawn, forks_workers
@@ -76,7 +78,7 @@ def warm_starts(worker_imports=()):
 
 
 class WarmProcess:
-    """A fork of a warm process, with as much of `subprocess.Popen` as fleets use."""
+    """A fork of a warm process, with the part of the interface of `subprocess.Popen` that fleets use."""
 
     def __init__(self, command, env, imports, log_fd):
         self.args, self.returncode = command, None
@@ -113,7 +115,7 @@ class WarmProcess:
 
 @cache
 def _warm_process(program, variables):
-    """Start the warm process of a program, and return the path of its socket. It ends, with its forks, when this process does."""
+    """Start a program's warm process, and return the path of its socket. It and its forks end with this process."""
     folder = tempfile.TemporaryDirectory(prefix="foglearn-warm-")
     path = f"{folder.name}/socket"
     env = os.environ | dict(variables)
@@ -132,7 +134,10 @@ def _warm_process(program, variables):
 
 
 def _run(set_by_imports, fd):
-    """In the fork: become the program that the request names. The socket is its standard input from then on."""
+    """Run the requested program in the fork. The socket `fd` brings the request, and then serves as standard input.
+
+    `set_by_imports` holds the environment variables that the program's imports have added.
+    """
     os.dup2(fd, 0)
     os.close(fd)
     request = json.loads(sys.stdin.buffer.readline())
@@ -154,6 +159,7 @@ def _import_all(modules):
 
 
 def _serve(program, path):
+    """Act as the warm process: import the program, and fork once for each connection to the socket `path`."""
     inherited = set(os.environ)
     _import_all([program, *LAZY_IMPORTS[program]])
     if program == SPAWNER:

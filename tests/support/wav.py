@@ -1,4 +1,4 @@
-"""WAV files in every form, written byte by byte."""
+"""Builds WAV files byte by byte, in common and in broken forms, for tests of reading sound."""
 
 from __future__ import annotations
 
@@ -14,7 +14,16 @@ def tone(hertz: float, rate: int, seconds: float = 0.1) -> np.ndarray:
 def wav(
     samples, rate=16_000, bits=16, *, floats=False, extensible=False, size=None, tag=None, before=b"", after=b""
 ) -> bytes:
-    """samples: (frames,) or (frames, channels), from -1 to 1. size: what the header says of them. before, after: further chunks."""
+    """Return a WAV file.
+
+    Args:
+        samples: Values from -1 to 1, in the shape (frames,) or (frames, channels).
+        extensible: Whether to use the longer header, WAVE_FORMAT_EXTENSIBLE.
+        size: A size that the headers state in place of the true ones.
+        tag: A format code in place of 1 (integers) or 3 (floats).
+        before: Further chunks before the samples.
+        after: Further chunks after the samples.
+    """
     values = np.asarray(samples, float).reshape(len(samples), *np.shape(samples)[1:] or (1,))
     channels, width = values.shape[1], bits // 8
     if floats:
@@ -39,4 +48,5 @@ def wav(
 
 
 def chunk(name: bytes, content: bytes, size: int | None = None) -> bytes:
+    """Return a RIFF chunk, padded to an even length. `size` replaces the true size in its header."""
     return name + struct.pack("<I", len(content) if size is None else size) + content + bytes(len(content) % 2)

@@ -1,4 +1,4 @@
-"""The server of `fogctl ui` on a simulated fleet, and a plain HTTP client for it."""
+"""Runs the web server of `fogctl ui` on a simulated fleet, with a minimal HTTP client for tests of its API."""
 
 import http.client
 import json
@@ -17,7 +17,11 @@ class WebApiClient:
         self.server, self.world = server, world
 
     def send(self, method, path, body=None, **headers):
-        """(status, JSON or bytes). A header of None is left out."""
+        """Send a request with the server's token, and return (status, decoded JSON or bytes).
+
+        A relative `path` names an operation of the API. In the names of `headers`, `_` stands for `-`, and a header
+        whose value is None is left out.
+        """
         headers = {"Authorization": f"Bearer {self.server.access.token}"} | {
             name.replace("_", "-"): value for name, value in headers.items()
         }
@@ -40,7 +44,7 @@ class WebApiClient:
 
 
 def busy_world():
-    """The job `a` has finished, and `s` serves `m:1`."""
+    """Return a simulated fleet in which the job `a` has finished, and the job `s` serves version 1 of the model `m`."""
     world = ServingWorld()
     world.submit(spec())
     world.run_to_finish()

@@ -1,4 +1,4 @@
-"""A stand-in agent on a real broker: it speaks plain messages and runs nothing."""
+"""Connects a fake agent to a real broker, for tests of a running coordinator. It starts no workers."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ FLEET = "main"
 
 
 class WireAgent:
-    """A stand-in with a connection of its own. pump() does what has come; nothing happens in between."""
+    """A `FakeNode` with its own MQTT connection. It acts only while the test calls its methods."""
 
     def __init__(self, address: BrokerConfig, node: FakeNode) -> None:
         self.node = node
@@ -53,6 +53,7 @@ class WireAgent:
                     self.bus.publish(topics.to_coordinator(FLEET, self.node.name), payload, qos=1)
 
     def pump(self) -> None:
+        """Answer the messages that have arrived, and send a heartbeat if one is due."""
         now = time.monotonic()
         with contextlib.suppress(queue.Empty):
             while True:

@@ -1,4 +1,8 @@
-"""A Learner for tests that goes wrong in the way that `how` names, from a round on. The preflight's trial counts as round 0."""
+"""A Learner (a user's training code) for tests of error reports, which fails in the way that `how` names.
+
+Faults in training begin with the round `since`. The dry run before the job starts (`round.trial`) counts as round 0. A
+slot is the number of a node's part of the data.
+"""
 
 import ctypes
 import os

@@ -1,4 +1,4 @@
-"""Strategies that go wrong in one way each, and one that reads every update."""
+"""Strategies (users' own aggregation rules) for tests: one that fails on demand, and one that reads every update."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from foglearn import Arrays
 
 
 class Faulty(foglearn.Strategy):
-    """since: the first round in which it goes wrong. The preflight's trial counts as round 1."""
+    """Fails in the way that `how` names, from the round `since` on. The dry run before the job counts as round 1."""
 
     def __init__(self, how: str, since: int = 1) -> None:
         self.how, self.since = how, since
@@ -45,6 +45,8 @@ class Faulty(foglearn.Strategy):
 
 
 class LastSlot(foglearn.Strategy):
+    """Takes the weights of the last update, and checks that updates come in the order of their nodes' slot numbers."""
+
     needs_each_update = True
 
     def aggregate(self, weights: Arrays, updates: foglearn.Updates, state: Arrays) -> Arrays:

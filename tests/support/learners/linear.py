@@ -1,4 +1,8 @@
-"""A Learner for tests: linear regression with momentum that it keeps, on rows drawn by slot."""
+"""A Learner (a user's training code) for tests: linear regression in numpy, with momentum that lasts across rounds.
+
+Its rows are random, seeded by the slot, which is the number of the node's part of the data. `base` pretends to be the
+digest of a frozen, pretrained part of the model.
+"""
 
 import numpy as np
 

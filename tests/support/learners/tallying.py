@@ -1,4 +1,8 @@
-"""A Strategy and a Learner for tests, whose result shows whether config, extras and state made every trip exactly once."""
+"""A Strategy (a user's aggregation rule) and a Learner (a user's training code) that count, for tests.
+
+Their result shows whether each round's config, the extras (arrays that travel beside the weights) and the Strategy's
+state were each passed on exactly once.
+"""
 
 import numpy as np
 
@@ -6,7 +10,10 @@ import foglearn
 
 
 class Tally(foglearn.Strategy):
-    """Sends out the sum of all rounds' numbers so far, which comes back with the round's number added, and writes its state into the model."""
+    """Sends out the sum of the round numbers so far, to which each Learner adds the current one.
+
+    It writes that sum, its number of calls and the number of slots (the nodes' parts of the data) into the model.
+    """
 
     def configure(self, round, state):
         return {"number": round}

@@ -1,4 +1,7 @@
-"""A Learner for tests whose slot 1 is odd in the way that `how` names."""
+"""A Learner (a user's training code) for tests in which only some nodes misbehave, in the way that `how` names.
+
+`slots` selects these nodes by the number of their part of the data.
+"""
 
 from linear import Linear
 
