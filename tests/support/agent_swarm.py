@@ -28,7 +28,9 @@ class SwarmAgent:
     def __init__(
         self, node: str, broker: BrokerConfig, fleet: str, put: Callable[[SwarmAgent, BusEvent], None], seed: int
     ) -> None:
-        self.node, self.fleet, self.number = node, fleet, seed
+        self.node = node
+        self.fleet = fleet
+        self.number = seed
         self.timer: float | None = None
         """The time of its newest entry in the swarm's heap of timers."""
         profile = Profile(

@@ -69,7 +69,8 @@ class FakeCoordinator:
     def wait_for_event(
         self, predicate: Callable[[BusEvent], bool], description: str, timeout_s: float = TIMEOUT_S
     ) -> BusEvent:
-        end, seen = time.monotonic() + timeout_s, []
+        end = time.monotonic() + timeout_s
+        seen = []
         while (remaining_s := end - time.monotonic()) > 0:
             try:
                 event = self._events.get(timeout=remaining_s)
@@ -102,9 +103,8 @@ class FakeCoordinator:
         def matching_workers(heartbeat: Heartbeat) -> list[WorkerState]:
             return [state for state in heartbeat.workers if state.job == name and predicate(state)]
 
-        return matching_workers(
-            self.receive(Heartbeat, lambda heartbeat: bool(matching_workers(heartbeat)), timeout_s)
-        )[0]
+        heartbeat = self.receive(Heartbeat, lambda heartbeat: bool(matching_workers(heartbeat)), timeout_s)
+        return matching_workers(heartbeat)[0]
 
     def send(self, node: str, message: ControlMessage) -> None:
         for payload in self.codec.encode(message):
@@ -121,7 +121,9 @@ class AgentProcess:
 
     def __init__(self, folder: Path, broker: BrokerConfig, node: str = "pi-1", **keys: Any) -> None:
         folder.mkdir(parents=True, exist_ok=True)
-        self.node, self.state_dir, self.log = node, folder / "state", folder / "agent.log"
+        self.node = node
+        self.state_dir = folder / "state"
+        self.log = folder / "agent.log"
         self.config = folder / "agent.yaml"
         settings = {
             "node": node,
@@ -175,7 +177,9 @@ class AgentProcess:
 def is_alive(pid: int) -> bool:
     """Return whether the process is running. A zombie counts as dead."""
     with contextlib.suppress(OSError):
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
+        fields_after_name = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+        state = fields_after_name[0]
+        return state not in "ZX"
     return False
 
 
@@ -202,9 +206,8 @@ def _decode_message(event: BusEvent) -> ControlMessage | None:
 def _describe_event(event: BusEvent) -> str:
     message = _decode_message(event)
     if isinstance(message, Heartbeat):
-        return (
-            f"Heartbeat({[(state.job, state.incarnation, state.phase, state.problems) for state in message.workers]})"
-        )
+        workers = [(state.job, state.incarnation, state.phase, state.problems) for state in message.workers]
+        return f"Heartbeat({workers})"
     return str(message or event)[:200]
 
 

@@ -48,7 +48,10 @@ def start_nats(folder: Path, port: int = 0) -> Broker:
         port, native_port = mqtt.getsockname()[1], native.getsockname()[1]
     config = folder / "nats.conf"
     config.write_text(
-        f'server_name: fog\nlisten: "127.0.0.1:{native_port}"\njetstream {{ store_dir: "{folder}/jetstream" }}\nmqtt {{ listen: "127.0.0.1:{port}" }}\n'
+        "server_name: fog\n"
+        f'listen: "127.0.0.1:{native_port}"\n'
+        f'jetstream {{ store_dir: "{folder}/jetstream" }}\n'
+        f'mqtt {{ listen: "127.0.0.1:{port}" }}\n'
     )
     return start_process([program, "-c", str(config)], port, folder / "nats.log", "nats-server")
 
@@ -87,7 +90,8 @@ class Inbox:
     def payloads_before(self, payload: bytes) -> list[bytes]:
         """Wait for `payload`, and return the payloads that arrive before it, in order."""
         received: list[bytes] = []
-        self.next(Received, lambda event: bool(event.payload == payload or received.append(event.payload)))
+        while (event := self.next(Received)).payload != payload:
+            received.append(event.payload)
         return received
 
     def wait_for_all(self, payloads: Collection[bytes]) -> None:
@@ -108,7 +112,8 @@ class Inbox:
 
 def first_event(config: BrokerConfig) -> BusEvent:
     """Try once to connect, and return the resulting `Connected` or `Disconnected` event."""
-    bus = MqttBus(config, "test", inbox := Inbox(), backoff=Backoff(initial_s=60.0))
+    inbox = Inbox()
+    bus = MqttBus(config, "test", inbox, backoff=Backoff(initial_s=60.0))
     bus.start()
     try:
         return inbox.next(Connected | Disconnected)

@@ -31,15 +31,23 @@ class BrowserUser:
         """The console errors, uncaught exceptions, alert boxes and requests to other origins so far."""
         self.context = browser.new_context(viewport={"width": width, "height": height}, locale="en-GB", **options)
         self.context.set_default_timeout(TIMEOUT_MS)
-        self.context.on("console", lambda message: message.type == "error" and self.errors.append(message.text))
+
+        def on_console(message):
+            if message.type == "error":
+                self.errors.append(message.text)
+
+        def on_dialog(dialog):
+            self.errors.append(dialog.message)
+            dialog.dismiss()
+
+        def on_request(request):
+            if not request.url.removeprefix("blob:").startswith(self.origin):
+                self.errors.append(request.url)
+
+        self.context.on("console", on_console)
         self.context.on("weberror", lambda error: self.errors.append(str(error.error)))
-        self.context.on("dialog", lambda dialog: (self.errors.append(dialog.message), dialog.dismiss()))
-        self.context.on(
-            "request",
-            lambda request: (
-                request.url.removeprefix("blob:").startswith(self.origin) or self.errors.append(request.url)
-            ),
-        )
+        self.context.on("dialog", on_dialog)
+        self.context.on("request", on_request)
         self.page = self.context.new_page()
         self.page.goto(link)
         expect(self.page.locator("h1")).to_be_visible()
@@ -74,7 +82,8 @@ class BrowserUser:
         line = dialog.locator(".command").inner_text()
         self.button(name, dialog).click()
         expect(dialog.filter(has_not=self.page.get_by_role("alert"))).to_have_count(0)
-        assert not (errors := dialog.get_by_role("alert").all_inner_texts()), errors
+        errors = dialog.get_by_role("alert").all_inner_texts()
+        assert not errors, errors
         return line
 
     def expect_state(self, state):

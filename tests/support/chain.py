@@ -46,13 +46,17 @@ CHAIN: Final = SegmentChain(ENTRY, 1, (Hop(FIRST, 1), Hop(LAST, 3)))
 def rows_request(seed: int = 0, rows: int = 1, first: float | None = None, **fields: Any) -> InferRequest:
     """Return a request with random input rows. `first` replaces its very first value."""
     values = np.random.default_rng(seed).random((rows, *INPUT.shape[1:]), np.float32)
-    values[0, 0] = values[0, 0] if first is None else first
+    if first is not None:
+        values[0, 0] = first
     return InferRequest((InferTensor(INPUT.name, "FP32", values.shape, values.tobytes()),), **fields)
 
 
 def is_correct_answer(request: InferRequest, reply: object) -> bool:
-    data, size = request.inputs[0].data, 4 * INPUT.shape[1]
-    scores = b"".join(BLOCKS.trace(data[offset : offset + size], ())[-1] for offset in range(0, len(data), size))
+    data = request.inputs[0].data
+    row_bytes = 4 * INPUT.shape[1]
+    scores = b"".join(
+        BLOCKS.trace(data[offset : offset + row_bytes], ())[-1] for offset in range(0, len(data), row_bytes)
+    )
     return isinstance(reply, InferAnswer) and reply.outputs[0].data == scores
 
 
@@ -70,13 +74,16 @@ class ManualChain:
 
     def __init__(self, export: Export = BLOCKS.export, **plan: Any) -> None:
         self._job = job_from(serving_job(method={"name": "serve", "cut": "b1,b3", **plan}))
-        self._export, self._fallback = export, plan.get("fallback", True)
-        self._backend, self._files = open_backend("standin_sessions", self._job, {}, 1), MemoryFileStore()
+        self._export = export
+        self._fallback = plan.get("fallback", True)
+        self._backend = open_backend("standin_sessions", self._job, {}, 1)
+        self._files = MemoryFileStore()
         for content in BLOCKS.contents:
             self._files.put(content)
         self._sessions: dict[Any, Any] = {}
         self._timers: dict[str, float] = {}
-        self._next_request_id, self.now = 0, 0.0
+        self._next_request_id = 0
+        self.now = 0.0
         self.machines: dict[str, Machine] = {}
         self.pending_messages: list[tuple[str, Send]] = []
         self.replies: dict[int, Any] = {}
@@ -90,17 +97,19 @@ class ManualChain:
         """Start or restart a task, and deploy its blocks. With `fallback`, the entry can also compute all blocks."""
         method, plan = resolve_method(self._job)
         self.machines[task] = method.build(self._job, plan, peer_of(task, incarnation))
-        chains = (CHAIN,) * (task != SPARE) + (SegmentChain(ENTRY, 1),) * (task == ENTRY and self._fallback)
-        blocks = tuple(
-            sorted({block for chain in chains for block in chain.blocks_of(task, len(self._export.borders))})
-        )
+        chains = () if task == SPARE else (CHAIN,)
+        if task == ENTRY and self._fallback:
+            chains += (SegmentChain(ENTRY, 1),)
+        block_count = len(self._export.borders)
+        blocks = tuple(sorted({block for chain in chains for block in chain.blocks_of(task, block_count)}))
         release = Release(1, self._export, split=NodeSplit(chains, blocks, blocks))
         self.step(task, Started(tuple(map(peer_of, (ENTRY, FIRST, LAST, SPARE)))))
         self.step(task, Deployed(Deployment("m", release, task=task, is_helper=task != ENTRY)))
 
     def step(self, task: str, *events: Event) -> list[Any]:
         """Give events to a task, and return the messages that it sends. Its ops complete after the last event."""
-        pending_events, first_new = list(events), len(self.pending_messages)
+        pending_events = list(events)
+        first_new = len(self.pending_messages)
         while pending_events:
             for command in self.machines[task].step(pending_events.pop(0), self.now):
                 match command:
@@ -144,16 +153,17 @@ class ManualChain:
         end = self.now + seconds
         self.deliver_all(dropped_types)
         while due := sorted((at, task) for task, at in self._timers.items() if at <= end):
-            self.now = max(self.now, self._timers.pop(due[0][1]))
-            self.step(due[0][1], TimerFired())
+            _, due_task = due[0]
+            self.now = max(self.now, self._timers.pop(due_task))
+            self.step(due_task, TimerFired())
             self.deliver_all(dropped_types)
         self.now = end
 
     def _run(self, task: str, run: RunOpOnMessage) -> OpCompleted:
-        inputs = {"argument": run.argument, "files": self._files} | {
-            name: self._sessions[ref] for name, ref in run.refs.items()
-        }
-        outputs, refs = self._backend.run(run.op, task, inputs, run.numbers)[0], {}
+        sessions = {name: self._sessions[ref] for name, ref in run.refs.items()}
+        inputs = {"argument": run.argument, "files": self._files} | sessions
+        outputs = self._backend.run(run.op, task, inputs, run.numbers)[0]
+        refs = {}
         if "session" in outputs:
             refs["session"] = Handle(f"h{len(self._sessions)}")
             self._sessions[refs["session"]] = outputs["session"]

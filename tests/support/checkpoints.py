@@ -32,9 +32,8 @@ def checkpoint(folder: Path, kind: str, **save_options) -> Path:
     }
     if kind == "bert":
         vocabulary = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", ",", *WORDS["fault"], *WORDS["fine"]]
-        t.BertForMaskedLM(
-            t.BertConfig(vocab_size=len(vocabulary), max_position_embeddings=128, **small)
-        ).save_pretrained(folder, **save_options)
+        config = t.BertConfig(vocab_size=len(vocabulary), max_position_embeddings=128, **small)
+        t.BertForMaskedLM(config).save_pretrained(folder, **save_options)
         t.BertTokenizer(vocab={word: index for index, word in enumerate(vocabulary)}).save_pretrained(folder)
         return folder
     if kind == "vit":

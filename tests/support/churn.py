@@ -22,7 +22,8 @@ class ChurningRun(InlineRun):
             churn_events: Maps the number of an event to what happens before it: (task, True) if the task leaves, and
                 (task, False) if it rejoins. A task leaves only if it has a checkpoint to come back from.
         """
-        count, sources = 0, {name for name, peer in self.peers.items() if peer.slot >= 0}
+        count = 0
+        sources = {name for name, peer in self.peers.items() if peer.slot >= 0}
         while self.finished is None:
             count += 1
             assert count < MAX_EVENTS, f"no end: {self.machines[self.root].waiting(self.now)}"
@@ -32,7 +33,9 @@ class ChurningRun(InlineRun):
                     self.leave(task)
                 elif not leaves and task in self.gone_tasks:
                     self.rejoin(task)
-            if not self.queue and (self.gone_tasks - sources or self.gone_tasks == sources):
-                self.rejoin(min(self.gone_tasks - sources or self.gone_tasks))  # the job cannot go on without it
+            # The job cannot go on without a task that has no data, nor without any source.
+            gone_without_data = self.gone_tasks - sources
+            if not self.queue and (gone_without_data or self.gone_tasks == sources):
+                self.rejoin(min(gone_without_data or self.gone_tasks))
             self.step()
         assert self.finished.why == "", self.finished.why

@@ -107,10 +107,8 @@ def _evaluate(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str,
 
 
 def _add_totals(*totals: Value) -> Value:
-    return {
-        disk: np.sum([each[disk] for each in totals if disk in each], axis=0).tolist()
-        for disk in sorted({disk for each in totals for disk in each})
-    }
+    disks = sorted({disk for by_disk in totals for disk in by_disk})
+    return {disk: np.sum([by_disk[disk] for by_disk in totals if disk in by_disk], axis=0).tolist() for disk in disks}
 
 
 def _run(op_spec: Op, task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
@@ -133,6 +131,7 @@ def _run(op_spec: Op, task: str, inputs: Value, params: Value) -> tuple[Value, d
     elif op_spec.name == "code_change":
         totals = dict.fromkeys(("reference", "coded"), input_totals["weights"])
     elif op_spec.name in ("follow_changes", "bind_changes"):
+        # The newest input is the last change ("change0" …), else the last bundle ("page0" …), else the reference.
         newest = max(
             (name for name in input_totals if name != "known"),
             key=lambda name: (name[0] == "c", name[0] == "p", len(name), name),
@@ -165,24 +164,22 @@ class CodedSchedule(RandomSchedule):
     def _persist(self, host: TaskHost) -> None:
         super()._persist(host)
         if host.peer.task == self.root:
-            self.root_checkpoints = [
-                *(record for record in self.root_checkpoints if record.label < host.records[-1].label),
-                host.records[-1],
-            ]
+            newest = host.records[-1]
+            older = [record for record in self.root_checkpoints if record.label < newest.label]
+            self.root_checkpoints = [*older, newest]
 
     def _clear_memory(self, host: TaskHost) -> None:
         super()._clear_memory(host)
         if host.records and self.rng.random() < 1 / 3:
             self.lost_disks.append(host.peer.task)
-            host.records = (
-                [replica_of(self.rng.choice(self.root_checkpoints[-4:]))] if host.peer.task == self.root else []
-            )
-            if host.records:
-                self.root_checkpoints = [
-                    *(record for record in self.root_checkpoints if record.label < host.records[0].label),
-                    host.records[0],
-                ]
-                self.root_saved = host.records[0].label
+            if host.peer.task == self.root:
+                replica = replica_of(self.rng.choice(self.root_checkpoints[-4:]))
+                host.records = [replica]
+                older = [record for record in self.root_checkpoints if record.label < replica.label]
+                self.root_checkpoints = [*older, replica]
+                self.root_saved = replica.label
+            else:
+                host.records = []
 
     def value(self, host: TaskHost, ref: Any) -> Value:
         """Return the value behind a reference that the task on `host` holds."""
@@ -194,7 +191,8 @@ class CodedSchedule(RandomSchedule):
         Each trainer first gets the server's last receipt, which says which of its updates were counted.
         """
         root: Any = self.hosts[self.root]
-        counted, errors = self.value(root, root.machine.weights)["books"], {}
+        counted = self.value(root, root.machine.weights)["books"]
+        errors = {}
         for name, host in self.hosts.items():
             coding = getattr(host.machine, "compressed", None)
             if name == self.root or coding is None or coding.residual.values is None:
@@ -207,6 +205,9 @@ class CodedSchedule(RandomSchedule):
                 change = decode_change(
                     self.value(host, sent.coded), sent.last_change and self.value(host, sent.last_change)
                 )
-                total += ((sent.status != "counted") - sent.in_residual) * change
+                # An update that was not counted belongs in the residual, but may not have been moved there yet.
+                belongs_in_residual = sent.status != "counted"
+                sign = int(belongs_in_residual) - int(sent.in_residual)
+                total += sign * change
             errors[name] = float(np.linalg.norm(total - computed) / np.linalg.norm(computed))
         return errors

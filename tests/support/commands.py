@@ -89,11 +89,10 @@ class CommandRunner:
         """Run a command with `--json`, and return (exit code, its `data` or `error`). It must print nothing else."""
         result = self.run(f"{line} --json")
         envelope = json.loads(result.stdout)
-        assert set(envelope) == {"schema_version", "status", "data" if result.returncode == 0 else "error"}, (
-            result.stdout
-        )
+        body_key = "data" if result.returncode == 0 else "error"
+        assert set(envelope) == {"schema_version", "status", body_key}, result.stdout
         assert result.stderr == ""
-        return result.returncode, envelope["data" if result.returncode == 0 else "error"]
+        return result.returncode, envelope[body_key]
 
     def live_processes(self) -> list[psutil.Process]:
         """Return all processes that carry the marker and have not ended."""

@@ -51,7 +51,10 @@ class CoordinatorHost:
         )
         self.signer = Signer(Keyring.read(self.identities.issue("ada", "operator")), "s1", insecure=False)
         self.journal_file = folder / "state" / "journal.sqlite"
-        self.now, self.clock_error_s, self.published, self._request_count = time.time(), 0.0, list[ControlMessage](), 0
+        self.now = time.time()
+        self.clock_error_s = 0.0
+        self.published = list[ControlMessage]()
+        self._request_count = 0
         self.service: Any = None
         patch.setattr(
             service, "time", SimpleNamespace(time=lambda: self.now + self.clock_error_s, monotonic=lambda: self.now)
@@ -64,7 +67,8 @@ class CoordinatorHost:
     def start(self, clock_error_s: float = 0.0, down_s: float = 5.0) -> None:
         """Start or restart the coordinator after `down_s` seconds, with this error in its clock."""
         self.stop()
-        self.now, self.clock_error_s = self.now + down_s, clock_error_s
+        self.now += down_s
+        self.clock_error_s = clock_error_s
         app.serve(self.config)
         self.service._process_batch(Connected())
 
@@ -78,9 +82,8 @@ class CoordinatorHost:
         Triggers refuse inserts into two tables, to one of which every transaction writes.
         """
         with closing(sqlite3.connect(self.journal_file)) as database:
-            for (table,) in database.execute(
-                "SELECT name FROM sqlite_master WHERE name IN ('meta', 'ballast')"
-            ).fetchall():
+            query = "SELECT name FROM sqlite_master WHERE name IN ('meta', 'ballast')"
+            for (table,) in database.execute(query).fetchall():
                 refusal = f"BEFORE INSERT ON {table} BEGIN SELECT RAISE(ABORT, 'database or disk is full'); END"
                 database.execute(f"CREATE TRIGGER full_{table} {refusal}" if full else f"DROP TRIGGER full_{table}")
 
@@ -93,7 +96,8 @@ class CoordinatorHost:
 
     def send(self, topic: str, message: ControlMessage) -> list[Any]:
         """Deliver a message, and return the messages that the coordinator publishes in response."""
-        before, self.now = len(self.published), self.now + 0.001
+        before = len(self.published)
+        self.now += 0.001
         self.service._process_batch(Received(topic, messages.encode(message)))
         return self.published[before:]
 
@@ -110,11 +114,10 @@ class CoordinatorHost:
 
     def ask(self, api_request: ApiRequest[Any]) -> Reply:
         """Sign and send a request, up to three times, and return the reply with its body decoded into a struct."""
-        reply = (
-            self.reply(self.sign(api_request))
-            or self.reply(self.sign(api_request))
-            or self.reply(self.sign(api_request))
-        )
+        for _ in range(3):
+            reply = self.reply(self.sign(api_request))
+            if reply is not None:
+                break
         assert reply is not None
         return reply if reply.error else replace(reply, body=msgspec.convert(reply.body, api_request.reply_type))
 
@@ -144,9 +147,8 @@ class CoordinatorHost:
 
     def announce(self, node: str, valid_s: float = 1e7, tier: str = "edge", **heartbeat_fields: Any) -> list[Any]:
         """Let a node announce itself with a new certificate and send a heartbeat. Return the coordinator's messages."""
-        profile = Profile(
-            tier, "home", certificate=Keyring.read(self.identities.issue(node, "node", valid_s=valid_s)).certificate
-        )
+        certificate = Keyring.read(self.identities.issue(node, "node", valid_s=valid_s)).certificate
+        profile = Profile(tier, "home", certificate=certificate)
         topic = topics.to_coordinator("main", node)
         return [
             *self.send(topic, Announce(node, "n", profile)),

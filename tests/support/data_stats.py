@@ -70,7 +70,8 @@ class DirectStatsClient:
         authority: CertificateAuthority | None = None,
         withholding: tuple[str, ...] = (),
     ) -> None:
-        self.paths, self.withholding = paths, withholding
+        self.paths = paths
+        self.withholding = withholding
         self.keys = {node: keyring(authority, node) for node in paths} if authority else {}
         self.signer = Signer(keyring(authority, "ada", "operator"), "s", insecure=False) if authority else None
         self.messages: list[StatsQuery | StatsAnswer] = []
@@ -91,17 +92,13 @@ class DirectStatsClient:
             return SimpleNamespace(
                 nodes=[SimpleNamespace(node=node, datasets=("machines",), revoked=False) for node in self.paths]
             )
-        node, query = (
-            request.node,
-            self.intercept(StatsQuery("ada", config.convert(msgspec.to_builtins(request), ReadDataStats).ask)),
-        )
-        self.messages += [
-            query,
-            found := answer_stats_query(
-                StatsWorkItem(node, query, str(self.paths[node]), node in self.withholding), self.keys.get(node)
-            ),
-        ]
-        return RelayedStats(answer=self.intercept(found))
+        node = request.node
+        decoded_request = config.convert(msgspec.to_builtins(request), ReadDataStats)
+        query = self.intercept(StatsQuery("ada", decoded_request.ask))
+        work_item = StatsWorkItem(node, query, str(self.paths[node]), node in self.withholding)
+        answer = answer_stats_query(work_item, self.keys.get(node))
+        self.messages += [query, answer]
+        return RelayedStats(answer=self.intercept(answer))
 
     def stats(self, **options: Any) -> DataStats:
         client: Any = self

@@ -70,9 +70,8 @@ def require_programs(**packages: str) -> None:
     """
     if os.geteuid() != 0:
         pytest.skip("chroots and namespaces need root")
-    if missing := sorted(
-        {package for program, package in packages.items() if not shutil.which(program.replace("_", "-"))}
-    ):
+    missing = sorted({package for program, package in packages.items() if not shutil.which(program.replace("_", "-"))})
+    if missing:
         pytest.skip(f"needs: apt install {' '.join(missing)}")
 
 
@@ -136,7 +135,8 @@ class DebianMachine:
     """A booted machine. `pid` is the process id of its systemd, as seen from outside."""
 
     def __init__(self, name: str, pid: int) -> None:
-        self.name, self._pid = name, pid
+        self.name = name
+        self._pid = pid
         self.root = Path(f"/proc/{pid}/root")
         """The machine's root folder. Absolute symbolic links in it resolve to files outside the machine."""
 
@@ -190,7 +190,8 @@ class Lan:
     """A bridge that connects machines, inside a network namespace that has no route to the outside."""
 
     def __init__(self, folder: Path, stack: contextlib.ExitStack) -> None:
-        self._folder, self._stack = folder, stack
+        self._folder = folder
+        self._stack = stack
         script = "ip link add lan type bridge && ip link set lan up && echo && exec cat"
         self._holder = stack.enter_context(
             subprocess.Popen(["unshare", "--net", "sh", "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
@@ -232,7 +233,8 @@ class Lan:
         self._stack.callback(_kill_machine, process)
         wait_until(lambda: process.poll() is not None or _systemd_pid(process), f"systemd on {name}")
         assert process.poll() is None, (self._folder / f"{name}.log").read_text(errors="replace")
-        machine = DebianMachine(name, pid := _systemd_pid(process))
+        pid = _systemd_pid(process)
+        machine = DebianMachine(name, pid)
         wait_until(
             lambda: machine.call("systemctl is-system-running").stdout.strip() in {"running", "degraded"},
             f"end of the boot of {name}",
@@ -252,14 +254,9 @@ def lan(folder: Path) -> Iterator[Lan]:
 def _systemd_pid(nspawn: subprocess.Popen[bytes]) -> int:
     """Return the process id of the machine's systemd, or 0 if it has not started yet."""
     with contextlib.suppress(psutil.Error, OSError):
-        return next(
-            (
-                child.pid
-                for child in psutil.Process(nspawn.pid).children()
-                if Path(f"/proc/{child.pid}/root/run/systemd/system").exists()
-            ),
-            0,
-        )
+        for child in psutil.Process(nspawn.pid).children():
+            if Path(f"/proc/{child.pid}/root/run/systemd/system").exists():
+                return child.pid
     return 0
 
 

@@ -72,16 +72,15 @@ class EchoWorker:
     def __init__(self, signature: Signature = SIGNATURE) -> None:
         self.served_versions = ServedVersions("pets", 3, {3: signature, 4: signature}, 8_000_000)
         self.held_replies: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
-        self.url, self.counters = "", dict[str, float]()
+        self.url = ""
+        self.counters = dict[str, float]()
 
     def submit_request(
         self, request: InferRequest, on_reply: Callable[[InferReply], None], call_soon: object = None
     ) -> None:
         self.last_request = request
-        answer = InferAnswer(
-            tuple(each for each in request.inputs if each.name in (request.outputs or [each.name])),
-            request.version or 3,
-        )
+        outputs = tuple(tensor for tensor in request.inputs if not request.outputs or tensor.name in request.outputs)
+        answer = InferAnswer(outputs, request.version or 3)
         if problem := request_problem(request, self.served_versions.signatures[3]):
             on_reply(InferRefusal("bad_input", problem))
         elif request.id.startswith("refuse "):
@@ -95,9 +94,11 @@ class EchoWorker:
 @contextmanager
 def echo_server(signature: Signature = SIGNATURE, **options: Any) -> Iterator[EchoWorker]:
     """Serve on a free port, and yield the worker, whose `url` is the address. `options` go to `HttpConfig`."""
-    worker, config = EchoWorker(signature), HttpConfig(port=0, **options)
+    worker = EchoWorker(signature)
+    config = HttpConfig(port=0, **options)
     app = InferenceApp(worker, config)
     with closing(HttpServer(app, config, app.count_error)) as server:
         server.start()
-        worker.url, worker.counters = server.url, app.counters
+        worker.url = server.url
+        worker.counters = app.counters
         yield worker

@@ -43,7 +43,9 @@ class EnrolmentHarness:
         self.authority = CertificateAuthority.new("main")
         self.operator = keyring(self.authority, "ada", "operator")
         self.credentials = Credentials(keyring(self.authority, "coordinator", "coordinator"), self.authority)
-        self.now, self.options, self.request_count = START_TIME, options, 0
+        self.now = START_TIME
+        self.options = options
+        self.request_count = 0
         self.journal_rows: dict[tuple[str, tuple[str | int, ...]], bytes] = {}
         self.effects: list[Effect] = []
         self.restart()
@@ -70,7 +72,8 @@ class EnrolmentHarness:
         `keys` are those of an operator other than `ada`.
         """
         self.request_count += 1
-        signer, reply = Signer(keys or self.operator, "s1", insecure=True), None
+        signer = Signer(keys or self.operator, "s1", insecure=True)
+        reply = None
         request = Request(f"r{self.request_count}", api_request.command, msgspec.to_builtins(api_request))
         topic = topics.REQUEST.format(fleet="main", sender=signer.keys.local_holder.name, kind="request~s1")
         while reply is None:

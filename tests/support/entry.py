@@ -56,7 +56,9 @@ class ManualWorker:
     """A prepared and connected worker, whose replies, log lines (`notes`) and errors are collected for the test."""
 
     def __init__(self, backend: str = "standin_sessions", **plan: Any) -> None:
-        self.now, self.files, self.last_request_id = 0.0, MemoryFileStore(), 0
+        self.now = 0.0
+        self.files = MemoryFileStore()
+        self.last_request_id = 0
         self.pending_ops: list[Compute] = []
         self.replies: dict[int, Any] = {}
         self.published: list[PublishReply] = []
@@ -96,14 +98,14 @@ class ManualWorker:
 
     def replies_to(self, requests: list[Any]) -> list[Any]:
         """Send all requests before any is computed, and return their replies."""
-        request_ids = [self.send_request(each) for each in requests]
+        request_ids = [self.send_request(infer_request) for infer_request in requests]
         while self.run_op():
             pass
         return [self.replies.pop(request_id) for request_id in request_ids]
 
     def run_op(self, op: str = "infer", seconds: float = 0.0) -> Compute | None:
         """Run the oldest pending op of this name as if it took `seconds`. Return it, or None if there is none."""
-        compute = next((each for each in self.pending_ops if each.op == op), None)
+        compute = next((pending for pending in self.pending_ops if pending.op == op), None)
         if compute is not None:
             self.pending_ops.remove(compute)
             self.now += seconds

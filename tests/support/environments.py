@@ -26,7 +26,8 @@ class Signals:
         self.spaces = Spaces(
             **{"agents": agents, "observation": (2,), "actions": 2, "state": 1, "steps": steps} | spaces
         )
-        self.fault, self.at = fault, at
+        self.fault = fault
+        self.at = at
         if fault == "exits at once":
             sys.exit(3)
 
@@ -44,9 +45,9 @@ class Signals:
     def step(self, actions: np.ndarray) -> Stepped:
         agent_rewards = (actions == self.signals[self.step_number]).astype(float)
         self.step_number += 1
-        never = np.zeros(len(agent_rewards), bool)
+        all_false = np.zeros(len(agent_rewards), bool)
         stepped = Stepped(
-            self._observed(), agent_rewards.sum(1), agent_rewards, agent_rewards.copy(), never, never.copy()
+            self._observed(), agent_rewards.sum(1), agent_rewards, agent_rewards.copy(), all_false, all_false.copy()
         )
         match self.fault if self.step_number == self.at else "":
             case "infinity":
@@ -71,7 +72,7 @@ class Signals:
 
     def _observed(self) -> Observed:
         observations = np.eye(2)[self.signals[self.step_number]]
-        if (self.fault, self.at) == ("nan", self.step_number):
+        if self.fault == "nan" and self.step_number == self.at:
             observations[-1, -1, 0] = np.nan
         return Observed(observations, np.ones((len(observations), 1)))
 
@@ -89,7 +90,7 @@ def corridor(fault: str = "") -> object:
         state_space = Box(0, 2, (2,))
 
         def observation_space(self, agent: str) -> Discrete:
-            return Discrete(4 if (fault, agent) == ("unequal", "right") else 3)
+            return Discrete(4 if fault == "unequal" and agent == "right" else 3)
 
         def action_space(self, agent: str) -> Discrete:
             return Discrete(3, start=-1)
@@ -106,12 +107,8 @@ def corridor(fault: str = "") -> object:
             at_goal = {name: cell == 2 for name, cell in self.cells.items()}
             terminations = at_goal if fault == "leaves" else dict.fromkeys(at_goal, all(at_goal.values()))
             observations = {"left": self.cells["left"]} if fault == "vanishes" else self.cells
-            return (
-                observations,
-                {name: float(is_at_goal) for name, is_at_goal in at_goal.items()},
-                terminations,
-                dict.fromkeys(at_goal, False),
-                {},
-            )
+            rewards = {name: float(is_at_goal) for name, is_at_goal in at_goal.items()}
+            truncations = dict.fromkeys(at_goal, False)
+            return observations, rewards, terminations, truncations, {}
 
     return Corridor()

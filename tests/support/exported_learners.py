@@ -55,7 +55,8 @@ class Line(Mean):
     """Its module is an ONNX model of `input @ w * gain`. Its export fails in the way that `fault` names."""
 
     def __init__(self, context, gain=1.0, fault=""):
-        self.gain, self.fault = gain, fault
+        self.gain = gain
+        self.fault = fault
 
     def module(self, weights):
         from onnx import TensorProto, helper, numpy_helper
@@ -68,12 +69,14 @@ class Line(Mean):
             threading.Event().wait()
         if self.fault:
             raise ValueError(self.fault)
-        ends = (
+        inputs_and_outputs = (
             [helper.make_tensor_value_info(name, TensorProto.FLOAT, shape)]
             for name, shape in (("input", [None, 2]), ("output", [None]))
         )
         w = numpy_helper.from_array(weights["w"] * np.float32(self.gain), "w")
-        graph = helper.make_graph([helper.make_node("MatMul", ["input", "w"], ["output"])], "line", *ends, [w])
+        graph = helper.make_graph(
+            [helper.make_node("MatMul", ["input", "w"], ["output"])], "line", *inputs_and_outputs, [w]
+        )
         return helper.make_model(graph, ir_version=8, opset_imports=[helper.make_opsetid("", 18)])
 
 
@@ -100,7 +103,8 @@ def tokens(context):
     class Net(torch.nn.Module):
         def __init__(self):
             super().__init__()
-            self.embedding, self.head = torch.nn.Embedding(20, 8).requires_grad_(False), torch.nn.Linear(8, 2)
+            self.embedding = torch.nn.Embedding(20, 8).requires_grad_(False)
+            self.head = torch.nn.Linear(8, 2)
 
         def forward(self, attention_mask, input_ids):
             pooled = (self.embedding(input_ids) * attention_mask[..., None]).sum(1)
@@ -114,7 +118,8 @@ def tokens(context):
             ).backward()
             optimizer.step()
 
-    model, ids = Net(), torch.randint(20, (16, 6))
+    model = Net()
+    ids = torch.randint(20, (16, 6))
     rows = [{"input_ids": row, "attention_mask": (row > 3).long(), "labels": row[0] % 2} for row in ids]
     learner = foglearn.TorchLearner(
         context,

@@ -51,5 +51,5 @@ class ExportFleet:
     def files(self, precision: Any) -> ExportFiles:
         return ExportFiles(
             self.version.exports[precision],
-            {name: bytes(each) for name, each in self.world.coordinator.files.contents.items()},
+            {name: bytes(content) for name, content in self.world.coordinator.files.contents.items()},
         )

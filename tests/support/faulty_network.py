@@ -184,7 +184,8 @@ class FaultyNetwork:
 
         def thaw() -> None:
             host.frozen = False
-            backlog, host.backlog = host.backlog[:keep], []
+            backlog = host.backlog[:keep]
+            host.backlog = []
             for route, payload in backlog:
                 host.endpoint.on_frame(self.now, route, payload)
                 self.pump(host)
@@ -253,17 +254,16 @@ class FaultyNetwork:
         assert route.sender == sender.address.node
         for host in list(self.hosts.values()):
             if route.plane == "cast":
-                is_subscribed = route.target in {f"{JOB}~{role}" for role in host.roles} and route.scope in {
-                    host.address.site,
-                    "all",
-                }
+                has_role = route.target in {f"{JOB}~{role}" for role in host.roles}
+                is_subscribed = has_role and route.scope in {host.address.site, "all"}
             else:
                 is_subscribed = (route.target, route.scope) == (host.address.node, host.address.site)
             if is_subscribed and route.kind == host.address.kind:
                 self._transmit(sender, host, route, frame)
 
     def _transmit(self, sender: EndpointHost, receiver: EndpointHost, route: topics.Route, frame: PublishFrame) -> None:
-        faults, chance = self.faults, self.rng.random
+        faults = self.faults
+        chance = self.rng.random
         is_faulty = self.now < faults.until
         payload = bytes(frame.payload)
         if self.should_drop(frame, receiver.address.node) or (is_faulty and chance() < faults.loss):
@@ -273,11 +273,8 @@ class FaultyNetwork:
             delivered = payload
             if is_faulty and chance() < faults.corrupt:
                 position = self.rng.randrange(len(payload))
-                delivered = (
-                    payload[:position]
-                    + bytes([payload[position] ^ (1 << self.rng.randrange(8))])
-                    + payload[position + 1 :]
-                )
+                flipped_byte = payload[position] ^ (1 << self.rng.randrange(8))
+                delivered = payload[:position] + bytes([flipped_byte]) + payload[position + 1 :]
             pair = (sender.address.node, receiver.address.node)
             when = self.now + self.delay_s
             if is_faulty and faults.reorder:

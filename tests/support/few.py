@@ -30,7 +30,11 @@ def tiered_cases(values: Iterable[Any], check_count: int, test_count: int | None
     """
     cases: list[Any] = []
     for index, value in enumerate(values):
-        marks = ["thorough"] * (index >= check_count) + ["slow"] * (test_count is not None and index >= test_count)
+        marks = []
+        if index >= check_count:
+            marks.append("thorough")
+        if test_count is not None and index >= test_count:
+            marks.append("slow")
         # Keep the first case, to be deselected later, because pytest reports a test without cases as skipped.
         if cases and EXCLUDED_MARKS[tier].intersection(marks):
             break

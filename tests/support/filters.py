@@ -68,9 +68,8 @@ def unit_values(units: Sequence[str], key: str) -> list[str]:
 def system_calls(units: Sequence[str]) -> set[str]:
     """Return the system calls that the units allow, with groups such as `@system-service` expanded."""
     groups: dict[str, list[str]] = {}
-    for block in subprocess.run(
-        ["systemd-analyze", "syscall-filter"], capture_output=True, text=True, check=True
-    ).stdout.split("\n\n"):
+    listing = subprocess.run(["systemd-analyze", "syscall-filter"], capture_output=True, text=True, check=True).stdout
+    for block in listing.split("\n\n"):
         if names := [line.strip() for line in block.splitlines() if line.strip() and not line.strip().startswith("#")]:
             groups[names[0]] = names[1:]
 
@@ -79,7 +78,10 @@ def system_calls(units: Sequence[str]) -> set[str]:
 
     allowed: set[str] = set()
     for line in unit_values(units, "SystemCallFilter"):
-        allowed = allowed - members(line[1:].split()) if line.startswith("~") else allowed | members(line.split())
+        if line.startswith("~"):
+            allowed -= members(line[1:].split())
+        else:
+            allowed |= members(line.split())
     return allowed
 
 
@@ -101,9 +103,8 @@ def filter_calls(units: Sequence[str]) -> None:
             1,
             ctypes.byref(Comparison(0, EQUAL, family)),
         )
-    calls = ctypes.c_void_p(
-        seccomp.seccomp_init(ERRNO | getattr(errno, unit_values(units, "SystemCallErrorNumber")[-1]))
-    )
+    error_number = getattr(errno, unit_values(units, "SystemCallErrorNumber")[-1])
+    calls = ctypes.c_void_p(seccomp.seccomp_init(ERRNO | error_number))
     for name in system_calls(units):
         seccomp.seccomp_rule_add_array(calls, ALLOW, syscall_number(name.encode()), 0, None)
     assert seccomp.seccomp_load(families) == 0 and seccomp.seccomp_load(calls) == 0
@@ -119,14 +120,10 @@ def filter_devices(units: Sequence[str]) -> None:
             raise OSError(ctypes.get_errno(), f"mount {target}")
 
     mount("none", "/mnt", 0, b"tmpfs")
-    for name in (
-        *DEFAULT_DEVICES,
-        *(
-            line.split()[0].removeprefix("/dev/")
-            for line in unit_values(units, "DeviceAllow")
-            if line.startswith("/dev/")
-        ),
-    ):
+    added_devices = [
+        line.split()[0].removeprefix("/dev/") for line in unit_values(units, "DeviceAllow") if line.startswith("/dev/")
+    ]
+    for name in (*DEFAULT_DEVICES, *added_devices):
         Path("/mnt", name).touch()
         mount(f"/dev/{name}" if name in DEFAULT_DEVICES else "/dev/null", f"/mnt/{name}", MS_BIND)
     os.mkdir("/mnt/shm")

@@ -47,9 +47,8 @@ class RoundChecker:
             if isinstance(command, ReportMetric) and command.name == "consensus_error":
                 self.errors.append(command.value)
             if isinstance(command, RunOp) and command.op in ("mean", "join", "spread"):
-                instance_key = (
-                    f"{host.peer.task}/{host.peer.incarnation}/{host.machine.head.call_state.lineage}/{command.op}"  # type: ignore[union-attr]
-                )
+                lineage = host.machine.head.call_state.lineage  # type: ignore[union-attr]
+                instance_key = f"{host.peer.task}/{host.peer.incarnation}/{lineage}/{command.op}"
                 assert command.tag not in self.means.setdefault(instance_key, []), "one round was averaged twice"
                 self.means[instance_key].append(command.tag)
             if isinstance(command, SaveCheckpoint) and host.peer.task == "root" and command.label:
@@ -58,18 +57,18 @@ class RoundChecker:
 
     def check(self, round_number: int, weights: list[float], root: Any) -> None:
         slots = [slot for slot in range(SLOTS) if abs(weights[1 + slot]) > 1e-4]
-        self.rounds[round_number], self.included_slots[round_number] = weights, slots
+        self.rounds[round_number] = weights
+        self.included_slots[round_number] = slots
         if self.tolerance:
             assert weights[1:] == pytest.approx(expected_shares(slots), abs=self.tolerance)
             before = self.rounds[round_number - 1][0]
-            trained = sum(examples(slot) * (0.5 * before + training_increment(slot)) for slot in slots) / sum(
-                examples(slot) for slot in slots
-            )
-            assert weights[0] == pytest.approx(trained, abs=self.tolerance)
+            total_examples = sum(examples(slot) for slot in slots)
+            weighted_sum = sum(examples(slot) * (0.5 * before + training_increment(slot)) for slot in slots)
+            assert weights[0] == pytest.approx(weighted_sum / total_examples, abs=self.tolerance)
             record = root.round_log.record(round_number)
             assert record is not None
             assert record.numbers["slots"] == len(slots)
-            assert record.examples == sum(examples(slot) for slot in slots)
+            assert record.examples == total_examples
 
 
 def run(

@@ -50,7 +50,8 @@ class Normed(Tuned):
 
     def __init__(self, input_shape: tuple[int, ...], classes: int, stays: bool = False) -> None:
         super().__init__(input_shape, classes)
-        self.norm, self.stays = nn.BatchNorm1d(WIDTH).requires_grad_(False), stays
+        self.norm = nn.BatchNorm1d(WIDTH).requires_grad_(False)
+        self.stays = stays
 
     def forward(self, x: Tensor) -> Tensor:
         return self.head(self.norm.train(self.training and not self.stays)(self.features(x)))
@@ -112,10 +113,12 @@ class Unfreezing(Head):
         ).requires_grad_(False)
         for parameter in self.base.parameters():
             parameter.mul_(1024).round_().div_(1024)
-        self.after, self.batches = after, 0
+        self.after = after
+        self.batches = 0
 
     def forward(self, x: Tensor) -> Tensor:
-        self.batches += self.training and len(x) > 2  # the preflight's batches have two rows
+        if self.training and len(x) > 2:  # the preflight's batches have two rows
+            self.batches += 1
         if self.batches >= self.after:
             self.base[0].requires_grad_()
         if self.batches >= self.after + 2:

@@ -69,20 +69,23 @@ class InlineRun:
         sites: str = "",
     ) -> None:
         self.method, plan = resolve_method(job)
-        self.backend, self.on_checkpoint = backend, on_checkpoint
+        self.backend = backend
+        self.on_checkpoint = on_checkpoint
         self.codebook = MethodCodec(
             Program({role.name: role.machine for role in self.method.roles}, self.method.messages)
         )
         self.peers: dict[str, Peer] = {}
         for role in self.method.roles:
-            count = (
-                slots if role.bound == "slot" else role.count if isinstance(role.count, int) else role.count(job, plan)
-            )
-            names = (
-                [role.name]
-                if role.bound != "slot" and count == 1
-                else [f"{role.name}-{index}" for index in range(count)]
-            )
+            if role.bound == "slot":
+                count = slots
+            elif isinstance(role.count, int):
+                count = role.count
+            else:
+                count = role.count(job, plan)
+            if role.bound != "slot" and count == 1:
+                names = [role.name]
+            else:
+                names = [f"{role.name}-{index}" for index in range(count)]
             for slot, name in enumerate(names):
                 site = sites[slot] if sites and role.bound == "slot" else "s"
                 self.peers[name] = Peer(
@@ -140,7 +143,7 @@ class InlineRun:
         """Let one task handle one event. If no event is queued, fire the earliest timer."""
         if not self.queue:
             assert self.timers, f"stuck: {self.machines[self.root].waiting(0.0)}"
-            name = min(self.timers, key=lambda each: self.timers[each])
+            name = min(self.timers, key=lambda task: self.timers[task])
             self.now = max(self.now, self.timers.pop(name))
             self.queue.append((name, TimerFired()))
         name, event = self._pop_event()
@@ -207,7 +210,7 @@ class InlineRun:
     def _roll_back(self, name: str, label: int, reason: str) -> None:
         self.queue = deque((to, event) for to, event in self.queue if to != name)
         self.timers.pop(name, None)
-        self.checkpoints[name] = {each: record for each, record in self.checkpoints[name].items() if each <= label}
+        self.checkpoints[name] = {saved: record for saved, record in self.checkpoints[name].items() if saved <= label}
         self.records[name] = record = self.checkpoints[name][max(self.checkpoints[name])]
         self.machines[name] = self.codebook.decode_machine(record)
         if record.wake_at is not None:
@@ -216,11 +219,9 @@ class InlineRun:
         self.queue.append((name, Restored(record.label, tuple(self.peers.values()), reason)))
 
     def _value(self, name: str, ref: Ref) -> Any:
-        return (
-            self.values.get((name, ref.name))
-            if isinstance(ref, Handle)
-            else self.backend.decode(self.blobs[ref.digest])
-        )
+        if isinstance(ref, Handle):
+            return self.values.get((name, ref.name))
+        return self.backend.decode(self.blobs[ref.digest])
 
     def _blob(self, name: str, ref: Ref) -> Blob:
         if isinstance(ref, Blob):
@@ -290,11 +291,9 @@ class InlineRun:
     def _send(self, name: str, targets: list[str], message: Any) -> None:
         frozen_message = map_refs(message, lambda ref: self._blob(name, ref))
         kind = type(message).__name__
-        self.sent_bytes[kind] = self.sent_bytes.get(kind, 0) + sum(
-            ref.size for ref in refs_in(frozen_message) if isinstance(ref, Blob)
-        )
+        blob_bytes = sum(ref.size for ref in refs_in(frozen_message) if isinstance(ref, Blob))
+        self.sent_bytes[kind] = self.sent_bytes.get(kind, 0) + blob_bytes
         for to in targets:
             if to in self.machines and to != name and to not in self.gone_tasks:
-                self.queue.append(
-                    (to, Delivered(name, self.codebook.decode_message(self.codebook.encode_message(frozen_message))))
-                )
+                decoded = self.codebook.decode_message(self.codebook.encode_message(frozen_message))
+                self.queue.append((to, Delivered(name, decoded)))

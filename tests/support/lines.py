@@ -13,7 +13,8 @@ from typing import Any
 @contextmanager
 def lines_by_file(*folders: str) -> Iterator[Counter[str]]:
     """Count the lines that run inside the `with` block, for each file whose path contains one of `folders`."""
-    lines, previous_tracer = Counter[str](), sys.gettrace()
+    lines = Counter[str]()
+    previous_tracer = sys.gettrace()
     is_traced: dict[str, bool] = {}
 
     def count(frame: FrameType, *event: Any) -> Any:
@@ -21,7 +22,8 @@ def lines_by_file(*folders: str) -> Iterator[Counter[str]]:
         return count
 
     def enter(frame: FrameType, *event: Any) -> Any:
-        if (file := frame.f_code.co_filename) not in is_traced:
+        file = frame.f_code.co_filename
+        if file not in is_traced:
             is_traced[file] = any(folder in file for folder in folders)
         return count if is_traced[file] else None
 

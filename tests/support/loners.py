@@ -69,11 +69,9 @@ class RoundCounter(Machine):
         match event:
             case Started(roster) | Restored(_, roster):
                 self.live = {peer.task for peer in roster if peer.slot >= 0}
-                return (
-                    []
-                    if self.round_log.over
-                    else [Broadcast("loner", Go(self.round_log.round or self.round_log.open()))]
-                )
+                if self.round_log.over:
+                    return []
+                return [Broadcast("loner", Go(self.round_log.round or self.round_log.open()))]
             case Joined(peer):
                 self.live.add(peer.task)
                 return [Send(peer.task, Go(self.round_log.round))]
@@ -83,9 +81,12 @@ class RoundCounter(Machine):
                 self.done.add(sender)
         if self.round_log.over or not self.done or self.live - self.done:
             return []
-        self.done, self.round_log.over = set(), self.round_log.is_last_round
+        self.done = set()
+        self.round_log.over = self.round_log.is_last_round
         saved = [*self.round_log.close(RoundRecord(self.round_log.round, now)), SaveCheckpoint(self.round_log.round)]
-        return [*saved, Finish() if self.round_log.over else Broadcast("loner", Go(self.round_log.open()))]
+        if self.round_log.over:
+            return [*saved, Finish()]
+        return [*saved, Broadcast("loner", Go(self.round_log.open()))]
 
     def stop(self, reason: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
         return [Finish()]
@@ -103,15 +104,14 @@ class LocalTrainer(Machine):
             case Delivered(_, Go(round_number)) if round_number <= self.at:
                 return [Send("counter", Done(round_number))]
             case Delivered(_, Go(round_number)):
-                return (
-                    [RunOp("init", {}, ("first", round_number))]
-                    if self.weights is None
-                    else [self._train(self.weights, round_number)]
-                )
+                if self.weights is None:
+                    return [RunOp("init", {}, ("first", round_number))]
+                return [self._train(self.weights, round_number)]
             case OpCompleted(("first", int(round_number)), refs):
                 return [self._train(refs["weights"], round_number)]
             case OpCompleted(("trained", int(round_number)), refs) if round_number > self.at:
-                self.weights, self.at = refs["weights"], round_number
+                self.weights = refs["weights"]
+                self.at = round_number
                 return [SaveCheckpoint(round_number), Send("counter", Done(round_number))]
         return []
 
@@ -129,11 +129,9 @@ class LocalTrainer(Machine):
 
 
 def build(job: JobFile, plan: Any, peer: Peer) -> Machine:
-    return (
-        LocalTrainer(slot=peer.slot, derives=plan.own == "derived")
-        if peer.slot >= 0
-        else RoundCounter(round_log=round_log_of(job))
-    )
+    if peer.slot >= 0:
+        return LocalTrainer(slot=peer.slot, derives=plan.own == "derived")
+    return RoundCounter(round_log=round_log_of(job))
 
 
 def personalised_kind(plan: Any) -> PersonalisationKind:

@@ -42,18 +42,17 @@ class MonitoredNode:
         self.setup = WorkerSetup(
             "pi", "home", "edge", "main", BrokerConfig(), str(folder), "s", 1, withhold=withhold, capture=policy
         )
-        self.answered, self.version, self.signature, self.deployment, self.sessions = (
-            RequestSample(4096),
-            1,
-            signature,
-            None,
-            {},
-        )
+        self.answered = RequestSample(4096)
+        self.version = 1
+        self.signature = signature
+        self.deployment = None
+        self.sessions = {}
         self.monitor = Monitor(self.setup, "m", Drift(every_s=every_s), 1.0, self._snapshot, self.sessions)
         self.store = self.monitor.store
 
     def _snapshot(self, max_requests):
-        answered, self.answered = self.answered, RequestSample(max_requests, self.answered.serial)
+        answered = self.answered
+        self.answered = RequestSample(max_requests, self.answered.serial)
         return answered, ServedVersions("m", self.version, {self.version: self.signature}), self.deployment
 
     def answer(self, rows, id="", device="", tick=True):
@@ -85,7 +84,8 @@ class LoopWorld(ServingWorld):
         super().__init__()
         self.monitors = {f"node-{index}": MonitorState(DriftState(), CaptureState(), BETTER) for index in (1, 2, 3)}
         card = ModelCard(job="m", model=LOOP["job"]["model"], inputs=Inputs((4,), (0.0,), (1.0,)))
-        version_of, on_state = registrar._version_from_result, AgentCore.on_worker_state
+        version_of = registrar._version_from_result
+        on_state = AgentCore.on_worker_state
 
         def with_monitor_state(core, job, state, *rest):
             tasks = (
@@ -111,11 +111,16 @@ class LoopWorld(ServingWorld):
 
     def report_labels(self, rows_per_node, accuracy=0.7):
         """Let each node report this many labelled rows, of which a fifth are held out from training."""
-        self.report(
-            capture=CaptureState(
-                rows_per_node, 0, rows_per_node, rows_per_node // 5, rows_per_node, min(200, rows_per_node), accuracy
-            )
+        capture = CaptureState(
+            rows=rows_per_node,
+            size_bytes=0,
+            labelled=rows_per_node,
+            held_out=rows_per_node // 5,
+            labels_total=rows_per_node,
+            judged=min(200, rows_per_node),
+            accuracy=accuracy,
         )
+        self.report(capture=capture)
 
     def start_loop(self, **keys):
         return self.coordinator.ask(StartLoop("m", LOOP | keys))
@@ -125,7 +130,11 @@ class LoopWorld(ServingWorld):
         return self.coordinator.ask(ReadLoops("m")).loops[0]
 
     def wait_for_cycle(self, number=1):
-        self.wait_until(
-            lambda: self.coordinator.core and len(cycles := self.loop.cycles) >= number and cycles[number - 1].ended_at
-        )
+        def has_ended():
+            if not self.coordinator.core:
+                return False
+            cycles = self.loop.cycles
+            return len(cycles) >= number and cycles[number - 1].ended_at
+
+        self.wait_until(has_ended)
         return self.loop.cycles[number - 1]

@@ -37,7 +37,12 @@ ODD_VALUES: Final = (
 
 def value_paths(value: Any, path: tuple[Any, ...] = ()) -> list[tuple[Any, ...]]:
     """Return the path of keys and indices to every item of nested dicts and lists, except the outermost value."""
-    items = value.items() if isinstance(value, dict) else enumerate(value) if isinstance(value, list) else ()
+    if isinstance(value, dict):
+        items = value.items()
+    elif isinstance(value, list):
+        items = enumerate(value)
+    else:
+        return []
     return [found for key, item in items for found in ((*path, key), *value_paths(item, (*path, key)))]
 
 
@@ -70,7 +75,8 @@ class MalformedSender:
 
     def __init__(self, world: CoordinatorWorld, name: str) -> None:
         assert world.core is not None
-        self.world, self.name = world, name
+        self.world = world
+        self.name = name
         self.exchange = Exchange("main", world.core, 1, lambda topic, payload: None)
 
     def send(self, message: dict[str, Any] | msgspec.Struct) -> str:

@@ -30,7 +30,8 @@ def tones(context):
     samples = 0.5 * torch.sin(
         2 * torch.pi * torch.tensor([400, 1500])[labels, None] * torch.arange(400) / RATE + 6 * torch.rand(64, 1)
     )
-    model, loader = Spectrum(), torch.utils.data.DataLoader(torch.utils.data.TensorDataset(samples, labels), 8)
+    model = Spectrum()
+    loader = torch.utils.data.DataLoader(torch.utils.data.TensorDataset(samples, labels), 8)
     optimizer = torch.optim.SGD(model.parameters(), 1.0)
     return foglearn.TorchLearner(
         context,

@@ -50,7 +50,9 @@ class MemoryBroker:
     def __init__(
         self, *, manual: bool = False, max_payload: int = 0, drop: Callable[[str, str], bool] | None = None
     ) -> None:
-        self.max_payload, self.drop, self._manual = max_payload, drop, manual
+        self.max_payload = max_payload
+        self.drop = drop
+        self._manual = manual
         self.running = True
         self.retained: dict[str, bytes] = {}
         self._buses: dict[str, MemoryBus] = {}
@@ -62,7 +64,8 @@ class MemoryBroker:
 
     def deliver(self, limit: int | None = None) -> int:
         """Deliver at most `limit` waiting events, and return how many were delivered."""
-        count, self._delivering = 0, True
+        count = 0
+        self._delivering = True
         try:
             while self._events and (limit is None or count < limit):
                 bus, event = self._events.popleft()
@@ -92,7 +95,8 @@ class MemoryBroker:
 
     def start(self) -> None:
         self.running = True
-        disconnected, self._disconnected = self._disconnected, []
+        disconnected = self._disconnected
+        self._disconnected = []
         for bus in disconnected:
             self.connect(bus)
         self._deliver_if_automatic()
@@ -174,11 +178,13 @@ class MemoryBus:
         max_control: int = MAX_CONTROL_MESSAGES,
         max_bytes: int = MAX_QUEUED_BYTES,
     ) -> None:
-        self.client_id, self.will = client_id, will
+        self.client_id = client_id
+        self.will = will
         self.filters: dict[str, int] = {}
         self.is_connected = False
         self.max_payload = broker.max_payload
-        self._broker, self._on_event = broker, on_event
+        self._broker = broker
+        self._on_event = on_event
         self._queue = SendQueue(max_control, max_bytes)
         self._state = "new"
 
@@ -223,7 +229,8 @@ class MemoryBus:
 
     def close(self, final_message: Will | None = None) -> None:
         if self._state != "closed":
-            started, self._state = self._state == "started", "closed"
+            started = self._state == "started"
+            self._state = "closed"
             if started:
                 if final_message is not None and self.is_connected:
                     self.publish(final_message.topic, final_message.payload, final_message.qos, final_message.retain)

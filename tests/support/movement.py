@@ -54,16 +54,14 @@ def check_plan(problem: MovementProblem, plan: MovementPlan) -> None:
         assert points.dtype == np.int64 and (points >= 0).all()
     assert (plan.moved <= problem.transfer_capacity).all()
     for t, i in np.ndindex(*problem.compute_cost.shape):
-        received = (problem.carried[i] if t == 0 else plan.moved[t - 1, problem.receivers == i].sum()) + (
-            plan.kept[t, i] if t < problem.intervals else 0
-        )
-        assert (
-            plan.processed[t, i] == received <= max(problem.compute_capacity[t, i], problem.carried[i] if t == 0 else 0)
-        )
+        carried = problem.carried[i] if t == 0 else 0
+        received = carried if t == 0 else plan.moved[t - 1, problem.receivers == i].sum()
+        kept = plan.kept[t, i] if t < problem.intervals else 0
+        assert plan.processed[t, i] == received + kept
+        assert plan.processed[t, i] <= max(problem.compute_capacity[t, i], carried)
     for t, i in np.ndindex(*problem.arrivals.shape):
-        assert (
-            plan.kept[t, i] + plan.moved[t, problem.senders == i].sum() + plan.discarded[t, i] == problem.arrivals[t, i]
-        )
+        sent = plan.moved[t, problem.senders == i].sum()
+        assert plan.kept[t, i] + sent + plan.discarded[t, i] == problem.arrivals[t, i]
     with np.errstate(invalid="ignore"):
         assert np.isclose(plan.process_cost, np.nansum(problem.compute_cost * plan.processed))
         assert np.isclose(plan.transfer_cost, np.nansum(problem.transfer_cost * plan.moved))
@@ -83,35 +81,50 @@ def min_cost(problem: MovementProblem) -> float | None:
         upper_bounds.append(limit if np.isfinite(cost) else 0.0)
         return len(costs) - 1
 
-    fixed, rows, amounts = 0.0, [], []
+    fixed_cost = 0.0
+    constraints = []
+    right_sides = []
     is_sqrt_error = problem.error == "sqrt"
+    # Each equality constraint is a list of (variable, coefficient). Those of `processed` balance each node's load.
     processed: dict[tuple[int, int], list[tuple[int, float]]] = {}
     for t, i in np.ndindex(*problem.compute_cost.shape):
-        f, c, carried = problem.error_cost[t, i], problem.compute_cost[t, i], int(problem.carried[i]) if t == 0 else 0
+        f = problem.error_cost[t, i]
+        compute_cost = problem.compute_cost[t, i]
+        carried = int(problem.carried[i]) if t == 0 else 0
         capacity = max(0, int(problem.compute_capacity[t, i]) - carried)
-        fixed += (c * carried if carried else 0.0) + (f / np.sqrt(carried + 1) if is_sqrt_error else 0.0)
+        carried_cost = compute_cost * carried if carried else 0.0
+        initial_error_cost = f / np.sqrt(carried + 1) if is_sqrt_error else 0.0
+        fixed_cost += carried_cost + initial_error_cost
         if is_sqrt_error:
             units = range(carried, carried + min(capacity, int(problem.arrivals.sum())))
-            processed[t, i] = [(variable(c + f / np.sqrt(g + 2) - f / np.sqrt(g + 1), 1), -1.0) for g in units]
+            processed[t, i] = [
+                (variable(compute_cost + f / np.sqrt(g + 2) - f / np.sqrt(g + 1), 1), -1.0) for g in units
+            ]
         else:
-            processed[t, i] = [(variable(c, capacity), -1.0)]
+            processed[t, i] = [(variable(compute_cost, capacity), -1.0)]
     for t, i in np.ndindex(*problem.arrivals.shape):
         keep = variable(0, np.inf)
         processed[t, i].append((keep, 1.0))
-        parts = [(keep, 1.0), (variable(0.0 if is_sqrt_error else problem.error_cost[t, i], np.inf), 1.0)]
+        terms = [(keep, 1.0), (variable(0.0 if is_sqrt_error else problem.error_cost[t, i], np.inf), 1.0)]
         for link in np.flatnonzero(problem.senders == i):
-            parts.append((variable(problem.transfer_cost[t, link], float(problem.transfer_capacity[t, link])), 1.0))
-            processed[t + 1, int(problem.receivers[link])].append((parts[-1][0], 1.0))
-        rows.append(parts)
-        amounts.append(float(problem.arrivals[t, i]))
-    rows += processed.values()
-    amounts += [0.0] * len(processed)
-    matrix = np.zeros((len(rows), len(costs)))
-    for number, parts in enumerate(rows):
-        for column, factor in parts:
-            matrix[number, column] = factor
+            move = variable(problem.transfer_cost[t, link], float(problem.transfer_capacity[t, link]))
+            terms.append((move, 1.0))
+            processed[t + 1, int(problem.receivers[link])].append((move, 1.0))
+        constraints.append(terms)
+        right_sides.append(float(problem.arrivals[t, i]))
+    constraints += processed.values()
+    right_sides += [0.0] * len(processed)
+    matrix = np.zeros((len(constraints), len(costs)))
+    for number, terms in enumerate(constraints):
+        for column, coefficient in terms:
+            matrix[number, column] = coefficient
     options = {"dual_feasibility_tolerance": 1e-10, "primal_feasibility_tolerance": 1e-10}
     solution = linprog(
-        costs, A_eq=matrix, b_eq=amounts, bounds=[(0, limit) for limit in upper_bounds], method="highs", options=options
+        costs,
+        A_eq=matrix,
+        b_eq=right_sides,
+        bounds=[(0, limit) for limit in upper_bounds],
+        method="highs",
+        options=options,
     )
-    return fixed + solution.fun if solution.status == 0 else None
+    return fixed_cost + solution.fun if solution.status == 0 else None

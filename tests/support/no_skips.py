@@ -21,5 +21,6 @@ def pytest_make_collect_report():
 def _fail_if_skipped(report):
     if report.skipped and not hasattr(report, "wasxfail"):
         _file, _line, reason = report.longrepr
-        report.outcome, report.longrepr = "failed", f"This test must run here. {reason}"
+        report.outcome = "failed"
+        report.longrepr = f"This test must run here. {reason}"
     return report

@@ -65,7 +65,8 @@ class FrozenFront(Plain):
 class Lazy(nn.Module):
     def __init__(self, input_shape: tuple[int, ...], classes: int) -> None:
         super().__init__()
-        self.first, self.last = nn.LazyLinear(6), nn.LazyLinear(classes)
+        self.first = nn.LazyLinear(6)
+        self.last = nn.LazyLinear(classes)
 
     def forward(self, x: Tensor) -> Any:
         return self.last(torch.relu(self.first(x.flatten(1))))
@@ -95,7 +96,8 @@ class Tokens(nn.Module):
 
     def __init__(self, input_shape: tuple[int, ...], classes: int) -> None:
         super().__init__()
-        self.words, self.last = nn.Embedding(20, 4), nn.Linear(4, classes)
+        self.words = nn.Embedding(20, 4)
+        self.last = nn.Linear(4, classes)
 
     def forward(self, x: Tensor) -> Any:
         return self.last(self.words(x).flatten(1, -2).mean(1))

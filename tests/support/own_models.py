@@ -27,13 +27,13 @@ class Skipping(nn.Module):
 
     def __init__(self, input_shape: tuple[int, ...], classes: int) -> None:
         super().__init__()
-        self.conv, self.norm, self.dropout = nn.Conv2d(1, 4, 3), nn.BatchNorm2d(4), nn.Dropout()
-        self.first, self.inner, self.outer, self.head = (
-            nn.Linear(144, 16),
-            nn.Linear(16, 16),
-            nn.Linear(16, 16),
-            nn.Linear(16, classes),
-        )
+        self.conv = nn.Conv2d(1, 4, 3)
+        self.norm = nn.BatchNorm2d(4)
+        self.dropout = nn.Dropout()
+        self.first = nn.Linear(144, 16)
+        self.inner = nn.Linear(16, 16)
+        self.outer = nn.Linear(16, 16)
+        self.head = nn.Linear(16, classes)
 
     def forward(self, x: Tensor) -> Tensor:
         x = self.dropout(self.first(self.norm(self.conv(x)).relu().view(x.size(0), -1)))

@@ -36,10 +36,7 @@ def typed_commands() -> list[tuple[str, str]]:
     (text,) = (block.text for block in blocks(DOCS / "tutorials/real-machines.md") if block.text.startswith("# on "))
     commands = []
     for block in text.strip().split("\n\n"):
-        head, *lines = block.splitlines()
-        commands += [
-            (machine, line.partition("#")[0].strip())
-            for machine in head.removeprefix("# on ").split(", ")
-            for line in lines
-        ]
+        heading, *lines = block.splitlines()
+        for machine in heading.removeprefix("# on ").split(", "):
+            commands += [(machine, line.partition("#")[0].strip()) for line in lines]
     return commands

@@ -46,9 +46,9 @@ def write_texts(folder: Path, rows: int = 60, column: str = "report") -> Path:
         writer.writerow(["hour", column, "label"])
         for index in range(rows):
             label = list(WORDS)[index % 2]
-            writer.writerow(
-                [index, (", " if index % 5 else "\n").join(rng.choice(WORDS[label], rng.randint(3, 7))), label]
-            )
+            separator = ", " if index % 5 else "\n"
+            text = separator.join(rng.choice(WORDS[label], rng.randint(3, 7)))
+            writer.writerow([index, text, label])
     return folder
 
 
@@ -61,7 +61,8 @@ def post(url: str, body: bytes, kind: str = "") -> tuple[int, dict]:
 
 
 def encode_image(image: Image.Image, kind: str = "JPEG", **options) -> bytes:
-    image.save(file := io.BytesIO(), kind, **options)
+    file = io.BytesIO()
+    image.save(file, kind, **options)
     return file.getvalue()
 
 
@@ -98,4 +99,4 @@ def train_and_load(folder, capsys, name, model, data):
 def serve_model(capsys, name, *options):
     """Serve a model on the node agent-1, and return the URL for inference requests."""
     nodes = fogctl(capsys, "serve", name, "--on", "node=agent-1", *options)["serving"]["nodes"]
-    return f"{next(each['url'] for each in nodes if each['url'])}/v2/models/{name}/infer"
+    return f"{next(node['url'] for node in nodes if node['url'])}/v2/models/{name}/infer"

@@ -40,7 +40,10 @@ class InProcessProvider:
     def __init__(
         self, open_session: Callable[[bytes], Callable[[dict[str, Any]], Any]], process: InProcessProvider | None = None
     ) -> None:
-        self._open_session, self.process, self.exit_reason, self.requests = open_session, process or self, None, 0
+        self._open_session = open_session
+        self.process = process or self
+        self.exit_reason = None
+        self.requests = 0
 
     def new_graph(self) -> InProcessProvider | None:
         return None if self.exit_reason else InProcessProvider(self._open_session, self)
@@ -49,7 +52,8 @@ class InProcessProvider:
         self._run = self._open_session(content)
 
     def run(self, outputs: list[str], feed: dict[str, Any], is_awaited: Any = None) -> Any:
-        self.process.requests += is_awaited is not None
+        if is_awaited is not None:
+            self.process.requests += 1
         return self._run(feed)
 
 
@@ -57,27 +61,30 @@ def load_model(backend: SessionBackend, kind: str) -> Callable[[], Any]:
     """Load a small CNN as version 1, wait for its provider, and return a function that runs it on ROWS."""
     scale = Scale((1.0,), (3.0,)) if "own scale" in kind else None
     card: dict[str, Any] = {"scale": "per_node", "scales": {"a": scale}} if scale else {}
-    model = build_result_model(
-        small_result(
-            shape=SHAPE,
-            model={"name": "cnn", "channels": [4, 4], "hidden": 8, "exits": ["c1"] * (kind == "exits")},
-            **card,
-        )
-    )
+    has_exit = kind == "exits"
+    cnn = {"name": "cnn", "channels": [4, 4], "hidden": 8, "exits": ["c1"] if has_exit else []}
+    model = build_result_model(small_result(shape=SHAPE, model=cnn, **card))
     if "int8" in kind:
         files = build_export_files(with_int8(model, [{"input": ROWS}]), "int8")
+    elif kind == "float16":
+        files = build_export_files(with_float16(model), "float16")
     else:
-        files = build_export_files(with_float16(model), "float16") if kind == "float16" else build_export_files(model)
+        files = build_export_files(model)
     store = MemoryFileStore()
     for content in files.contents.values():
         store.put(content)
-    release = Release(1, files.export, scale, exits=(EarlyExit("c1", 0.999),) * (kind == "exits"))
-    end = 2 if "segment" in kind else len(files.export.blocks) if kind == "exits" else 0
+    release = Release(1, files.export, scale, exits=(EarlyExit("c1", 0.999),) if has_exit else ())
+    if "segment" in kind:
+        end = 2
+    elif has_exit:
+        end = len(files.export.blocks)
+    else:
+        end = 0  # the model is loaded in one piece, not by blocks
     params = {"max_batch": 8, "run_bytes": 0, "first": 0, "end": end}
     outputs, _ = backend.run("load_blocks" if end else "load", "t", {"argument": release, "files": store}, params)
     assert outputs["result"] == ""
     backend.providers.wait_until_idle()
     session = outputs["session"]
-    return (
-        (lambda: session.advance(ROWS).pending_rows) if "segment" in kind else lambda: session.run({"input": ROWS})[0]
-    )
+    if "segment" in kind:
+        return lambda: session.advance(ROWS).pending_rows
+    return lambda: session.run({"input": ROWS})[0]

@@ -59,7 +59,10 @@ class Recording:
     """
 
     def __init__(self, version: int, name: str, folder: Path) -> None:
-        self.version, self.name, self.folder, self.killed = version, name, folder, killed_job(name)
+        self.version = version
+        self.name = name
+        self.folder = folder
+        self.killed = killed_job(name)
         self.path = FLEETS / f"v{version}" / f"{name}.tar.xz"
         with tarfile.open(self.path) as archive:
             archive.extractall(folder, filter="data")
@@ -92,7 +95,8 @@ class Recording:
             return journal.load(), journal.clock
 
     def job(self, name: str) -> Job:
-        return decode_job(dict(self.journal[0]["jobs"])[name,])
+        tables, _ = self.journal
+        return decode_job(dict(tables["jobs"])[name,])
 
     def models(self, job: Job) -> dict[int | None, bytes]:
         """Return the models of a finished job from the coordinator's folder, in the form of `models_of`."""
@@ -122,7 +126,8 @@ class Recording:
 
     def _fill_disk(self, disk: SimDisk, folder: Path) -> None:
         with closing(StateDir(folder)) as state:
-            disk.incarnations, disk.submitted_at = state.read_incarnations(), state.submission_times
+            disk.incarnations = state.read_incarnations()
+            disk.submitted_at = state.submission_times
         _copy_files(folder, disk.files)
         for entry in FolderLedgerStore(folder).read("table") or ():
             disk.ledgers.append("table", entry)
@@ -143,7 +148,8 @@ class Recording:
         """
         files = FolderFileStore.in_state_dir(self.folder / "coordinator")
         if job.learner:
-            shipped, project = self.project(), self.folder / "project"
+            shipped = self.project()
+            project = self.folder / "project"
             unpack(shipped, files.path(shipped.file.digest), project)
             sections = {
                 name: replace(section, project=str(project))
@@ -192,9 +198,9 @@ def models_of(job: Job, shared: bytes, files: FileStore) -> dict[int | None, byt
 def max_weight_difference(one: bytes, other: bytes) -> float:
     """Return the largest difference between the weights of two safetensors files, which must have the same tensors."""
     first, second = Arrays.decode(one), Arrays.decode(other)
-    assert {name: (each.dtype, each.shape) for name, each in first.items()} == {
-        name: (each.dtype, each.shape) for name, each in second.items()
-    }
+    first_layout = {name: (array.dtype, array.shape) for name, array in first.items()}
+    second_layout = {name: (array.dtype, array.shape) for name, array in second.items()}
+    assert first_layout == second_layout
     return float(np.max([np.abs(to_float64(first[name]) - to_float64(second[name])).max() for name in first]))
 
 

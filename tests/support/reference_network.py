@@ -41,14 +41,15 @@ def job_for(
     evaluation: str = "none",
     **method: Any,
 ) -> JobFile:
-    """Return an `fpl` job on the toy data of `support.uncut`, with `count` sources that each transform it differently."""
+    """Return an `fpl` job on the toy data of `support.uncut`, which each of `count` sources sees in its own way."""
     train = {**OPTIMIZERS[optimizer], "lr": (FLOAT64_RATES if dtype == "float64" else FLOAT32_RATES)[optimizer]}
     method = {"name": "fpl", "round_steps": 10, **method}
+    views = {f"view-{slot}": View(TRANSFORMS[slot]) for slot in range(count)}  # type: ignore[arg-type]
     return JobFile(
         "joined",
         method,
         {**MODELS[model][0], "input_shape": [1, 12, 12], "classes": 4},
-        data=Data("toy", views={f"view-{slot}": View(TRANSFORMS[slot]) for slot in range(count)}),  # type: ignore[arg-type]
+        data=Data("toy", views=views),
         train=Train(rounds=(steps or STEPS[dtype]) // method["round_steps"], batch_size=BATCH, dtype=dtype, **train),
         evaluation=Evaluation(evaluation),  # type: ignore[arg-type]
         seed=3,
@@ -99,7 +100,8 @@ def train_reference(
         absent: Maps a step, counted from 1, to the slots that miss it. Their features count as 0, and their branches
             are not updated.
     """
-    train, share_every = job.train, int(job.method.get("share_branches_every", 0))
+    train = job.train
+    share_every = int(job.method.get("share_branches_every", 0))
     ids = torch.cat([backend.rows.ids(slot) for slot in range(sources)]).unique()
     network = Network(backend.models.spec, before, sources, job.seed, backend.dtype, init)
     parts = [*network.branches, nn.ModuleList([network.junction, network.rest])]
@@ -109,7 +111,8 @@ def train_reference(
         else torch.optim.SGD(part.parameters(), lr=train.lr, momentum=train.momentum)
         for part in parts
     ]
-    losses, seen_slots = [], set(range(sources)) - set(absent(1))
+    losses = []
+    seen_slots = set(range(sources)) - set(absent(1))
     for step in range(1, train.rounds * job.method["round_steps"] + 1):
         absent_slots = absent(step)
         for slot in set(range(sources)) - set(absent_slots) - seen_slots:
@@ -128,19 +131,20 @@ def train_reference(
             present = [branch for slot, branch in enumerate(network.branches) if slot not in absent_slots]
             with torch.no_grad():
                 for copies in zip(*(branch.parameters() for branch in present), strict=True):
-                    mean = torch.stack([each.double() for each in copies]).mean(0)
-                    for each in copies:
-                        each.copy_(mean)
+                    mean = torch.stack([parameter.double() for parameter in copies]).mean(0)
+                    for parameter in copies:
+                        parameter.copy_(mean)
         losses.append(float(loss.detach()))
     return losses, network
 
 
 def _zero_junction_columns(network: Network, optimizer: Any, slot: int) -> None:
     """Zero the junction's weights and optimiser state for a source that joins later than the others."""
-    weight, width = network.junction.weight, len(network.junction.bias)
+    weight = network.junction.weight
+    width = len(network.junction.bias)
     with torch.no_grad():
-        for tensor in (
-            weight,
-            *(each for each in optimizer.state[weight].values() if isinstance(each, Tensor) and each.dim() == 2),
-        ):
+        moments = [
+            value for value in optimizer.state[weight].values() if isinstance(value, Tensor) and value.dim() == 2
+        ]
+        for tensor in (weight, *moments):
             tensor[:, slot * width : (slot + 1) * width] = 0.0

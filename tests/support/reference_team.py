@@ -51,7 +51,8 @@ class TeamRun:
     def _open(self, *arguments: Any) -> Any:
         backend, costs = torch_backend(*arguments)
         self.backend: Any = backend
-        self._run, self.backend.run = backend.run, self._run_and_record
+        self._run = backend.run
+        self.backend.run = self._run_and_record
         return backend, costs
 
     def _run_and_record(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
@@ -103,21 +104,22 @@ class Hypernetworks(nn.Module):
 
     def __init__(self, agents: int, state: int, width: int, textbook: bool) -> None:
         super().__init__()
-        self.w1, self.b1, self.w2 = nn.Linear(state, agents * width), nn.Linear(state, width), nn.Linear(state, width)
-        self.v1, self.v2 = nn.Linear(state, width), nn.Linear(width, 1)
+        self.w1 = nn.Linear(state, agents * width)
+        self.b1 = nn.Linear(state, width)
+        self.w2 = nn.Linear(state, width)
+        self.v1 = nn.Linear(state, width)
+        self.v2 = nn.Linear(width, 1)
         self.textbook = textbook
 
     def forward(self, q: Tensor, state: Tensor) -> Tensor:
-        first, second, value = (
-            self.w1(state).abs().unflatten(1, (q.shape[1], -1)),
-            self.w2(state).abs(),
-            self.v2(self.v1(state).relu()),
-        )
+        hidden_weights = self.w1(state).abs().unflatten(1, (q.shape[1], -1))
+        output_weights = self.w2(state).abs()
+        state_value = self.v2(self.v1(state).relu())
         if self.textbook:
-            return (
-                torch.bmm(elu(torch.bmm(q[:, None], first) + self.b1(state)[:, None]), second[..., None])[:, 0] + value
-            )[:, 0]
-        return (elu((q[..., None] * first).sum(1) + self.b1(state)) * second).sum(1) + value[:, 0]
+            hidden = elu(torch.bmm(q[:, None], hidden_weights) + self.b1(state)[:, None])
+            return (torch.bmm(hidden, output_weights[..., None])[:, 0] + state_value)[:, 0]
+        hidden = elu((q[..., None] * hidden_weights).sum(1) + self.b1(state))
+        return (hidden * output_weights).sum(1) + state_value[:, 0]
 
 
 class TeamStep(NamedTuple):
@@ -135,7 +137,10 @@ class ReferenceTeam:
     """
 
     def __init__(self, run: TeamRun, textbook: bool) -> None:
-        self.run, self.plan, self.textbook, dtype = run, team_plan(run.job), textbook, run.backend.dtype
+        self.run = run
+        self.plan = team_plan(run.job)
+        self.textbook = textbook
+        dtype = run.backend.dtype
         self.agents = [f"agent-{slot}" for slot in range(self.plan.slots)]
         self.transitions = {task: Transitions.of(entries, dtype) for task, entries in run.entries.items()}
         self.networks = nn.ModuleDict({task: run.backend.models.build_module() for task in self.agents})
@@ -146,30 +151,33 @@ class ReferenceTeam:
         self.targets = deepcopy(self.networks).requires_grad_(False)
 
     def updates(self) -> Iterator[TeamStep]:
-        job, plan, end, update_count = self.run.job, self.plan, 0, 0
+        job = self.run.job
+        plan = self.plan
+        transition_count = 0
+        update_count = 0
         adam = torch.optim.Adam(self.networks.parameters(), lr=job.train.lr)
         for round_number, entry in enumerate(self.run.entries["agent-0"], 1):
-            batches = (
-                sample_batch_ids(
-                    job.seed, round_number, max(0, end - plan.replay), end, plan.updates, job.train.batch_size
+            batches = ()
+            if transition_count:
+                oldest_id = max(0, transition_count - plan.replay)
+                batches = sample_batch_ids(
+                    job.seed, round_number, oldest_id, transition_count, plan.updates, job.train.batch_size
                 )
-                if end
-                else ()
-            )
-            for ids in batches if end >= job.train.batch_size else ():
+            for ids in batches if transition_count >= job.train.batch_size else ():
                 losses = self._losses(
                     {task: rows.select(torch.from_numpy(ids)) for task, rows in self.transitions.items()}
                 )
                 adam.zero_grad()
                 torch.autograd.backward(losses)
                 adam.step()
-                if (update_count := update_count + 1) % plan.target_every == 0:
+                update_count += 1
+                if update_count % plan.target_every == 0:
                     self.targets.load_state_dict(self.networks.state_dict())
                 states = {task: network.state_dict() for task, network in self.networks.items()}
                 yield TeamStep(sum(loss.item() for loss in losses) / len(losses), states)
             if plan.share and update_count:
                 self._average()
-            end += int(entry["lengths"].sum())
+            transition_count += int(entry["lengths"].sum())
 
     def _losses(self, batch: dict[str, Transitions]) -> list[Tensor]:
         q = [

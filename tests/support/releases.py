@@ -50,9 +50,8 @@ class PastRelease(NamedTuple):
                 f"version {self.version} is built from commit {self.commit}, "
                 "and this is not a clone with the whole history"
             )
-        sources = tomllib.loads(_git("show", f"{self.commit}:pyproject.toml").decode())["tool"]["hatch"]["build"][
-            "dev-mode-dirs"
-        ]
+        pyproject = tomllib.loads(_git("show", f"{self.commit}:pyproject.toml").decode())
+        sources = pyproject["tool"]["hatch"]["build"]["dev-mode-dirs"]
         metadata = folder / f"foglearn-{self.version}.dist-info" / "METADATA"
         metadata.parent.mkdir(parents=True)
         metadata.write_text(f"Metadata-Version: 2.1\nName: foglearn\nVersion: {self.version}\n")

@@ -13,7 +13,8 @@ import pytest
 def reimport_renamed(monkeypatch: pytest.MonkeyPatch, module: ModuleType, *renamed: str) -> ModuleType:
     """Run a module's source again with these names changed, and let imports find the copy until the test ends."""
     assert module.__file__ is not None
-    source, copy = Path(module.__file__).read_text(encoding="utf-8"), ModuleType(module.__name__)
+    source = Path(module.__file__).read_text(encoding="utf-8")
+    copy = ModuleType(module.__name__)
     for name in renamed:
         source = re.sub(rf"\b{name}\b", f"{name}_renamed", source)
     package, _, leaf = module.__name__.rpartition(".")

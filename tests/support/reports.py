@@ -92,20 +92,25 @@ def full_heartbeat(
 
 def with_all_metrics(worker: WorkerState, seconds: float) -> WorkerState:
     """Return a copy of the worker's state with every metric, as it would be after `seconds`."""
-    names = ("received_messages_up", "received_messages_down", "received_messages_d2d", "received_messages_cast")
-    sent = tuple(name.replace("received", "sent") for name in names)
-    plane = int(seconds * 10_000)
+    received_names = (
+        "received_messages_up",
+        "received_messages_down",
+        "received_messages_d2d",
+        "received_messages_cast",
+    )
+    sent_names = tuple(name.replace("received", "sent") for name in received_names)
+    up_bytes = int(seconds * 10_000)
     return replace(
         worker,
-        sent=BytesByPlane(up=plane, down=plane * 2, d2d=plane * 3, cast=plane * 4),
-        received=BytesByPlane(up=plane, down=plane * 2, d2d=plane * 3, cast=plane * 4),
-        ideal_bytes=plane * 9,
+        sent=BytesByPlane(up=up_bytes, down=up_bytes * 2, d2d=up_bytes * 3, cast=up_bytes * 4),
+        received=BytesByPlane(up=up_bytes, down=up_bytes * 2, d2d=up_bytes * 3, cast=up_bytes * 4),
+        ideal_bytes=up_bytes * 9,
         counters={
             "ack_seconds_le_0.01": seconds * 5,
             "ack_seconds_le_0.1": seconds,
             "ack_seconds_le_inf": float(int(seconds / 10)),
             "ack_seconds": seconds * 0.1,
-            **dict.fromkeys((*names, *sent), float(int(seconds * 7))),
+            **dict.fromkeys((*received_names, *sent_names), float(int(seconds * 7))),
             "op_seconds": seconds * 0.6,
             "op_train_seconds": seconds * 0.5,
             "op_mean_seconds": seconds * 0.05,
@@ -122,8 +127,8 @@ def with_all_metrics(worker: WorkerState, seconds: float) -> WorkerState:
             refused_counter("late", "rows"): 1e6,
             "repeated_letters": 9.0,
             "cpu_seconds": seconds * 0.7,
-            LINK_SENT_COUNTER: plane * 11.0,
-            LINK_RECEIVED_COUNTER: plane * 10.5,
+            LINK_SENT_COUNTER: up_bytes * 11.0,
+            LINK_RECEIVED_COUNTER: up_bytes * 10.5,
             DOWNLOADED_COUNTER: 5000.0,
         },
         gauges={

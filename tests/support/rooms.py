@@ -28,11 +28,12 @@ def write_rooms(file: Path, rooms: Sequence[str] = ROOMS, rows: int = 90) -> Pat
     """
     lines = ["at,open,room,temperature,label"]
     for row in range(rows):
-        room, temperature = RARE_ROOM if row < 9 else rooms[row % len(rooms)], "" if row % 7 == 0 else 15 + row % 11
-        lines.append(
-            f"2024-03-{1 + row % 28:02} "
-            f"{row % 24:02}:00,{'yes' if row % 5 else 'no'},{room},{temperature},{'busy' if room == rooms[-1] else 'empty'}"
-        )
+        at = f"2024-03-{1 + row % 28:02} {row % 24:02}:00"
+        is_open = "yes" if row % 5 else "no"
+        room = RARE_ROOM if row < 9 else rooms[row % len(rooms)]
+        temperature = "" if row % 7 == 0 else 15 + row % 11
+        label = "busy" if room == rooms[-1] else "empty"
+        lines.append(f"{at},{is_open},{room},{temperature},{label}")
     file.parent.mkdir(parents=True, exist_ok=True)
     file.write_text("\n".join(lines) + "\n")
     return file

@@ -9,10 +9,9 @@ from support.stand_ins import CoordinatorWorld, FakeNode
 
 
 def idle_world(edges: int = 3, clouds: int = 1, **options) -> CoordinatorWorld:
-    nodes = [FakeNode(f"cloud-{n + 1}", "cloud", "cloud") for n in range(clouds)] + [
-        FakeNode(f"pi-{n + 1}") for n in range(edges)
-    ]
-    world = CoordinatorWorld(*nodes, **options)
+    cloud_nodes = [FakeNode(f"cloud-{n + 1}", "cloud", "cloud") for n in range(clouds)]
+    edge_nodes = [FakeNode(f"pi-{n + 1}") for n in range(edges)]
+    world = CoordinatorWorld(*cloud_nodes, *edge_nodes, **options)
     world.run(1.0)
     return world
 

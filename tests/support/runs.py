@@ -55,9 +55,8 @@ def logged_run(log_file: str, seed: int) -> float:
 
 def stopped_once(log_file: Path, settings: ExperimentSettings) -> ExperimentOutcome:
     """Run an experiment of four seeds, which is interrupted at its third run and can then be resumed."""
-    values = settings.run_per_seed({"thirds": partial(logged_run, str(log_file))}, settings.seed_range(full=4))[
-        "thirds"
-    ]
+    runs = {"thirds": partial(logged_run, str(log_file))}
+    values = settings.run_per_seed(runs, settings.seed_range(full=4))["thirds"]
     return ExperimentOutcome(
         rows=[TableRow(row="thirds", column=str(seed), ours=value) for seed, value in enumerate(values)]
     )

@@ -89,7 +89,10 @@ class RandomSchedule:
             on_step: Called with (schedule, host, event, commands) after every step of every machine.
             peers: The tasks of a job with a tree of clusters. If they are given, `data_tasks` is ignored.
         """
-        self.job, self.ops, self.faults, self.on_step = job, ops, faults, on_step
+        self.job = job
+        self.ops = ops
+        self.faults = faults
+        self.on_step = on_step
         self.rng = random.Random(seed)
         self.now = 0.0
         self.method, self.plan = resolve_method(job)
@@ -103,7 +106,8 @@ class RandomSchedule:
         self.incarnations = 0
         self.root_saved = -1
         """The label of the root's newest durable checkpoint, or -1."""
-        self.crashes, self.leaves = faults.crashes, faults.leaves
+        self.crashes = faults.crashes
+        self.leaves = faults.leaves
         self.pending_returns: list[tuple[float, str]] = []
         """(time, task) for each absent task that will come back."""
         self.action_count = 0
@@ -165,12 +169,8 @@ class RandomSchedule:
         raise Stuck(self.describe() + f"\nroot waits for {waiting}")
 
     def describe(self) -> str:
-        lines = [
-            (
-                f"t={self.now:.2f} view={self.view} "
-                f"letters={[(x.sender, x.to, type(x.message).__name__, x.view) for x in self.messages]}"
-            )
-        ]
+        messages = [(sent.sender, sent.to, type(sent.message).__name__, sent.view) for sent in self.messages]
+        lines = [f"t={self.now:.2f} view={self.view} letters={messages}"]
         lines += [
             f"{name}: view={host.view} wake={host.timer_at} ops={[run.tag for run in host.ops]} {host.machine}"
             for name, host in self.hosts.items()
@@ -206,9 +206,10 @@ class RandomSchedule:
     # -- faults ----------------------------------------------------------------------------
 
     def _inject_faults(self) -> None:
-        for entry in [entry for entry in self.pending_returns if entry[0] <= self.now]:
-            self.pending_returns.remove(entry)
-            self._rejoin(entry[1])
+        for at, name in list(self.pending_returns):
+            if at <= self.now:
+                self.pending_returns.remove((at, name))
+                self._rejoin(name)
         live_tasks = [
             name for name in sorted(self.hosts) if self.hosts[name].peer.live and name not in self.faults.never_killed
         ]
@@ -246,7 +247,10 @@ class RandomSchedule:
         return old
 
     def _clear_memory(self, host: TaskHost) -> None:
-        host.machine, host.timer_at, host.timer_lost, host.pending_rollback = None, None, False, None
+        host.machine = None
+        host.timer_at = None
+        host.timer_lost = False
+        host.pending_rollback = None
         for queue in (host.ops, host.view_changes, host.pending_checkpoints, host.held_commands, host.spooled_sends):
             queue.clear()
         host.checkpoint_counts = (0, 0)
@@ -290,14 +294,17 @@ class RandomSchedule:
         host.view = self.view
         host.start_count += 1
         if not host.records:
-            host.clock_origin = self.now if host.start_count == 1 else host.clock_origin
-            host.machine, host.history = self.method.build(self.job, self.plan, host.peer), []
+            if host.start_count == 1:
+                host.clock_origin = self.now
+            host.machine = self.method.build(self.job, self.plan, host.peer)
+            host.history = []
             self._step(host, Started(self._roster()))
             return
         record = host.records[-1]
         host.history = list(host.histories[record.label])
         host.machine = self.codebook.decode_machine(record)
-        host.clock_origin, host.timer_at = self.now - record.job_now, record.wake_at
+        host.clock_origin = self.now - record.job_now
+        host.timer_at = record.wake_at
         host.blobs = {blob.digest for old in host.records for blob in old.blobs}
         for send in self.codebook.decode_spool(record):
             self._send(host, send)
@@ -332,11 +339,10 @@ class RandomSchedule:
         receiver, sender = self.hosts[in_flight.to], self.hosts[in_flight.sender]
         if receiver.machine is None or receiver.finished:
             return False
-        if (
-            in_flight.due_at > self.now
-            and not {ref.digest for ref in refs_in(in_flight.message) if isinstance(ref, Blob)} <= receiver.blobs
-        ):
-            return False
+        if in_flight.due_at > self.now:
+            digests = {ref.digest for ref in refs_in(in_flight.message) if isinstance(ref, Blob)}
+            if not digests <= receiver.blobs:
+                return False
         return receiver.view == (sender.view if in_flight.view is None else in_flight.view)
 
     def _deliver(self, in_flight: InFlightMessage) -> None:
@@ -353,9 +359,9 @@ class RandomSchedule:
         if latest:
             kind = type(message)
             self.messages = [
-                x
-                for x in self.messages
-                if not (x.sender == name and x.to == to and type(x.message) is kind and x.view is None)
+                older
+                for older in self.messages
+                if not (older.sender == name and older.to == to and type(older.message) is kind and older.view is None)
             ]
         self.messages.append(
             InFlightMessage(name, host.peer.incarnation, to, message, latest, due_at=self.now + defer_s)
@@ -437,7 +443,8 @@ class RandomSchedule:
         )
         host.pending_checkpoints.append(record)
         host.histories[label] = list(host.history)
-        host.checkpoint_counts = (host.checkpoint_counts[0] + 1, host.checkpoint_counts[1])
+        taken, written = host.checkpoint_counts
+        host.checkpoint_counts = (taken + 1, written)
 
     def _persist(self, host: TaskHost) -> None:
         """Make the oldest pending checkpoint durable, and release the commands that waited for it."""
@@ -447,16 +454,19 @@ class RandomSchedule:
             records[label]
             for label in labels_to_keep(records, record.label, self.root_saved if self.method.lockstep else None)
         ]
-        host.checkpoint_counts = (host.checkpoint_counts[0], host.checkpoint_counts[1] + 1)
+        taken, written = host.checkpoint_counts
+        written += 1
+        host.checkpoint_counts = (taken, written)
         if host.peer.task == self.root:
             self.root_saved = max(self.root_saved, record.label)
             for other in self.hosts.values():
                 other.spooled_sends = [
                     send for send in other.spooled_sends if send.keep is not None and send.keep > self.root_saved
                 ]
-        held, host.held_commands = host.held_commands, []
+        held = host.held_commands
+        host.held_commands = []
         for number, command in held:
-            if number <= host.checkpoint_counts[1]:
+            if number <= written:
                 self._release_command(host, command)
             else:
                 host.held_commands.append((number, command))
@@ -484,11 +494,9 @@ class RandomSchedule:
         if machine is None or host.finished:
             return
         job_time = self.now - host.clock_origin
-        decoded_copy = (
-            msgspec.msgpack.decode(msgspec.msgpack.encode(machine), type=type(machine))
-            if self.rng.random() < 0.2
-            else None
-        )
+        decoded_copy = None
+        if self.rng.random() < 0.2:
+            decoded_copy = msgspec.msgpack.decode(msgspec.msgpack.encode(machine), type=type(machine))
         commands = machine.step(event, job_time)
         if decoded_copy is not None:
             assert decoded_copy.step(event, job_time) == commands, (
@@ -510,8 +518,9 @@ class RandomSchedule:
                         spooled = map_refs(command, lambda ref: self._blob(host, ref))
                         if spooled not in host.spooled_sends and command.keep > self.root_saved:
                             host.spooled_sends.append(spooled)
-                    if host.checkpoint_counts[0] > host.checkpoint_counts[1]:
-                        host.held_commands.append((host.checkpoint_counts[0], command))
+                    taken, written = host.checkpoint_counts
+                    if taken > written:
+                        host.held_commands.append((taken, command))
                     else:
                         self._release_command(host, command)
                 case RunOp():
@@ -519,7 +528,8 @@ class RandomSchedule:
                 case Cancel(tag):
                     host.ops = deque(run for run in host.ops if run.tag != tag)
                 case SetTimer(when):
-                    host.timer_at, host.timer_lost = when, False
+                    host.timer_at = when
+                    host.timer_lost = False
                 case SaveCheckpoint(label):
                     self._take_checkpoint(host, label, commands[index + 1 :])
                 case RollBack():

@@ -107,7 +107,8 @@ class ExternalSender:
         self.name = name
         self.received: list[str] = []
         self.refused: list[str] = []
-        address, blobs = Address(name, "out", "cloud", "bulk~j"), BlobTable()
+        address = Address(name, "out", "cloud", "bulk~j")
+        blobs = BlobTable()
         self.endpoint = Endpoint(
             address, "main", "j", incarnation, blobs, address_of=lambda node: Address(node, "s", "edge", "bulk~j")
         )
@@ -156,12 +157,15 @@ class ScriptedHosts:
             lockstep: Whether all tasks advance, and roll back, together.
             gates: For each node, the check of whether training rows may be passed on.
         """
-        self.now, self.view, self.scripts = 0.0, 0, scripts
+        self.now = 0.0
+        self.view = 0
+        self.scripts = scripts
         ScriptedMachine.scripts = scripts
         self.machine_type = machine_type
         self.peers = peers
         self.hosts: dict[str, Host] = {}
-        self.lockstep, self.gates = lockstep, gates
+        self.lockstep = lockstep
+        self.gates = gates
         self.disks = {node: JobDisk({}, []) for node in nodes}
         self.checkpoint_indexes: dict[str, CheckpointIndex] = {}
         self.persists: list[tuple[str, Persist]] = []
@@ -179,7 +183,8 @@ class ScriptedHosts:
 
     def boot(self, node: str, incarnation: int = 1) -> Host:
         """Start a new host on the node, which keeps only what is on the node's disk."""
-        address, blobs = Address(node, "s", "edge", "bulk~j"), BlobTable(self.disks[node])
+        address = Address(node, "s", "edge", "bulk~j")
+        blobs = BlobTable(self.disks[node])
         self.checkpoint_indexes[node] = self.disks[node].load()
         machine_type = self.machine_type
         roles: dict[str, type[Machine]] = {task.split("-", maxsplit=1)[0]: machine_type for task in self.scripts}
@@ -243,42 +248,39 @@ class ScriptedHosts:
                                 raise error
                             self.effect_log.append(f"{node} fault {where}")
                         case PublishFrame(topic, payload, _):
-                            route = topics.parse(topic)
-                            if route.target == "coordinator":
-                                self.results.append(bytes(payload))
-                            elif self.frames_in_flight is not None:
-                                self.frames_in_flight.append((route, bytes(payload)))
-                            elif (
-                                route.target in self.hosts
-                                and not self.partitioned & {route.target, node}
-                                and route.kind == "bulk~j"
-                            ):
-                                self.hosts[route.target].on_frame(self.now, route, bytes(payload))
-                            elif route.plane == "cast" and node not in self.partitioned:
-                                for other in sorted(
-                                    {each.node for each in self.peers if route.target == f"j~{each.role}"}
-                                    - self.partitioned
-                                    - {node}
-                                ):
-                                    if other in self.hosts:
-                                        self.hosts[other].on_frame(self.now, route, bytes(payload))
-                            elif route.target in self.external_senders:
-                                self.external_senders[route.target].endpoint.on_frame(self.now, route, bytes(payload))
+                            self._route_frame(node, topics.parse(topic), bytes(payload))
                         case _:
                             pass
                 assert host.validate() == [], list(host.recent_events())
             for sender in self.external_senders.values():
                 for topic, payload in sender.take(self.now):
                     progressed = True
-                    if (host_ := self.hosts.get(topics.parse(topic).target)) is not None:
-                        host_.on_frame(self.now, topics.parse(topic), payload)
+                    route = topics.parse(topic)
+                    if route.target in self.hosts:
+                        self.hosts[route.target].on_frame(self.now, route, payload)
             if not progressed:
                 break
+
+    def _route_frame(self, node: str, route: topics.Route, payload: bytes) -> None:
+        """Pass a frame from the host on `node` to its receivers. The plane `cast` is for broadcasts to a role."""
+        if route.target == "coordinator":
+            self.results.append(payload)
+        elif self.frames_in_flight is not None:
+            self.frames_in_flight.append((route, payload))
+        elif route.target in self.hosts and not self.partitioned & {route.target, node} and route.kind == "bulk~j":
+            self.hosts[route.target].on_frame(self.now, route, payload)
+        elif route.plane == "cast" and node not in self.partitioned:
+            nodes_with_role = {task.node for task in self.peers if route.target == f"j~{task.role}"}
+            for other in sorted(nodes_with_role - self.partitioned - {node}):
+                if other in self.hosts:
+                    self.hosts[other].on_frame(self.now, route, payload)
+        elif route.target in self.external_senders:
+            self.external_senders[route.target].endpoint.on_frame(self.now, route, payload)
 
     def finish_writes(self, *nodes: str) -> list[str]:
         """Complete the queued disk writes of these nodes, or of all, in order, and return a description of each."""
         done = []
-        while chosen := next((each for each in self.persists if not nodes or each[0] in nodes), None):
+        while chosen := next(((node, write) for node, write in self.persists if not nodes or node in nodes), None):
             self.persists.remove(chosen)
             node, persist = chosen
             if not self.hosts[node].should_persist(persist):

@@ -64,9 +64,12 @@ class ServingWorld(OperatedFleet):
     def serve(self, model: str = "", name: str = "s", **sections: Any) -> ServingWorld:
         """Submit a serving job, and wait until none of its nodes is still starting. Without `model`, add one first."""
         job = self.submit(serving_job(model or self.add_model(), name, **sections))
-        self.wait_until(
-            lambda: (servers := self.servers(job).values()) and all(server.state != "starting" for server in servers)
-        )
+
+        def all_have_started() -> bool:
+            servers = self.servers(job).values()
+            return bool(servers) and all(server.state != "starting" for server in servers)
+
+        self.wait_until(all_have_started)
         return self
 
     def serving_status(self, job: str = "s") -> ServingInfo:
@@ -86,9 +89,8 @@ class ServingWorld(OperatedFleet):
 
     def answering_versions(self, job: str = "s") -> dict[str, int]:
         """Send a request to each node, and return the version that answered, by node."""
-        return {
-            node: reply.version for node in self.nodes if isinstance(reply := self.infer(node, job=job), InferAnswer)
-        }
+        replies = {node: self.infer(node, job=job) for node in self.nodes}
+        return {node: reply.version for node, reply in replies.items() if isinstance(reply, InferAnswer)}
 
 
 def serve_live(client: Client, model: str, name: str = "s", **sections: Any) -> dict[str, str]:

@@ -42,7 +42,8 @@ class Net(nn.Module):
 
 def module_file(folder: Path, extra_source: str = "") -> tuple[Path, ShippedModule]:
     """Write gait.py with `extra_source` appended, and return its path and its unsigned description as `gait:1`."""
-    path, source = folder / "gait.py", (SOURCE.format(folder=folder) + extra_source).encode()
+    path = folder / "gait.py"
+    source = (SOURCE.format(folder=folder) + extra_source).encode()
     path.write_bytes(source)
     return path, ShippedModule(
         name="gait", version=1, factory="Net", file=StoredFile(blake3(source).hexdigest(), len(source))

@@ -54,9 +54,11 @@ def deploy_modules() -> dict[str, Module]:
     """Return the Python scripts in the folder deploy/ by dotted name."""
     paths = sorted((ROOT / "deploy").rglob("*.py"))
     texts = {str(path.relative_to(ROOT)): path.read_text(encoding="utf-8") for path in paths}
-    return {
-        (name := path.removesuffix(".py").replace("/", ".")): Module(name, path, text) for path, text in texts.items()
-    }
+    modules = {}
+    for path, text in texts.items():
+        name = path.removesuffix(".py").replace("/", ".")
+        modules[name] = Module(name, path, text)
+    return modules
 
 
 @cache

@@ -59,7 +59,6 @@ def write_result(
         job="j", outputs=2, inputs=inputs, sources=card.pop("sources_told", sources), **{"model": MODEL, **card}
     )
     file = folder / "j.safetensors"
-    file.write_bytes(
-        b"".join(tensors.replace_metadata(encode(weights), {MODEL_CARD_KEY: msgspec.json.encode(model_card).decode()}))
-    )
+    metadata = {MODEL_CARD_KEY: msgspec.json.encode(model_card).decode()}
+    file.write_bytes(b"".join(tensors.replace_metadata(encode(weights), metadata)))
     return file, module.eval()

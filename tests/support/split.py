@@ -55,12 +55,11 @@ def is_correct_answer(request: InferRequest, reply: InferReply | None) -> bool:
     if not isinstance(reply, InferAnswer):
         return False
     (input_tensor,), (output,) = request.inputs, reply.outputs
-    expected = _full_model_session(reply.version - 1).run(
-        {"input": np.frombuffer(input_tensor.data, np.float32).reshape(input_tensor.shape)}
-    )[0]
-    return output.shape == expected.shape and np.allclose(
-        np.frombuffer(output.data, np.float32), expected.ravel(), 1e-5, 1e-5
-    )
+    rows = np.frombuffer(input_tensor.data, np.float32).reshape(input_tensor.shape)
+    expected = _full_model_session(reply.version - 1).run({"input": rows})[0]
+    if output.shape != expected.shape:
+        return False
+    return np.allclose(np.frombuffer(output.data, np.float32), expected.ravel(), rtol=1e-5, atol=1e-5)
 
 
 class SplitWorld(ServingWorld):
@@ -112,6 +111,7 @@ class SplitWorld(ServingWorld):
 
     def take_wrong_replies(self) -> list[InferReply | None]:
         """Return the wrong or missing replies since the last call. At least one request must have ended since then."""
-        replies, self.replies = self.replies, []
+        replies = self.replies
+        self.replies = []
         assert replies
         return [reply for request, reply in replies if not is_correct_answer(request, reply)]

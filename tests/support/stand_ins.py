@@ -104,10 +104,14 @@ class FakeNode:
         )
 
     def boot(self, now: float) -> list[ControlMessage]:
-        self.up, self.booted_at, self.desired_number = True, now, 0
+        self.up = True
+        self.booted_at = now
+        self.desired_number = 0
         self.boot_count += 1
         self.draining = self.released = False
-        self.jobs, self.started, self.coordinator = {}, {}, ""
+        self.jobs = {}
+        self.started = {}
+        self.coordinator = ""
         return [
             Presence(self.name, self.nonce, True),
             Announce(self.name, self.nonce, self.profile),
@@ -134,7 +138,8 @@ class FakeNode:
             return []
         if message.nonce != self.coordinator:
             self.old_coordinators.append(self.coordinator)
-            self.coordinator, self.desired_number = message.nonce, 0
+            self.coordinator = message.nonce
+            self.desired_number = 0
         if message.number < self.desired_number:
             return []
         try:
@@ -151,7 +156,8 @@ class FakeNode:
             current = self.jobs.get(name)
             if current is None or job.placement.view >= current.placement.view:
                 self.jobs[name] = job
-            if self.started.get(name, (0, 0.0))[0] <= job.stale_incarnation and not self.draining:
+            incarnation, _ = self.started.get(name, (0, 0.0))
+            if incarnation <= job.stale_incarnation and not self.draining:
                 self.restart_worker(now, name)
         return [self.heartbeat(now)]
 
@@ -163,14 +169,17 @@ class FakeNode:
         self.started[job] = (self.incarnations[job], now)
 
     def is_ready(self, now: float, job: str) -> bool:
-        return self.up and job in self.started and now - self.started[job][1] >= BOOT_S and job not in self.problems
+        if not self.up or job not in self.started:
+            return False
+        _, started_at = self.started[job]
+        return now - started_at >= BOOT_S and job not in self.problems
 
     def tasks(self, job: str) -> list[str]:
         """Return the job's tasks that run here.
 
         This includes those that the table counts as gone, because they may become live again without a restart.
         """
-        incarnation = self.started[job][0]
+        incarnation, _ = self.started[job]
         local_peers = [peer for peer in self.jobs[job].placement.tasks if peer.node == self.name]
         task_views = self.task_views.setdefault((job, incarnation), {})
         task_views |= {peer.task: peer.since for peer in local_peers if peer.incarnation == incarnation}
@@ -199,15 +208,19 @@ class FakeNode:
         )
 
     def _worker(self, name: str, incarnation: int) -> WorkerState:
-        desired, disk = self.jobs[name], self.disk.setdefault(name, {})
-        placement, local_tasks = desired.placement, self.tasks(name)
-        states, replicas = [], []
+        desired = self.jobs[name]
+        disk = self.disk.setdefault(name, {})
+        placement = desired.placement
+        local_tasks = self.tasks(name)
+        states = []
+        replicas = []
         for task in local_tasks:
             labels = disk.get(task, [])
+            last_round = labels[-1] if labels else 0
             peer = next(peer for peer in placement.tasks if peer.task == task)
             history: tuple[RoundRecord, ...] = ()
             if task == placement.root:
-                rounds = range(desired.stored_rounds + 1, (labels[-1] if labels else 0) + 1)
+                rounds = range(desired.stored_rounds + 1, last_round + 1)
                 history = tuple(
                     RoundRecord(n, closed_at=float(n), updates=1, examples=10, numbers={"accuracy": n / 100})
                     for n in rounds
@@ -217,7 +230,7 @@ class FakeNode:
                     task,
                     peer.since,
                     tuple(labels[-2:]),
-                    round=(labels[-1] if labels else 0) + 1,
+                    round=last_round + 1,
                     history=history,
                     busy=self.busy,
                 )
@@ -255,7 +268,9 @@ class CoordinatorWorld:
 
         `trust` goes to `Core`, such as the nodes and operators to accept.
         """
-        self.rules, self.check, self.trust = rules, check, trust
+        self.rules = rules
+        self.check = check
+        self.trust = trust
         self.rng = random.Random(seed)
         self.now = 0.0
         self.nodes = {node.name: node for node in nodes}
@@ -359,7 +374,8 @@ class CoordinatorWorld:
             f"s{self._request_count}",
             Request(f"r{self._request_count}", command, arguments),
         )
-        crash_after, self.crash_after = self.crash_after, None
+        crash_after = self.crash_after
+        self.crash_after = None
         self.perform_effects()
         self.crash_after = crash_after
         return self.replies[-1]

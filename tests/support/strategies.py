@@ -42,7 +42,8 @@ def derived_learner(folder: Path, name: str) -> dict[str, str]:
 
     `name` is `Sgd`, which has no control variates, or `Telling`, which reports a metric that names its slot.
     """
-    (project := folder / "derived").mkdir(exist_ok=True)
+    project = folder / "derived"
+    project.mkdir(exist_ok=True)
     (project / "scaffold.py").write_text((PACKAGE / "scaffold.py").read_text())
     (project / "derived.py").write_text(DERIVED_SOURCE)
     return {"import": f"derived:{name}", "project": str(project)}
@@ -50,10 +51,10 @@ def derived_learner(folder: Path, name: str) -> dict[str, str]:
 
 def install(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Install the package into `folder` as pip would, so that child processes find it."""
-    entry_points = tomllib.loads((PACKAGE / "pyproject.toml").read_text())["project"]["entry-points"][
-        "foglearn.strategies"
-    ]
-    (info := folder / "example_strategies-1.0.dist-info").mkdir(parents=True)
+    pyproject = tomllib.loads((PACKAGE / "pyproject.toml").read_text())
+    entry_points = pyproject["project"]["entry-points"]["foglearn.strategies"]
+    info = folder / "example_strategies-1.0.dist-info"
+    info.mkdir(parents=True)
     (info / "METADATA").write_text("Metadata-Version: 2.1\nName: example-strategies\nVersion: 1.0\n")
     (info / "entry_points.txt").write_text(
         "[foglearn.strategies]\n" + "".join(f"{name} = {target}\n" for name, target in entry_points.items())
@@ -91,7 +92,8 @@ def reference_scaffold(slots: int, rounds: Sequence[Sequence[int]], server_lr: f
     `rounds` lists the slots that train in each round. c is the server's control variate, and y a client's trained
     model.
     """
-    x, client_variates = np.zeros((4, 9)), np.zeros((slots, 4, 9))
+    x = np.zeros((4, 9))
+    client_variates = np.zeros((slots, 4, 9))
     for round_number, chosen in enumerate(rounds, 1):
         c = client_variates.mean(0)  # the server keeps the same value as a running sum
         ys = {slot: _local_steps(x, slot, round_number, c - client_variates[slot]) for slot in chosen}

@@ -29,17 +29,18 @@ def typer_lines(name: str, command: Any, parent: Any = None) -> Iterator[str]:
     context = command.context_class(command, parent=parent, **command.context_settings)
     yield name
     parameters = command.get_params(context)
-    for position, argument in enumerate((each for each in parameters if each.param_type_name == "argument"), 1):
+    arguments = [parameter for parameter in parameters if parameter.param_type_name == "argument"]
+    options = [parameter for parameter in parameters if parameter.param_type_name == "option"]
+    for position, argument in enumerate(arguments, 1):
         yield from _argument_lines(name, position, optional=not argument.required, many=argument.nargs == -1)
-    for option in (each for each in parameters if each.param_type_name == "option"):
+    for option in options:
         for flag in (*option.opts, *option.secondary_opts):
             yield f"{name} {flag}" if option.is_flag else f"{name} {flag} VALUE"
-        yield from [f"{name} {option.opts[0]} VALUE (repeated)"] if option.multiple else []
+        if option.multiple:
+            yield f"{name} {option.opts[0]} VALUE (repeated)"
         yield from (f"{name} {option.opts[0]}={choice}" for choice in _choices(option))
-        yield from (
-            f"{name} ${variable}"
-            for variable in ([option.envvar] if isinstance(option.envvar, str) else option.envvar or ())
-        )
+        variables = [option.envvar] if isinstance(option.envvar, str) else option.envvar or ()
+        yield from (f"{name} ${variable}" for variable in variables)
     for subcommand_name, subcommand in getattr(command, "commands", {}).items():
         yield from typer_lines(f"{name} {subcommand_name}", subcommand, context)
 
@@ -54,13 +55,11 @@ def _choices(option: Any) -> list[str]:
 def argparse_lines(name: str, parser: argparse.ArgumentParser) -> Iterator[str]:
     """Yield lines like those of `typer_lines` for an argparse parser."""
     yield name
-    for position, action in enumerate((each for each in parser._actions if not each.option_strings), 1):
+    positionals = [action for action in parser._actions if not action.option_strings]
+    for position, action in enumerate(positionals, 1):
         if isinstance(action, argparse._SubParsersAction):
-            yield from (
-                line
-                for subcommand_name, subcommand in action.choices.items()
-                for line in argparse_lines(f"{name} {subcommand_name}", subcommand)
-            )
+            for subcommand_name, subcommand in action.choices.items():
+                yield from argparse_lines(f"{name} {subcommand_name}", subcommand)
         else:
             yield from _argument_lines(name, position, optional=not action.required, many=action.nargs in ("*", "+"))
     for action in parser._actions:
@@ -70,11 +69,12 @@ def argparse_lines(name: str, parser: argparse.ArgumentParser) -> Iterator[str]:
 
 
 def _argument_lines(name: str, position: int, optional: bool, many: bool) -> list[str]:
-    return [
-        f"{name} <{position}>",
-        *[f"{name} <{position}> (optional)"] * optional,
-        *[f"{name} <{position}> (repeated)"] * many,
-    ]
+    lines = [f"{name} <{position}>"]
+    if optional:
+        lines.append(f"{name} <{position}> (optional)")
+    if many:
+        lines.append(f"{name} <{position}> (repeated)")
+    return lines
 
 
 def commands() -> Iterator[str]:
@@ -204,17 +204,12 @@ def routes() -> Iterator[str]:
         serving = InferenceApp(mock.Mock(), HttpConfig())
     for path in ENDPOINTS:  # the reply to an unsupported method lists the allowed ones
         send = mock.AsyncMock()
-        asyncio.run(
-            serving(
-                {
-                    "path": path.format(model="m", version=1),
-                    "method": "TRACE",
-                    "headers": [(b"authorization", b"Bearer t")],
-                },
-                mock.AsyncMock(),
-                send,
-            )
-        )
+        scope = {
+            "path": path.format(model="m", version=1),
+            "method": "TRACE",
+            "headers": [(b"authorization", b"Bearer t")],
+        }
+        asyncio.run(serving(scope, mock.AsyncMock(), send))
         allowed = dict(send.call_args_list[0].args[0]["headers"])[b"allow"].decode()
         yield from (f"serving {method} {path}" for method in allowed.split(", "))
 
@@ -246,11 +241,9 @@ def recorded_lines(kind: str) -> list[str]:
 def vanished_lines(kind: str, current_lines: set[str]) -> list[str]:
     """Return the recorded lines that no longer hold. An import holds while it works, even if no page names it."""
     missing = [line for line in recorded_lines(kind) if line not in current_lines]
-    return (
-        [f"{line} ({reason})" for line in missing if (reason := surface_imports.breakage(line))]
-        if kind == "imports"
-        else missing
-    )
+    if kind != "imports":
+        return missing
+    return [f"{line} ({reason})" for line in missing if (reason := surface_imports.breakage(line))]
 
 
 def add_to_record(kind: str, lines: set[str]) -> list[str]:

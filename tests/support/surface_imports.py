@@ -47,17 +47,15 @@ def imports(root: Path = ROOT) -> Iterator[str]:
         for name in _REFERENCED.findall("".join(page.read_text(encoding="utf-8") for page in pages)):
             if inspect.isclass(target := resolve(name)):
                 methods = {
-                    member: each
-                    for member, each in vars(target).items()
-                    if inspect.isfunction(each) and member[0] != "_"
+                    member: value
+                    for member, value in vars(target).items()
+                    if inspect.isfunction(value) and member[0] != "_"
                 }
                 yield from [
                     line for member, method in methods.items() for line in signature_lines(f"{name}.{member}", method)
                 ]
-    yield from (
-        target.replace(":", ".")
-        for target in tomllib.loads((root / "pyproject.toml").read_text())["project"]["scripts"].values()
-    )
+    scripts = tomllib.loads((root / "pyproject.toml").read_text())["project"]["scripts"]
+    yield from (target.replace(":", ".") for target in scripts.values())
 
 
 def _lines(text: str) -> Iterator[str]:
@@ -78,13 +76,17 @@ def _lines(text: str) -> Iterator[str]:
             yield from signature_lines(name, target)
         elif inspect.isclass(target):
             is_constructed = name in imported or f"{target.__name__}(" in text
-            yield from signature_lines(name, target) if is_constructed else ()
+            if is_constructed:
+                yield from signature_lines(name, target)
             # If users never construct the class, only methods that are written as `Class.method(` count.
             receiver = "" if is_constructed else rf"\b{target.__name__}"
             for member in set(re.findall(rf"{receiver}\.([a-z]\w*)\(", text)):
                 if inspect.isfunction(method := getattr(target, member, None)):
                     yield from signature_lines(f"{name}.{member}", method)
-    yield from (line for module in _MODULE_RUN.findall(text) if not breakage(line := f"python -m {module}"))
+    for module in _MODULE_RUN.findall(text):
+        line = f"python -m {module}"
+        if not breakage(line):
+            yield line
 
 
 def resolve(name: str) -> Any:
@@ -102,12 +104,18 @@ def signature_lines(name: str, function: Any) -> list[str]:
         parameters = inspect.signature(function).parameters.values()
     except ValueError:
         return []
-    entries = [(each, each.name + "=" * (each.default is not each.empty)) for each in parameters if each.name[0] != "_"]
-    positional, keywords = (
-        [entry for each, entry in entries if each.kind in _POSITIONAL_KINDS],
-        [entry for each, entry in entries if each.kind == each.KEYWORD_ONLY],
-    )
-    return [f"{name}({', '.join([*positional, *['*'] * bool(keywords), *keywords])})"]
+    positional = []
+    keywords = []
+    for parameter in parameters:
+        if parameter.name.startswith("_"):
+            continue
+        entry = parameter.name if parameter.default is parameter.empty else f"{parameter.name}="
+        if parameter.kind in _POSITIONAL_KINDS:
+            positional.append(entry)
+        elif parameter.kind == parameter.KEYWORD_ONLY:
+            keywords.append(entry)
+    entries = [*positional, "*", *keywords] if keywords else positional
+    return [f"{name}({', '.join(entries)})"]
 
 
 def breakage(line: str) -> str:
@@ -127,11 +135,9 @@ def _run_problem(module: str) -> str:
     spec = find_spec(module)
     if spec is not None and spec.submodule_search_locations is not None:
         return "" if find_spec(f"{module}.__main__") else "the package has no __main__"
-    return (
-        ""
-        if spec is not None and "__main__" in Path(str(spec.origin)).read_text(encoding="utf-8")
-        else "no such program"
-    )
+    if spec is not None and "__main__" in Path(str(spec.origin)).read_text(encoding="utf-8"):
+        return ""
+    return "no such program"
 
 
 def _signature_problem(signature: inspect.Signature, parameters: str) -> str:
@@ -140,14 +146,15 @@ def _signature_problem(signature: inspect.Signature, parameters: str) -> str:
     Raise TypeError if a call with all recorded parameters, or with only the required ones, no longer fits.
     """
     entries = parameters.split(", ") if parameters else []
-    positional = [entry.removesuffix("=") for entry in entries[: entries.index("*") if "*" in entries else None]]
+    positional_count = entries.index("*") if "*" in entries else len(entries)
+    positional = [entry.removesuffix("=") for entry in entries[:positional_count]]
     current = [
-        each.name for each in signature.parameters.values() if each.kind in _POSITIONAL_KINDS and each.name[0] != "_"
+        parameter.name
+        for parameter in signature.parameters.values()
+        if parameter.kind in _POSITIONAL_KINDS and parameter.name[0] != "_"
     ]
     signature.bind(**{entry.removesuffix("="): None for entry in entries if entry != "*"})
     signature.bind(**{entry: None for entry in entries if entry != "*" and not entry.endswith("=")})
-    return (
-        ""
-        if current[: len(positional)] == positional
-        else f"its positional parameters are now {', '.join(current) or 'none'}"
-    )
+    if current[: len(positional)] == positional:
+        return ""
+    return f"its positional parameters are now {', '.join(current) or 'none'}"

@@ -67,7 +67,9 @@ def value_keys(value: Any, path: str = "") -> Iterator[str]:
     """Yield the path of every key in a JSON value."""
     if isinstance(value, dict):
         for key, item in value.items():
-            yield (child_path := f"{path}.{'*' if _DATA_KEY.fullmatch(key) else key}".removeprefix("."))
+            name = "*" if _DATA_KEY.fullmatch(key) else key
+            child_path = f"{path}.{name}".removeprefix(".")
+            yield child_path
             yield from value_keys(item, child_path)
     elif isinstance(value, list):
         yield from (key for item in value for key in value_keys(item, f"{path}[]"))
@@ -78,7 +80,8 @@ def type_keys(kind: kinds.Type, path: str = "", enclosing: tuple[type, ...] = ()
     match kind:
         case kinds.StructType(array_like=False) if kind.cls not in enclosing:
             for field in kind.fields:
-                if not (child_path := f"{path}.{field.encode_name}".removeprefix(".")).endswith(_FLATTENED_FIELDS):
+                child_path = f"{path}.{field.encode_name}".removeprefix(".")
+                if not child_path.endswith(_FLATTENED_FIELDS):
                     yield child_path
                     yield from type_keys(field.type, child_path, (*enclosing, kind.cls))
         case kinds.DictType():
@@ -98,7 +101,8 @@ class KeyCollector:
         from fogctl.session import Session
         from fogctl.show.output import Output
 
-        self.patch, self.lines = patch, set[str]()
+        self.patch = patch
+        self.lines = set[str]()
         self.client: Any = None
         self._printed: Any = None
         result = Output.result
@@ -128,12 +132,14 @@ class KeyCollector:
         from fogctl import app
 
         for command in commands:
-            words, self._printed = shlex.split(command), None
-            group = words[0] in {each.name for each in app.app.registered_groups}
+            words = shlex.split(command)
+            self._printed = None
+            has_subcommand = words[0] in {group.name for group in app.app.registered_groups}
+            command_words = words[:2] if has_subcommand else words[:1]
             data = self.run_for_data(lambda words=words: app.run([*words, "--json"]), command)
             struct = type(self._printed) if isinstance(self._printed, Struct) else struct_type
             keys = {*value_keys(data), *(type_keys(kinds.type_info(struct)) if struct else ())}
-            self.add(" ".join(["fogctl", *words[: 1 + group]]), {key for key in keys if deep or "." not in key})
+            self.add(" ".join(["fogctl", *command_words]), {key for key in keys if deep or "." not in key})
 
     def run_for_data(self, run: Callable[[], int], what: str) -> Any:
         with redirect_stdout(io.StringIO()) as out, redirect_stderr(io.StringIO()):
@@ -164,7 +170,8 @@ def run_training_commands(collector: KeyCollector) -> None:
     from support.operated import OperatedFleet
 
     patch = collector.patch
-    collector.connect(world := OperatedFleet(backend=_backend))
+    world = OperatedFleet(backend=_backend)
+    collector.connect(world)
     world.wait(3.0)
     patch.setattr(
         "fogctl.commands.logs._fetch_worker_log", lambda *_: WorkerLog(job="digits", node="node-1", lines=("a line",))
@@ -188,8 +195,11 @@ def run_training_commands(collector: KeyCollector) -> None:
         "job plot digits --out x.png",
     )
     collector.run_commands("job result digits", "job logs digits", "job logs digits --node node-1")
-    file = {*value_keys(json.loads(Path("digits.json").read_text())), *type_keys(kinds.type_info(JobResult))}
-    collector.add("JOB.json", {key for key in file if not re.match(r"status\.\w+\W", key)})
+    result_file_keys = {
+        *value_keys(json.loads(Path("digits.json").read_text())),
+        *type_keys(kinds.type_info(JobResult)),
+    }
+    collector.add("JOB.json", {key for key in result_file_keys if not re.match(r"status\.\w+\W", key)})
     collector.run_commands("submit digits.yaml --name valued --set contributions=shapley --wait", deep=False)
     collector.run_commands("job contributions valued")
     collector.run_commands("submit digits.yaml --name long --set train.rounds=1000")
@@ -199,11 +209,11 @@ def run_training_commands(collector: KeyCollector) -> None:
         "job status long", "job list", "node list", "node show node-1", "topology long", "topology --out tree.dot"
     )
     # Only a real agent measures these.
-    live = {
+    measured_keys = {
         *(f"gauges.{name}" for name in NODE_GAUGES),
         *(f"counters.{name}" for name in NODE_COUNTERS),
     }
-    collector.add("fogctl node show", live)
+    collector.add("fogctl node show", measured_keys)
     collector.run_commands("job pause long", "job resume long")
     collector.run_commands("job stop long", deep=False)
     collector.run_commands("job compare digits long")
@@ -226,7 +236,8 @@ def run_training_commands(collector: KeyCollector) -> None:
 def run_serving_commands(collector: KeyCollector) -> None:
     from support.serving import ServingWorld
 
-    collector.connect(world := ServingWorld())
+    world = ServingWorld()
+    collector.connect(world)
     world.wait(3.0)
     world.add_model()
     collector.run_commands("serve m --on tier=edge", deep=False)
@@ -301,7 +312,8 @@ def run_simulation_commands(collector: KeyCollector) -> None:
     )
     collector.run_commands("sim digits.yaml --nodes 2 --seeds 2", deep=False)
     collector.run_commands("sweep digits.yaml --nodes 2 --grid train.lr=0.01,0.1")
-    collector.connect(world := OperatedFleet(backend=_backend))
+    world = OperatedFleet(backend=_backend)
+    collector.connect(world)
     world.wait(3.0)
     fleet = mock.MagicMock(site_brokers={}, traffic_counters={"cloud": SimpleNamespace(bytes={"to": 1}, stray_bytes=0)})
     fleet.broker.name = "simulated"
@@ -377,5 +389,6 @@ def json_keys() -> Iterator[str]:
                 patch.delenv(variable, raising=False)
             for name, content in FILES.items():
                 Path(name).write_text(content)
-            scenario(collector := KeyCollector(patch))
+            collector = KeyCollector(patch)
+            scenario(collector)
         yield from collector.lines

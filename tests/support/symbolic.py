@@ -61,10 +61,9 @@ def symbolic_ops(local_fronts: bool = False, frozen: bool = False) -> dict[str, 
         step = steps.pop()
         if not local_fronts and not frozen:
             assert all(row["local"] == step - 1 for row in rows), "rows were made with other weights than the trunk has"
-        assert inputs["trunk"]["log"][-1:] in (
-            [],
-            [[step - 1, inputs["trunk"]["log"][-1][1] if inputs["trunk"]["log"] else 0]],
-        )
+        if log := inputs["trunk"]["log"]:
+            last_step, _ = log[-1]
+            assert last_step == step - 1
         return step, slots
 
     def trunk_step(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
@@ -119,7 +118,8 @@ def symbolic_ops(local_fronts: bool = False, frozen: bool = False) -> dict[str, 
 
     def trunk_gradients(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
         parts = [inputs[name] for name in inputs if name.startswith("grads")]
-        (step,), slots = {step for step, _ in parts}, sorted(slot for _, part_slots in parts for slot in part_slots)
+        (step,) = {step for step, _ in parts}
+        slots = sorted(slot for _, part_slots in parts for slot in part_slots)
         return {"grads": [step, slots]}, {}
 
     def trunk_update(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
@@ -145,7 +145,9 @@ def symbolic_ops(local_fronts: bool = False, frozen: bool = False) -> dict[str, 
 
     def front_evaluate(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
         """Evaluate the k + 1 batches of slot k, one in each call. The accuracy is the trunk's steps over 100."""
-        slot, batch, seen = params["slot"], params["batch"], inputs.get("outputs", [])
+        slot = params["slot"]
+        batch = params["batch"]
+        seen = inputs.get("outputs", [])
         if batch:
             assert inputs["features"]["rows"] == [slot, batch - 1, inputs["local"]["at"]], (
                 "the outputs belong to other rows"

@@ -23,7 +23,9 @@ def record_traffic(
 
     Heartbeats that travelled as deltas are expanded. `intercept` is called with each message as soon as it arrives.
     """
-    events, received, wiretap = queue.SimpleQueue[BusEvent](), list[Received](), Wiretap()
+    events = queue.SimpleQueue[BusEvent]()
+    received = list[Received]()
+    wiretap = Wiretap()
 
     def on_event(event: BusEvent) -> None:
         events.put(event)
@@ -38,9 +40,10 @@ def record_traffic(
             pass
         yield received
         bus.publish("tap/end", b"end", qos=1)
-        while not isinstance(event := events.get(timeout=TIMEOUT_S), Received) or event.topic != "tap/end":
-            received += (
-                [Received(event.topic, wiretap.expand(event.topic, event.payload), event.retain)]
-                if isinstance(event, Received)
-                else []
-            )
+        while True:
+            event = events.get(timeout=TIMEOUT_S)
+            if not isinstance(event, Received):
+                continue
+            if event.topic == "tap/end":
+                break
+            received.append(Received(event.topic, wiretap.expand(event.topic, event.payload), event.retain))

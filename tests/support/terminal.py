@@ -42,11 +42,16 @@ class SimClient:
     """Stands in for fogctl's client. Each request to the coordinator takes `request_delay_s` virtual seconds."""
 
     def __init__(self, world: Simulation, session: str = "00000000000a") -> None:
-        self.world, self.request_delay_s = world, 0.0
-        self.user, self.session, self.settings = USER, session, Settings(fleet=world.fleet)
+        self.world = world
+        self.request_delay_s = 0.0
+        self.user = USER
+        self.session = session
+        self.settings = Settings(fleet=world.fleet)
         self.on_file: Callable[[bytes], None] = lambda payload: None
         self.on_bulk: Callable[[topics.Route, bytes], None] = lambda route, payload: None
-        self.bulk_kind, self.timeout_s, self.max_payload = f"bulk~{session}", 10.0, 0
+        self.bulk_kind = f"bulk~{session}"
+        self.timeout_s = 10.0
+        self.max_payload = 0
         self.signer = None
         self._received: list[Received] = []
 

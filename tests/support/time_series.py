@@ -16,12 +16,12 @@ def write_log(file: Path, rows: int = 800) -> Path:
     Their flows oscillate at different rates, and the column `count` identifies a row.
     """
     file.parent.mkdir(parents=True, exist_ok=True)
-    lines = [
-        (
-            f"{np.datetime64('2026-03-01T00:00:00') + second}Z,{pump},{500 + 20 * np.sin(second * rate):.3f},{second % 7 == 0},{first + second},{state}"
-        )
-        for second in range(rows)
-        for pump, rate, first, state in (("p1", 0.3, 0, "calm"), ("p2", 1.7, 1000, "worn"))
-    ]
+    lines = []
+    for second in range(rows):
+        time = np.datetime64("2026-03-01T00:00:00") + second
+        valve = second % 7 == 0
+        for pump, rate, first_count, state in (("p1", 0.3, 0, "calm"), ("p2", 1.7, 1000, "worn")):
+            flow = 500 + 20 * np.sin(second * rate)
+            lines.append(f"{time}Z,{pump},{flow:.3f},{valve},{first_count + second},{state}")
     file.write_text("\n".join(["time,pump,flow,valve,count,state", *lines]) + "\n")
     return file

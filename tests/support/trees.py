@@ -22,7 +22,8 @@ def tree(*clusters: int, between: int = 0) -> tuple[Peer, ...]:
 
     If `between` is above 0, each group of that many aggregators gets a further aggregator between it and the server.
     """
-    peers, slot = [Peer("root", "server", -1, "c", "cloud", "cloud")], 0
+    peers = [Peer("root", "server", -1, "c", "cloud", "cloud")]
+    slot = 0
     for index, size in enumerate(clusters):
         parent = f"g{index // between}" if between else "root"
         if between and index % between == 0:

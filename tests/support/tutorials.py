@@ -28,7 +28,8 @@ class TutorialReader:
     """
 
     def __init__(self, commands: CommandRunner) -> None:
-        self.commands, self.printed = commands, dict[str, str]()
+        self.commands = commands
+        self.printed = dict[str, str]()
         self.demo: subprocess.Popen[str] | None = None
         self._exports: dict[str, str] = {}
 
@@ -84,11 +85,10 @@ def reader(tmp_path: Path) -> Iterator[TutorialReader]:
     require_program("curl", shutil.which("curl"))
     foglearn.write_examples(tmp_path)
     with CommandRunner(tmp_path, {"no_proxy": "127.0.0.1"}) as commands:
-        yield (reader := TutorialReader(commands))
+        reader = TutorialReader(commands)
+        yield reader
         reader.demo.send_signal(signal.SIGINT)
         reader.demo.communicate(timeout=TIMEOUT_S)
-        assert (
-            reader.demo.returncode == 0
-            and commands.leftover_processes() == []
-            and not list((tmp_path / "tmp").glob("foglearn-demo-*"))
-        )
+        assert reader.demo.returncode == 0
+        assert commands.leftover_processes() == []
+        assert not list((tmp_path / "tmp").glob("foglearn-demo-*"))

@@ -95,11 +95,11 @@ def uncut_losses(
     for name, parameter in module.named_parameters():
         parameter.requires_grad_(not name.startswith(frozen or ("-",)))
     train = job.train
-    optimizer: Any = (
-        torch.optim.Adam(module.parameters(), lr=train.lr)
-        if train.optimizer == "adam"
-        else torch.optim.SGD(module.parameters(), lr=train.lr, momentum=train.momentum)
-    )
+    optimizer: Any
+    if train.optimizer == "adam":
+        optimizer = torch.optim.Adam(module.parameters(), lr=train.lr)
+    else:
+        optimizer = torch.optim.SGD(module.parameters(), lr=train.lr, momentum=train.momentum)
     losses = []
     for step in range(steps):
         batches = [backend.batches.batch_at(slot, step) for slot in range(nodes)]

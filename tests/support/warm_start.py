@@ -49,7 +49,8 @@ def warm_starts(worker_imports=()):
     """
     from foglearn.fleet.local_fleet import LocalFleet  # not at the top, since a warm process runs this file
 
-    cold_spawn, cold_forks_workers = LocalFleet.spawn, LocalFleet._uses_spawner
+    cold_spawn = LocalFleet.spawn
+    cold_forks_workers = LocalFleet._uses_spawner
 
     def spawn(fleet, name, command, **options):
         if (
@@ -59,10 +60,8 @@ def warm_starts(worker_imports=()):
         ):
             cold_spawn(fleet, name, command, **options)
             return
-        env, imports = (
-            child_environment(OMP_NUM_THREADS="1", PYTHONUNBUFFERED="1"),
-            worker_imports if command[2] == SPAWNER else (),
-        )
+        env = child_environment(OMP_NUM_THREADS="1", PYTHONUNBUFFERED="1")
+        imports = worker_imports if command[2] == SPAWNER else ()
         with (fleet.folder / f"{name}.log").open("ab") as log:
             fleet.processes[name] = WarmProcess(command, env, imports, log.fileno())
 
@@ -70,21 +69,26 @@ def warm_starts(worker_imports=()):
         """Use the spawner even for workers without torch, because a warm one costs nothing to start."""
         return type(fleet).spawn is spawn or cold_forks_workers(fleet)
 
-    LocalFleet.spawn, LocalFleet._uses_spawner = spawn, forks_workers
+    LocalFleet.spawn = spawn
+    LocalFleet._uses_spawner = forks_workers
     try:
         yield
     finally:
-        LocalFleet.spawn, LocalFleet._uses_spawner = cold_spawn, cold_forks_workers
+        LocalFleet.spawn = cold_spawn
+        LocalFleet._uses_spawner = cold_forks_workers
 
 
 class WarmProcess:
     """A fork of a warm process, with the part of the interface of `subprocess.Popen` that fleets use."""
 
     def __init__(self, command, env, imports, log_fd):
-        self.args, self.returncode = command, None
-        path = _warm_process(
-            command[2], frozenset(item for item in env.items() if item[0].startswith(STARTUP_VARIABLES))
+        self.args = command
+        self.returncode = None
+        program = command[2]  # the command is `python -m PROGRAM …`
+        startup_variables = frozenset(
+            (name, value) for name, value in env.items() if name.startswith(STARTUP_VARIABLES)
         )
+        path = _warm_process(program, startup_variables)
         self.stdin, child_end = socket.socketpair()
         with child_end:
             forked = ForkedProcess(path, child_end, log_fd)

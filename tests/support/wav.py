@@ -25,7 +25,8 @@ def wav(
         after: Further chunks after the samples.
     """
     values = np.asarray(samples, float).reshape(len(samples), *np.shape(samples)[1:] or (1,))
-    channels, width = values.shape[1], bits // 8
+    channels = values.shape[1]
+    width = bits // 8
     if floats:
         data = values.astype(f"<f{width}").tobytes()
     else:

@@ -14,7 +14,8 @@ from support.terminal import SimClient
 
 class WebApiClient:
     def __init__(self, server, world=None):
-        self.server, self.world = server, world
+        self.server = server
+        self.world = world
 
     def send(self, method, path, body=None, **headers):
         """Send a request with the server's token, and return (status, decoded JSON or bytes).
@@ -22,9 +23,8 @@ class WebApiClient:
         A relative `path` names an operation of the API. In the names of `headers`, `_` stands for `-`, and a header
         whose value is None is left out.
         """
-        headers = {"Authorization": f"Bearer {self.server.access.token}"} | {
-            name.replace("_", "-"): value for name, value in headers.items()
-        }
+        given_headers = {name.replace("_", "-"): value for name, value in headers.items()}
+        headers = {"Authorization": f"Bearer {self.server.access.token}"} | given_headers
         with closing(http.client.HTTPConnection("127.0.0.1", self.server.port, timeout=120)) as connection:
             content = json.dumps(body) if isinstance(body, dict) else body
             connection.request(
@@ -34,7 +34,8 @@ class WebApiClient:
                 {k: v for k, v in headers.items() if v is not None},
             )
             response = connection.getresponse()
-            self.headers, raw = response.headers, response.read()
+            self.headers = response.headers
+            raw = response.read()
         return response.status, json.loads(raw) if self.headers["content-type"] == "application/json" else raw
 
     def data(self, name, body=None, **headers):

@@ -28,13 +28,11 @@ class WireAgent:
         self.connect()
 
     def connect(self) -> None:
-        self.codec = ControlCodec(f"{self.node.name}-{self.node.boot_count + 1}")
+        next_nonce = f"{self.node.name}-{self.node.boot_count + 1}"  # the id that the node will have once it has booted
+        self.codec = ControlCodec(next_nonce)
         self.events: queue.SimpleQueue[BusEvent] = queue.SimpleQueue()
         presence = topics.PRESENCE.format(fleet=FLEET, node=self.node.name)
-        will = Will(
-            topic=presence,
-            payload=messages.encode(Presence(self.node.name, f"{self.node.name}-{self.node.boot_count + 1}", False)),
-        )
+        will = Will(topic=presence, payload=messages.encode(Presence(self.node.name, next_nonce, False)))
         self.bus = MqttBus(self._address, f"{self.node.name}_agent", self.events.put, will=will)
         self.bus.subscribe(*topics.inbox_filters(FLEET, self.node.site, self.node.name, topics.CONTROL), qos=1)
         self.bus.start()
