@@ -40,7 +40,8 @@ def wait_until(condition: Callable[[], object], description: str, timeout_s: flo
 
     An error of an unreachable service counts as false. After `timeout_s`, raise TimeoutError.
     """
-    started_at, last_error = time.monotonic(), ""
+    started_at = time.monotonic()
+    last_error = ""
     while True:
         try:
             if condition():
@@ -80,7 +81,9 @@ class ServerProcess:
         **variables: object,
     ) -> None:
         folder.mkdir(parents=True, exist_ok=True)
-        self.folder, self.ready, self._command = folder, ready, command
+        self.folder = folder
+        self.ready = ready
+        self._command = command
         variables |= {"PATH": f"{PREFIX}/bin:/usr/bin:/bin", "HOME": folder, "LANG": "C.UTF-8"}
         self.options: dict[str, Any] = {
             "env": {key: str(value) for key, value in variables.items()},
@@ -108,19 +111,18 @@ class ServerProcess:
         wait_until(ready, f"the start of {self.folder.name}")
 
     def process_tree(self) -> list[psutil.Process]:
-        return (
-            [parent := psutil.Process(self.process.pid), *parent.children(recursive=True)]
-            if self.process and self.process.poll() is None
-            else []
-        )
+        if self.process is None or self.process.poll() is not None:
+            return []
+        parent = psutil.Process(self.process.pid)
+        return [parent, *parent.children(recursive=True)]
 
     def kill(self) -> None:
         """Send SIGKILL to the server and all its descendants."""
         if self.process is not None:
             self.process.send_signal(signal.SIGSTOP)  # so that it starts no further children
-            for each in self.process_tree():
+            for process in self.process_tree():
                 with contextlib.suppress(psutil.NoSuchProcess):
-                    each.kill()
+                    process.kill()
             self.process.wait()
             self.process = None
 
@@ -131,20 +133,24 @@ def rabbitmq_cluster(lan: Path, hosts: Sequence[str], folder: Path) -> list[Serv
     `lan` is the folder to which `fogctl broker init` has written the configuration and the certificates.
     """
     port = free_port()
-    mapper: dict[str, Any] = {"ERL_EPMD_ADDRESS": ",".join(hosts), "ERL_EPMD_PORT": port}
+    epmd_variables: dict[str, Any] = {"ERL_EPMD_ADDRESS": ",".join(hosts), "ERL_EPMD_PORT": port}
 
     def node(host: str) -> ServerProcess:
-        (node_folder := folder / f"rabbitmq-{host}").mkdir()
+        node_folder = folder / f"rabbitmq-{host}"
+        node_folder.mkdir()
         for file in rabbitmq.node_folder(lan, host).iterdir():
             (node_folder / file.name).write_text(file.read_text().replace(rabbitmq.ETC, str(node_folder)))
         (node_folder / rabbitmq.COOKIE_FILE).rename(node_folder / ".erlang.cookie").chmod(0o400)
+
+        def is_ready() -> bool:
+            config = (node_folder / "rabbitmq.conf").read_text()
+            listener_ports = re.findall(r"(?m)(?:\d:|ssl.port = )(\d+)$", config)
+            return all(is_listening(host, int(listener_port)) for listener_port in listener_ports)
+
         return ServerProcess(
             node_folder,
             [PREFIX / "lib/rabbitmq/sbin/rabbitmq-server", "-noinput"],
-            lambda: all(
-                is_listening(host, int(each))
-                for each in re.findall(r"(?m)(?:\d:|ssl.port = )(\d+)$", (node_folder / "rabbitmq.conf").read_text())
-            ),
+            is_ready,
             # These flags also apply to the short-lived Erlang nodes that RabbitMQ starts.
             ERL_AFLAGS=f"-start_epmd false -kernel inet_dist_use_interface {{{host.replace('.', ',')}}}",
             RABBITMQ_ALLOW_INPUT=1,  # makes the start script exec the server instead of forking it
@@ -156,10 +162,11 @@ def rabbitmq_cluster(lan: Path, hosts: Sequence[str], folder: Path) -> list[Serv
             RABBITMQ_ENABLED_PLUGINS_FILE=node_folder / "enabled_plugins",
             RABBITMQ_MNESIA_BASE=node_folder / "data",
             RABBITMQ_LOG_BASE=node_folder,
-            **mapper,
+            **epmd_variables,
         )
 
-    return [ServerProcess(folder / "epmd", ["epmd"], lambda: is_listening(hosts[0], port), **mapper), *map(node, hosts)]
+    port_mapper = ServerProcess(folder / "epmd", ["epmd"], lambda: is_listening(hosts[0], port), **epmd_variables)
+    return [port_mapper, *map(node, hosts)]
 
 
 def find_postgres() -> str | None:
@@ -175,7 +182,8 @@ def postgresql(folder: Path) -> tuple[ServerProcess, str]:
     """
     if (server := find_postgres()) is None:
         raise FileNotFoundError("PostgreSQL is not installed (apt-get install postgresql)")
-    port, user = free_port(), "nobody" if os.geteuid() == 0 else None
+    port = free_port()
+    user = "nobody" if os.geteuid() == 0 else None
     url = f"postgresql://fog:database-secret@127.0.0.1:{port}/postgres"
     server_process = ServerProcess(
         folder, [server, "-D", "data", "-h", "127.0.0.1", "-p", port, "-k", ""], lambda: count_rows(url), user
@@ -202,10 +210,10 @@ def seaweedfs(folder: Path, identities: Identities) -> tuple[ServerProcess, Stor
 
     `identities` is the CA that issues the server's certificate. The first write creates the bucket.
     """
-    host, ports = (
-        "127.0.0.1",
-        {f"{part}.port{grpc}": free_port() for part in ("master", "volume", "filer", "s3") for grpc in ("", ".grpc")},
-    )
+    host = "127.0.0.1"
+    ports = {
+        f"{part}.port{grpc}": free_port() for part in ("master", "volume", "filer", "s3") for grpc in ("", ".grpc")
+    }
     keys = identities.issue("store", "broker", [host])
     config = StoreConfig(
         "s3://fog/models",
@@ -220,7 +228,8 @@ def seaweedfs(folder: Path, identities: Identities) -> tuple[ServerProcess, Stor
         store.write("0" * 64, folder / "s3.json")
         return bool(store.read("0" * 64, 0, 1))
 
-    flags = f"""-dir=. -ip={host} -ip.bind={host} -master.telemetry=false -master.peers=none -master.volumeSizeLimitMB=256 -volume.max=64
+    flags = f"""-dir=. -ip={host} -ip.bind={host} -master.telemetry=false -master.peers=none
+        -master.volumeSizeLimitMB=256 -volume.max=64
         -filer.localSocket=filer.sock -s3 -s3.config=s3.json -s3.port.iceberg=0 -s3.localSocket=s3.sock"""
     flags += "".join(f" -{name}={port}" for name, port in ports.items())
     server_process = ServerProcess(
@@ -254,6 +263,7 @@ def running(*engines: ServerProcess) -> Iterator[None]:
 @contextlib.contextmanager
 def scratch_folder() -> Iterator[Path]:
     """Yield a temporary folder that PostgreSQL's user can traverse. After an error it is kept, with the logs."""
-    (folder := Path(tempfile.mkdtemp(prefix="foglearn-cluster-"))).chmod(0o711)
+    folder = Path(tempfile.mkdtemp(prefix="foglearn-cluster-"))
+    folder.chmod(0o711)
     yield folder
     shutil.rmtree(folder)

@@ -50,8 +50,10 @@ def check_job_intact(job: foglearn.Job, file: dict[str, Any], stopped: bool = Fa
     Return the digest of the weights. If the job was `stopped`, they may be those of one more round, whose evaluation
     the stop has cut short.
     """
-    digest, rounds = job.result().digest, [(each["round"], each["updates"]) for each in job.history()]
-    missing = {(number + 1, file["nodes"]["count"]) for number in range(file["train"]["rounds"])} ^ set(rounds)
+    digest = job.result().digest
+    rounds = [(record["round"], record["updates"]) for record in job.history()]
+    expected_rounds = {(number + 1, file["nodes"]["count"]) for number in range(file["train"]["rounds"])}
+    missing = expected_rounds ^ set(rounds)
     assert not missing, f"{job.name}: these (round, updates) differ: {sorted(missing)[:10]}"
     references = (
         foglearn.simulate(file, changes={"train.rounds": len(rounds) + extra_rounds}, local=True)
@@ -70,9 +72,8 @@ def check_downloads(fleet: StandbyFleet, digests: dict[str, str]) -> None:
         for name, digest in digests.items():
             assert operator.job(name).result().digest == digest, name
             version = operator.models.show(name)
-            assert (version.number, version.source.digest) == (1, digest) and operator.models.pull(
-                name, fleet.folder / "pulled"
-            ), name
+            assert (version.number, version.source.digest) == (1, digest), name
+            assert operator.models.pull(name, fleet.folder / "pulled"), name
 
 
 @contextlib.contextmanager
@@ -81,7 +82,8 @@ def poll_in_background(poll: Callable[[], T]) -> Iterator[list[T]]:
 
     Calls that raise Unreachable are skipped. Any other error is raised on leaving.
     """
-    answers, stop = list[T](), threading.Event()
+    answers = list[T]()
+    stop = threading.Event()
 
     def work() -> None:
         while not stop.wait(0.2):
@@ -113,7 +115,7 @@ def broker_kills(fleet: ClusterFleet, count: int) -> dict[str, float]:
                 advance()
                 fleet.restore()
         job.stop()
-        closed_at = {each.round: each.wall_s for each in full_status(client, job.name).history}
+        closed_at = {record.round: record.wall_s for record in full_status(client, job.name).history}
         check_job_intact(job, job_file(fleet, "kills", max(closed_at)), stopped=True)
     # Rounds are stamped in job time. The freshest poll gives the offset between that and this process's clock.
     clock_offset = min(
@@ -135,7 +137,8 @@ def takeovers(fleet: ClusterFleet, count: int) -> dict[str, float]:
 
     The results of all earlier jobs must still download too.
     """
-    digests, times = {}, []
+    digests = {}
+    times = []
     with fleet.connect() as operator:
         for number in range(count):
             job = operator.submit(job_file(fleet, f"takeover-{number}", 3, number)).wait()
@@ -152,7 +155,8 @@ def schedules(fleet: ClusterFleet, count: int, first: int = 0) -> dict[str, floa
 
     A schedule is one such job. Its faults and their times follow from its seed, and the seeds count up from `first`.
     """
-    digests, fault_counts = {}, Counter[str]()
+    digests = {}
+    fault_counts = Counter[str]()
     with fleet.connect() as operator:
         operator.submit(job_file(fleet, "served", 3)).wait()
         service = operator.serve("served").wait()
@@ -162,12 +166,11 @@ def schedules(fleet: ClusterFleet, count: int, first: int = 0) -> dict[str, floa
         with poll_in_background(lambda: _infer(url)) as answers:
             for seed in range(first, first + count):
                 rng = Random(seed)
-                faults, file = (
-                    rng.sample(FAULTS, rng.randint(1, 3)),
-                    job_file(fleet, f"schedule-{seed}", rng.randint(30, 150), seed),
-                )
+                faults = rng.sample(FAULTS, rng.randint(1, 3))
+                file = job_file(fleet, f"schedule-{seed}", rng.randint(30, 150), seed)
                 sys.stderr.write(f"schedule {seed}: {', '.join(faults)}\n")
-                leader, job = fleet.leader, operator.submit(file)
+                leader = fleet.leader
+                job = operator.submit(file)
                 for fault in faults:
                     time.sleep(rng.uniform(0.0, 2.5))
                     _inject(fleet, fault, leader, rng)
@@ -186,7 +189,8 @@ def schedules(fleet: ClusterFleet, count: int, first: int = 0) -> dict[str, floa
 
 def _inject(fleet: ClusterFleet, fault: str, leader: str, rng: Random) -> None:
     if not fault.startswith("leader"):
-        {"broker node": rng.choice(fleet.nodes), "database": fleet.database, "store": fleet.store}[fault].kill()
+        servers = {"broker node": rng.choice(fleet.nodes), "database": fleet.database, "store": fleet.store}
+        servers[fault].kill()
     elif fault == "leader killed":
         fleet.kill(leader)
     elif leader in fleet.processes:
@@ -194,10 +198,8 @@ def _inject(fleet: ClusterFleet, fault: str, leader: str, rng: Random) -> None:
 
 
 def _infer(url: str) -> str:
-    body = json.dumps(
-        {"inputs": [{"name": "input", "shape": [1, 1, 8, 8], "datatype": "FP32", "data": [0.5] * 64}]}
-    ).encode()
-    with urllib.request.urlopen(
-        urllib.request.Request(url, body, {"Content-Type": "application/json"}), timeout=30
-    ) as answer:
+    tensor = {"name": "input", "shape": [1, 1, 8, 8], "datatype": "FP32", "data": [0.5] * 64}
+    body = json.dumps({"inputs": [tensor]}).encode()
+    request = urllib.request.Request(url, body, {"Content-Type": "application/json"})
+    with urllib.request.urlopen(request, timeout=30) as answer:
         return repr(json.load(answer)["outputs"])

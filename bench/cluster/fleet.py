@@ -59,17 +59,8 @@ class StandbyFleet(TlsFleet):
         self.database.wait()
         for name in COORDINATORS:
             if name not in self.processes:
-                self.spawn(
-                    name,
-                    [
-                        sys.executable,
-                        "-m",
-                        "fog_coordinator.shell.app",
-                        "run",
-                        "--config",
-                        str(self.coordinator_file(name)),
-                    ],
-                )
+                config_file = str(self.coordinator_file(name))
+                self.spawn(name, [sys.executable, "-m", "fog_coordinator.shell.app", "run", "--config", config_file])
         for engine in self.engines:
             engine.wait()
         wait_until(
@@ -80,9 +71,8 @@ class StandbyFleet(TlsFleet):
 
     def coordinator_file(self, name: str) -> Path:
         """Write the configuration of a coordinator, and return its path."""
-        config = (
-            yaml.safe_load((self.broker_dir / broker_folder.COORDINATOR_FILE).read_text()) | self._coordinator_options
-        )
+        config = yaml.safe_load((self.broker_dir / broker_folder.COORDINATOR_FILE).read_text())
+        config |= self._coordinator_options
         config |= {
             "journal": self.journal,
             "store": self.store_config,
@@ -127,9 +117,10 @@ class ClusterFleet(StandbyFleet):
         self.hosts = engines.loopback_hosts(3)
         nodes = [Member(node, "node", *tier_and_site) for node, tier_and_site in self.tiers_and_sites().items()]
         all_members = [Member(COORDINATOR, "coordinator"), Member("operator", "operator"), *nodes, *members]
-        self.password_port = broker_folder.write_fleet_folder(
+        summary = broker_folder.write_fleet_folder(
             self.broker_dir, self.hosts[0], self.fleet, all_members, hosts=self.hosts
-        )["ports"]["passwords"]
+        )
+        self.password_port = summary["ports"]["passwords"]
         self.port_mapper, *self.nodes = engines.rabbitmq_cluster(self.broker_dir, self.hosts, folder)
         self.store, self.store_config = engines.seaweedfs(folder / "seaweedfs", self.identities)
         self.engines = [self.port_mapper, *self.nodes, self.database, self.store]

@@ -24,7 +24,8 @@ PATIENCE_S: Final = 300.0
 
 def error_of(program: Callable[[], object], arguments: list[str]) -> str:
     """Run one command, and return its error, or '' if it succeeds."""
-    sys.argv, printed = ["fogctl", *arguments, "--json"], io.StringIO()
+    sys.argv = ["fogctl", *arguments, "--json"]
+    printed = io.StringIO()
     try:
         with contextlib.redirect_stdout(printed):
             code = program()

@@ -180,11 +180,8 @@ the order in which updates arrive.
 
 def spec_of(name: str) -> Section:
     """Return the job file of a job of JOBS."""
-    return {
-        key: section
-        for key, section in {"name": f"d-{name}", **COMMON_SECTIONS, **JOBS[name]}.items()
-        if section is not None
-    }
+    sections = {"name": f"d-{name}", **COMMON_SECTIONS, **JOBS[name]}
+    return {key: section for key, section in sections.items() if section is not None}
 
 
 def node_count_of(name: str) -> int:

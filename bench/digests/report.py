@@ -38,10 +38,13 @@ def compare(current: Outcome, base: Outcome) -> tuple[str, str]:
     shared_differs, *personalised_differ = (
         one != other for one, other in zip(current_digests, base_digests, strict=True)
     )
-    parts = ["the shared model"] * shared_differs + [
-        f"{sum(personalised_differ)} of {len(personalised_differ)} personalised models"
-    ] * any(personalised_differ)
-    return DIFFERENT if parts else EQUAL, " and ".join(parts)
+    differences = []
+    if shared_differs:
+        differences.append("the shared model")
+    if any(personalised_differ):
+        differences.append(f"{sum(personalised_differ)} of {len(personalised_differ)} personalised models")
+    verdict = DIFFERENT if differences else EQUAL
+    return verdict, " and ".join(differences)
 
 
 def has_passed(verdicts: Sequence[str]) -> bool:
@@ -65,9 +68,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--json", action="store_true", help="one JSON object: name -> rounds and digest")
     parser.add_argument("--only", nargs="+", choices=list(JOBS), metavar="NAME", help=", ".join(JOBS))
     options = parser.parse_args(arguments)
-    names = list(
-        dict.fromkeys(options.only or (name for name in JOBS if not (options.live and name in TIMING_DEPENDENT_JOBS)))
-    )
+    default_names = [name for name in JOBS if not (options.live and name in TIMING_DEPENDENT_JOBS)]
+    names = list(dict.fromkeys(options.only or default_names))
     started_at = time.perf_counter()
     with tempfile.TemporaryDirectory(prefix="foglearn-base-") as folder, ThreadPoolExecutor() as pool:
         trees = [ROOT]
@@ -77,20 +79,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
             except ValueError as error:
                 parser.error(f"--base {options.base}: {error}")
             trees.append(Path(folder))
-        sys.stderr.write(
-            f"{len(names)} jobs with this tree{'' if options.base is None else f' and with {options.base}'} …\n"
-        )
+        base_text = "" if options.base is None else f" and with {options.base}"
+        sys.stderr.write(f"{len(names)} jobs with this tree{base_text} …\n")
         current, *bases = pool.map(lambda tree: run(tree, names, options.live), trees)
     rows = {name: _make_row(name, current[name], bases[0][name] if bases else None) for name in names}
-    sys.stdout.write(
-        (json.dumps(rows, indent=1) if options.json else "\n".join(_format_table(rows, bool(bases)))) + "\n"
-    )
+    output = json.dumps(rows, indent=1) if options.json else "\n".join(_format_table(rows, bool(bases)))
+    sys.stdout.write(output + "\n")
     verdicts = [row.get("verdict", FAILED if row["error"] else "ran") for row in rows.values()]
-    sys.stderr.write(
-        f"{', '.join(f'{count} {verdict}' for verdict, count in Counter(verdicts).items())}; "
-        f"{time.perf_counter() - started_at:.0f} s\n"
-    )
-    return 0 if (has_passed(verdicts) if bases else FAILED not in verdicts) else 1
+    summary = ", ".join(f"{count} {verdict}" for verdict, count in Counter(verdicts).items())
+    sys.stderr.write(f"{summary}; {time.perf_counter() - started_at:.0f} s\n")
+    passed = has_passed(verdicts) if bases else FAILED not in verdicts
+    return 0 if passed else 1
 
 
 def _make_row(name: str, current: Outcome, base: Outcome | None) -> dict[str, Any]:
@@ -102,9 +101,10 @@ def _make_row(name: str, current: Outcome, base: Outcome | None) -> dict[str, An
         "digest": current.digest,
         "error": current.error,
     }
-    row["models"] = bool(current.shared) + len(current.personalised)
+    row["models"] = (1 if current.shared else 0) + len(current.personalised)
     if base is not None:
-        row["base"], (row["verdict"], row["why"]) = base.digest, compare(current, base)
+        row["base"] = base.digest
+        row["verdict"], row["why"] = compare(current, base)
     return row
 
 
@@ -120,8 +120,6 @@ def _format_table(rows: Mapping[str, Mapping[str, Any]], compared: bool) -> list
         digests = "  ".join(
             f"{row[side][:SHORT_DIGEST_CHARS] or '-':{SHORT_DIGEST_CHARS}}" for side in ("digest", "base")
         )
-        lines.append(
-            f"{name:{width}}  {row['method']:13}  {row['models']:6}  {digests}  "
-            f"{row['verdict']}{': ' * bool(row['why'])}{row['why']}"
-        )
+        verdict = f"{row['verdict']}: {row['why']}" if row["why"] else row["verdict"]
+        lines.append(f"{name:{width}}  {row['method']:13}  {row['models']:6}  {digests}  {verdict}")
     return lines

@@ -43,7 +43,9 @@ class Outcome(NamedTuple):
     @property
     def digest(self) -> str:
         """One digest of all models. Without personalised models, it is that of the shared model."""
-        return str(blake3(" ".join(self.digests).encode()).hexdigest()) if self.personalised else self.digests[0]
+        if not self.personalised:
+            return self.digests[0]
+        return str(blake3(" ".join(self.digests).encode()).hexdigest())
 
 
 def digest_of(content: bytes) -> str:
@@ -52,7 +54,7 @@ def digest_of(content: bytes) -> str:
     The file's header is left out, because it holds version numbers.
     """
     hasher = blake3()
-    for tensor in sorted(tensors.unpack(content), key=lambda each: each.name):
+    for tensor in sorted(tensors.unpack(content), key=lambda tensor: tensor.name):
         hasher.update(json.dumps([tensor.name, tensor.dtype, list(tensor.shape)]).encode())
         hasher.update(bytes(tensor.buffer))
     return str(hasher.hexdigest())
@@ -112,12 +114,11 @@ def run(tree: Path, names: Sequence[str], live: bool = False) -> dict[str, Outco
         )
         errors = dict(zip(names, map(json.loads, process.stdout.splitlines()), strict=False))
         crash_error = f"fogctl ended with {process.returncode}: {' '.join(process.stderr.splitlines()[-1:])}"
-        return {
-            name: Outcome(error=error)
-            if (error := errors.get(name, crash_error))
-            else _read_outcome(Path(folder, name))
-            for name in names
-        }
+        outcomes = {}
+        for name in names:
+            error = errors.get(name, crash_error)
+            outcomes[name] = Outcome(error=error) if error else _read_outcome(Path(folder, name))
+        return outcomes
 
 
 def _read_outcome(folder: Path) -> Outcome:

@@ -68,9 +68,8 @@ def main() -> int:
     if len(options.jobs) not in (0, 2):
         parser.error("name a job and its reference, or neither")
     pair = [job_spec(load_job(path)) for path in options.jobs] or [_job_with_module("Tuned"), _job_with_module("Head")]
-    os.environ["PYTHONPATH"] = os.pathsep.join(
-        filter(None, (str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH")))
-    )
+    repository = str(Path(__file__).parents[2])
+    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (repository, os.environ.get("PYTHONPATH"))))
     os.environ["PYTHONDONTWRITEBYTECODE"] = "1"  # or .pyc files would count as disk writes
     missed = False
     with (
@@ -94,11 +93,10 @@ def main() -> int:
                     sys.stdout.write(f"{codec:<12} {name:<12} not measured\n")
                     continue
                 within_bound = name not in MAX_RATIOS or value <= MAX_RATIOS[name] * reference_value
-                verdict = (
-                    f"at most {MAX_RATIOS[name]:g}: {'ok' if within_bound else 'MISSED'}"
-                    if name in MAX_RATIOS
-                    else "once"
-                )
+                if name in MAX_RATIOS:
+                    verdict = f"at most {MAX_RATIOS[name]:g}: {'ok' if within_bound else 'MISSED'}"
+                else:
+                    verdict = "once"
                 sys.stdout.write(
                     f"{codec:<12} {name:<12} {value:>13,} {reference_value:>13,} "
                     f"{value / reference_value:>7.3f}   {verdict}\n"
@@ -119,12 +117,13 @@ def _job_with_module(module: str) -> dict[str, Any]:
 
 def _run(fleet: LocalFleet, client: Client, spec: dict[str, Any]) -> ByteCounts:
     """Run a job until its workers have exited and their last reports have arrived, and return its byte counts."""
-    written_before, deadline = _written_bytes(fleet), time.monotonic() + TIMEOUT_S
+    written_before = _written_bytes(fleet)
+    deadline = time.monotonic() + TIMEOUT_S
     job = submit(client, ship_projects(client, spec)).job
-    while (status := client.ask(ReadJob(job))).state not in ENDED_STATES or any(
-        map(fleet.workers_of, (CLOUD_NODE, *fleet.agents))
-    ):
-        if time.monotonic() > deadline:
+    while True:
+        status = client.ask(ReadJob(job))
+        is_over = status.state in ENDED_STATES and not any(map(fleet.workers_of, (CLOUD_NODE, *fleet.agents)))
+        if is_over or time.monotonic() > deadline:
             break
         time.sleep(0.5)
     if status.state != FINISHED:
@@ -133,7 +132,10 @@ def _run(fleet: LocalFleet, client: Client, spec: dict[str, Any]) -> ByteCounts:
     status = client.ask(ReadJob(job))
     parts = status.byte_parts
     return ByteCounts(
-        status.bytes.total - parts.result, parts.saved, _written_bytes(fleet) - written_before, parts.result
+        wire=status.bytes.total - parts.result,
+        checkpoints=parts.saved,
+        disk=_written_bytes(fleet) - written_before,
+        result=parts.result,
     )
 
 

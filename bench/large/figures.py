@@ -71,9 +71,8 @@ def job_spec(millions: float, rounds: int) -> dict[str, Any]:
 
 def run_trial(millions: float, rounds: int, nodes: int = 2, tree: Path = ROOT) -> Trial:
     """Run one trial with the code of a source tree. If the job ends before it is measured, try once more."""
-    sys.stderr.write(
-        f"{millions:g} M parameters on {nodes} nodes{'' if tree == ROOT else f', at {REFERENCE_COMMIT}'}\n"
-    )
+    commit_text = "" if tree == ROOT else f", at {REFERENCE_COMMIT}"
+    sys.stderr.write(f"{millions:g} M parameters on {nodes} nodes{commit_text}\n")
     path = os.pathsep.join(
         str(tree / folder) for folder in ("common", "learning", "agent", "coordinator", "sim", "api", "lab", "fogctl")
     )
@@ -98,33 +97,36 @@ def measure() -> dict[str, dict[str, Any]]:
 
     For one size, memory and wear are the highest of all trials, and a CPU ratio is their median.
     """
-    baseline_peaks, trials_by_size = run_trial(0.001, 300)["peak"], dict[int, list[Trial]]()
+    baseline_peaks = run_trial(0.001, 300)["peak"]
+    trials_by_size = dict[int, list[Trial]]()
     cpu_ratios: dict[int, list[float]] = {}
     raw_ratios: dict[int, list[float]] = {}
     with tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder, bare_broker() as (broker, port, ca):
         extract_commit(REFERENCE_COMMIT, Path(folder))
         for millions in (size for size, repeats in REPEATS.items() for _ in range(repeats)):
             rounds = ROUNDS[millions]
-            reference, current = run_trial(millions, rounds, tree=Path(folder)), run_trial(millions, rounds)
+            reference = run_trial(millions, rounds, tree=Path(folder))
+            current = run_trial(millions, rounds)
             cpu_ratios.setdefault(millions, []).append(_worker_cpu_s(current) / _worker_cpu_s(reference))
             if millions > 1:
                 trials_by_size.setdefault(millions, []).append(current)
                 bare = rawloop.measure(port, 2, rounds // 2, 1, current["size"] // 4, [broker.pid], ca)
                 raw_ratios.setdefault(millions, []).append(sum(current["cpu_s"].values()) / bare["cpu_s"])
-    parts: dict[str, dict[str, float]] = {}
+    worst_costs: dict[str, dict[str, float]] = {}
     for millions, trials in trials_by_size.items():
-        for name, value in (pair for each in trials for pair in _costs(each, baseline_peaks).items()):
-            by_size = parts.setdefault(name, {})
-            by_size[f"at_{millions}m"] = max(value, by_size.get(f"at_{millions}m", value))
-    plan_ratios = {
-        f"{role}_{millions}m": planner.requirement_options(job_from(job_spec(millions, 1)), 2)[0].memory[role]
-        / max(each["peak"][node] for each in trials for node in nodes)
-        for millions, trials in trials_by_size.items()
-        for role, nodes in (("trainer", TRAINERS), ("server", (SERVER,)))
-    }
+        for result in trials:
+            for name, value in _costs(result, baseline_peaks).items():
+                by_size = worst_costs.setdefault(name, {})
+                by_size[f"at_{millions}m"] = max(value, by_size.get(f"at_{millions}m", value))
+    plan_ratios = {}
+    for millions, trials in trials_by_size.items():
+        for role, nodes in (("trainer", TRAINERS), ("server", (SERVER,))):
+            estimate = planner.requirement_options(job_from(job_spec(millions, 1)), 2)[0].memory[role]
+            peak = max(result["peak"][node] for result in trials for node in nodes)
+            plan_ratios[f"{role}_{millions}m"] = estimate / peak
     two_nodes, twelve_nodes = run_trial(10, 6), run_trial(10, 6, nodes=12)
     return {
-        **{name: {"value": max(by_size.values()), **by_size} for name, by_size in parts.items()},
+        **{name: {"value": max(by_size.values()), **by_size} for name, by_size in worst_costs.items()},
         "large_per_node": {
             "value": (twelve_nodes["peak"][SERVER] - two_nodes["peak"][SERVER]) / two_nodes["size"] / 10
         },
@@ -138,7 +140,8 @@ def measure() -> dict[str, dict[str, Any]]:
 
 def measure_huge() -> dict[str, dict[str, Any]]:
     """Measure a model of 600 M parameters on one node. This needs 14 GB of memory and 25 GB of disk."""
-    baseline_peaks, huge = run_trial(0.001, 300)["peak"], run_trial(600, 3, nodes=1)
+    baseline_peaks = run_trial(0.001, 300)["peak"]
+    huge = run_trial(600, 3, nodes=1)
     return {
         "huge_result_gib": {
             "value": huge["size"] / 2**30,
@@ -150,7 +153,8 @@ def measure_huge() -> dict[str, dict[str, Any]]:
 
 def _costs(result: Trial, baseline_peaks: dict[str, int]) -> dict[str, float]:
     """Return the memory and wear figures of one trial. `baseline_peaks` is each process's peak with a tiny model."""
-    size, extra_bytes = result["size"], {name: peak - baseline_peaks[name] for name, peak in result["peak"].items()}
+    size = result["size"]
+    extra_bytes = {name: peak - baseline_peaks[name] for name, peak in result["peak"].items()}
     trainers = [node for node in TRAINERS if node in extra_bytes]
     return {
         "large_trainer": max(extra_bytes[node] for node in trainers) / size,
@@ -169,7 +173,7 @@ def _worker_cpu_s(result: Trial) -> float:
 
 
 def _summarise_ratios(ratios_by_size: dict[int, list[float]]) -> dict[str, float]:
-    medians = {f"at_{millions}m": median(each) for millions, each in ratios_by_size.items()}
+    medians = {f"at_{millions}m": median(ratios) for millions, ratios in ratios_by_size.items()}
     return {
         "value": max(medians.values()),
         **medians,

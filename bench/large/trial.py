@@ -57,15 +57,16 @@ def measure(fleet: Any, client: Any, spec: dict[str, Any]) -> dict[str, Any]:
     each process's peak memory in bytes over its whole life. The keys of `totals` give the mean cost of a round, between
     two of the server's checkpoints (its "saves") near the start and the end of the job.
     """
-    job, rounds, until = (
-        client.request("job.submit", spec=spec)["job"],
-        spec["train"]["rounds"],
-        time.monotonic() + LIMIT_S,
-    )
+    job = client.request("job.submit", spec=spec)["job"]
+    rounds = spec["train"]["rounds"]
+    until = time.monotonic() + LIMIT_S
     pids = {"broker": fleet.broker.pid, "coordinator": fleet.processes["coordinator"].pid}
     peaks: dict[str, int] = {}
     marks: list[tuple[int, dict[str, dict[str, float]]]] = []
-    due, ask_at, holder = [max(1, rounds // 5), rounds - max(1, rounds // 10)], 0.0, ""
+    # The rounds at which the first and the last totals are taken.
+    due = [max(1, rounds // 5), rounds - max(1, rounds // 10)]
+    ask_at = 0.0
+    holder = ""
     while True:
         saved = max(
             (int(path.stem) for path in (fleet.folder / SERVER / "jobs" / job).glob("saves/server/*.save")), default=-1
@@ -83,7 +84,8 @@ def measure(fleet: Any, client: Any, spec: dict[str, Any]) -> dict[str, Any]:
             with suppress(OSError, IndexError):  # the process has exited
                 peaks[name] = 1024 * field("VmHWM", Path(f"/proc/{pid}/status").read_text())
         if (now := time.monotonic()) >= ask_at:
-            status, ask_at = client.request("job.status", job=job, after=rounds), now + 1.0
+            status = client.request("job.status", job=job, after=rounds)
+            ask_at = now + 1.0
             # `buddies` maps each task to the node that holds the replica of its checkpoints.
             holder = status["buddies"].get("server", holder)
             if status["state"] == "finished":

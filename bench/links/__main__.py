@@ -41,7 +41,9 @@ class ScenarioProcess:
     """
 
     def __init__(self, name: str, folder: Path) -> None:
-        self.name, self._folder, self._started_at = name, folder, time.monotonic()
+        self.name = name
+        self._folder = folder
+        self._started_at = time.monotonic()
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir(parents=True)
         command = network.isolated(sys.executable, "-m", "bench.links.scenarios", name, str(folder))
@@ -119,10 +121,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         parser().error(f"no scenario is called {unknown[0]}; there are {', '.join(SCENARIOS)}")
     if options.jobs < 1:
         parser().error(f"--jobs must be at least 1, got {options.jobs}")
+    rows: dict[str, Row] = {}
     try:
-        rows = (
-            msgspec.json.decode(options.results.read_bytes(), type=dict[str, Row]) if options.results.exists() else {}
-        )
+        if options.results.exists():
+            rows = msgspec.json.decode(options.results.read_bytes(), type=dict[str, Row])
     except (OSError, msgspec.DecodeError) as error:
         parser().error(
             f"cannot read the results in {options.results} ({error}); remove the file, or name another with --results"
@@ -130,11 +132,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
     names = options.scenarios or list(SCENARIOS)
     if not options.stored:
-        refusal = (
-            network.unsupported_reason()
-            if os.access("/dev/net/tun", os.R_OK | os.W_OK)
-            else "no access to /dev/net/tun"
-        )
+        if os.access("/dev/net/tun", os.R_OK | os.W_OK):
+            refusal = network.unsupported_reason()
+        else:
+            refusal = "no access to /dev/net/tun"
         if refusal:
             sys.stderr.write(
                 f"cannot make the links ({refusal}): this needs Linux with util-linux and iproute2, and perhaps root\n"
@@ -142,9 +143,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
             return 2
         options.results.parent.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(prefix="links-", ignore_cleanup_errors=True) as scratch:
-            for name, row in measure(
-                list(dict.fromkeys(names)), (options.keep or Path(scratch)).resolve(), options.jobs
-            ):
+            folder = (options.keep or Path(scratch)).resolve()
+            for name, row in measure(list(dict.fromkeys(names)), folder, options.jobs):
                 rows[name] = row
                 sys.stderr.write(f"{row.markdown(name)}\n")
                 options.results.write_bytes(msgspec.json.format(msgspec.json.encode(rows)))

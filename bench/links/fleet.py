@@ -90,9 +90,15 @@ class ShapedFleet:
         """
         shaper = self._add_shaper(node, link)
         answer = self.fogctl("enroll", node, f"--tier={tier}", f"--site={node}", "--json")
-        line = json.loads(answer)["data"]["lines"][0]["line"]
+        enrolment_line = json.loads(answer)["data"]["lines"][0]["line"]
         self.deployment.run(
-            f"join-{node}", *namespace_prefix(node), "fog-agent", "join", line, "--config", f"agent-{node}.yaml"
+            f"join-{node}",
+            *namespace_prefix(node),
+            "fog-agent",
+            "join",
+            enrolment_line,
+            "--config",
+            f"agent-{node}.yaml",
         )
         self.fogctl("node", "set", node, "--no-right=hold_copies")
         self._start_agent(node, config or {}, *namespace_prefix(node))
@@ -134,7 +140,7 @@ class ShapedFleet:
         return self.deployment.run("fogctl", "fogctl", *arguments, "--timeout=60", "--config", OPERATOR)
 
     def is_online(self, node: str) -> bool:
-        return any(each.node == node and each.state == ONLINE for each in self.client.ask(ListNodes()).nodes)
+        return any(info.node == node and info.state == ONLINE for info in self.client.ask(ListNodes()).nodes)
 
     def wait(self, description: str, condition: Callable[[], bool], timeout_s: float = START_TIMEOUT_S) -> None:
         """Wait for a condition, which counts as false while the coordinator is unreachable.
@@ -168,6 +174,9 @@ class ShapedFleet:
             "energy": {"reader": "model"},
         }
         for key, value in config.items():
-            keys[key] = keys.get(key, {}) | value if isinstance(value, dict) else value
+            if isinstance(value, dict):
+                keys[key] = keys.get(key, {}) | value
+            else:
+                keys[key] = value
         file.write_text(yaml.safe_dump(keys))
         self.deployment.start(node, node, *prefix, "fog-agent", "run", "--config", file)

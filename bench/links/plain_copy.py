@@ -73,9 +73,11 @@ def copy(address: str, ca: str, sizes: list[int]) -> None:
                     while offset < size:
                         offset += len(_read(connection, min(len(BLOCK), size - offset)))
                 else:
-                    _send(connection, size - _OFFSET.unpack(_read(connection, _OFFSET.size))[0])
+                    (uploaded,) = _OFFSET.unpack(_read(connection, _OFFSET.size))
+                    _send(connection, size - uploaded)
                     _read(connection, _OFFSET.size)
-                copy_number, offset = copy_number + 1, 0
+                copy_number += 1
+                offset = 0
             return
         time.sleep(max(0.0, retry_at - time.monotonic()))
 

@@ -27,6 +27,7 @@ from fog_common.wire.api.requests import ReadJob
 from fog_common.wire.api.states import ENDED_STATES
 
 JOB: Final = "bench"
+BYTES_PER_KBIT: Final = 125
 MIN_RATE_SHARE: Final = 0.85
 """The fraction of the link's rate, or on a lossy link of the plain copy's rate, that an upload must reach."""
 MAX_BYTES_RATIO: Final = 1.3
@@ -62,7 +63,7 @@ class RoundSpec:
     def sizes(self) -> list[int]:
         """The bytes that each transfer needs, without any overhead."""
         parameters = sum((inputs + 1) * outputs for inputs, outputs in pairwise((64, *self.hidden, 10)))
-        return [round(parameters * each) for each in self.transfers]
+        return [round(parameters * bytes_per_parameter) for bytes_per_parameter in self.transfers]
 
     def job_file(self) -> dict[str, Any]:
         return {
@@ -93,12 +94,14 @@ def measure_rate(spec: RoundSpec, fleet: ShapedFleet) -> Row:
     down_bytes, up_bytes = spec.sizes
 
     def shares(traffic: Traffic) -> tuple[float, float]:
-        (down_start, down_end), (up_start, up_end) = traffic.download_span(down_bytes), traffic.upload_span(down_bytes)
-        return up_bytes / (up_end - up_start) / traffic.shaper.up.bytes_per_s, down_bytes / (
-            down_end - down_start
-        ) / traffic.shaper.down.bytes_per_s
+        down_start, down_end = traffic.download_span(down_bytes)
+        up_start, up_end = traffic.upload_span(down_bytes)
+        up_share = up_bytes / (up_end - up_start) / traffic.shaper.up.bytes_per_s
+        down_share = down_bytes / (down_end - down_start) / traffic.shaper.down.bytes_per_s
+        return up_share, down_share
 
-    (plain_up, plain_down), job_traffic = shares(copy_traffic), outcome.traffic
+    plain_up, plain_down = shares(copy_traffic)
+    job_traffic = outcome.traffic
     plain_text = f"{plain_up:.2f} up, {plain_down:.2f} down"
     if outcome.failure:
         return Row(
@@ -118,8 +121,6 @@ def measure_rate(spec: RoundSpec, fleet: ShapedFleet) -> Row:
         "plain_up_share": plain_up,
         "plain_down_share": plain_down,
         "reconnections": job_traffic.reconnections,
-    }
-    metrics |= {
         "round_s": job_traffic.seconds,
         "plain_s": copy_traffic.seconds,
         "bytes_ratio": job_traffic.all_ip_bytes / sum(spec.sizes),
@@ -135,15 +136,16 @@ def measure_rate(spec: RoundSpec, fleet: ShapedFleet) -> Row:
 def measure_flapping(spec: RoundSpec, fleet: ShapedFleet) -> Row:
     """Measure how many windows and bytes a round takes, and how soon the node is back after the link returns."""
     outcome, copy_traffic = _train_beside_plain_copy(spec, fleet)
-    job_traffic, needed_bytes = outcome.traffic, sum(spec.sizes)
-    ratio, plain_ratio = job_traffic.all_ip_bytes / needed_bytes, copy_traffic.all_ip_bytes / needed_bytes
-    online_s = max(
-        (
-            min([seen_at for seen_at in outcome.online_at if seen_at >= start] + [job_traffic.ended_at]) - start
-            for start in job_traffic.link_return_times()
-        ),
-        default=0.0,
-    )
+    job_traffic = outcome.traffic
+    needed_bytes = sum(spec.sizes)
+    ratio = job_traffic.all_ip_bytes / needed_bytes
+    plain_ratio = copy_traffic.all_ip_bytes / needed_bytes
+
+    def seconds_until_online(returned_at: float) -> float:
+        seen_online = [seen_at for seen_at in outcome.online_at if seen_at >= returned_at]
+        return min([*seen_online, job_traffic.ended_at]) - returned_at
+
+    online_s = max(map(seconds_until_online, job_traffic.link_return_times()), default=0.0)
     max_windows = int(1.25 * copy_traffic.windows + 1)
     bounds = {
         f"{max_windows} windows": outcome.failure is None and job_traffic.windows <= max_windows,
@@ -154,13 +156,9 @@ def measure_flapping(spec: RoundSpec, fleet: ShapedFleet) -> Row:
         "plain_windows": copy_traffic.windows,
         "round_s": job_traffic.seconds,
         "plain_s": copy_traffic.seconds,
-    }
-    metrics |= {
         "needed_bytes": needed_bytes,
         "up_bytes": job_traffic.ip_bytes(job_traffic.shaper.up),
         "down_bytes": job_traffic.ip_bytes(job_traffic.shaper.down),
-    }
-    metrics |= {
         "bytes_ratio": ratio,
         "plain_bytes_ratio": plain_ratio,
         "online_s": online_s,
@@ -180,15 +178,15 @@ def measure_capped(spec: RoundSpec, max_kbit: int, fleet: ShapedFleet) -> Row:
     outcome = _train(spec, fleet)
     if outcome.failure:
         return Row(outcome.failure, missed=["the round ends"])
-    traffic, shares = outcome.traffic, {}
+    traffic = outcome.traffic
+    shares = {}
     spans = (
         ("up", traffic.shaper.up, traffic.upload_span(spec.sizes[0])),
         ("down", traffic.shaper.down, traffic.download_span(spec.sizes[0])),
     )
     for name, direction, (start, end) in spans:
-        shares[name] = (
-            sum(packet.ip_bytes for packet in direction.packets_between(start, end)) / (end - start) / (max_kbit * 125)
-        )
+        ip_bytes = sum(packet.ip_bytes for packet in direction.packets_between(start, end))
+        shares[name] = ip_bytes / (end - start) / (max_kbit * BYTES_PER_KBIT)
     bounds = {
         f"{name} within {CAP_TOLERANCE:.0%} of the cap": abs(share - 1) <= CAP_TOLERANCE
         for name, share in shares.items()
@@ -227,7 +225,8 @@ def _has_all_updates(closed: RoundInfo, nodes: int) -> bool:
 
 def _train(spec: RoundSpec, fleet: ShapedFleet) -> Outcome:
     """Run the job until it ends or times out, and write its history, traffic and status into the fleet's folder."""
-    shaper, submitted_at = fleet.shapers[NODE], time.monotonic()
+    shaper = fleet.shapers[NODE]
+    submitted_at = time.monotonic()
     shaper.await_transfer()
     fleet.api.submit(spec.job_file())
     fleet.wait("the first transfer", lambda: shaper.transfer_began_at is not None)
@@ -251,7 +250,8 @@ def _train(spec: RoundSpec, fleet: ShapedFleet) -> Outcome:
     with contextlib.suppress(TimeoutError):
         fleet.wait("the round", is_over, spec.timeout_s)
     traffic = Traffic(shaper, submitted_at, shaper.transfer_began_at, time.monotonic())
-    if traffic.new_bytes(shaper.down) < sum(spec.sizes[::2]) or traffic.new_bytes(shaper.up) < sum(spec.sizes[1::2]):
+    needed_down, needed_up = sum(spec.sizes[::2]), sum(spec.sizes[1::2])
+    if traffic.new_bytes(shaper.down) < needed_down or traffic.new_bytes(shaper.up) < needed_up:
         failure = failure or "ended without one of the node's transfers"
     (fleet.folder / "history.json").write_bytes(msgspec.json.encode(fleet.client.ask(ReadJob(JOB, 0)).history))
     (fleet.folder / "timeline.tsv").write_text(traffic.timeline())

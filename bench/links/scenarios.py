@@ -76,5 +76,6 @@ SCENARIOS: Final = {
 
 if __name__ == "__main__":
     folder = Path(sys.argv[2])
-    (folder / RESULT).write_bytes(msgspec.json.encode(SCENARIOS[sys.argv[1]].measure(ShapedFleet(folder))))
+    row = SCENARIOS[sys.argv[1]].measure(ShapedFleet(folder))
+    (folder / RESULT).write_bytes(msgspec.json.encode(row))
     os._exit(0)  # the kernel ends everything else in the namespaces

@@ -51,11 +51,9 @@ def measure_monthly_bytes(max_mb: int, fleet: ShapedFleet, *, serves: bool, mete
         reports.setdefault(_reported_month_bytes(fleet), shaper.ip_bytes)
         fleet.pause(1.0)
     month_mb = (shaper.ip_bytes - bytes_before) / (time.monotonic() - started_at) * MONTH_S / 1e6
-    metrics, text, bounds = (
-        {"month_mb": month_mb},
-        f"{month_mb:.0f} MB in 30 days",
-        {f"{max_mb} MB": month_mb <= max_mb},
-    )
+    metrics = {"month_mb": month_mb}
+    text = f"{month_mb:.0f} MB in 30 days"
+    bounds = {f"{max_mb} MB": month_mb <= max_mb}
 
     new_reports = [
         (reported_bytes, shaper_bytes)
@@ -63,7 +61,9 @@ def measure_monthly_bytes(max_mb: int, fleet: ShapedFleet, *, serves: bool, mete
         if reported_bytes is not None
     ]
     if len(new_reports) >= 2:
-        metrics["own_share"] = (new_reports[-1][0] - new_reports[0][0]) / (new_reports[-1][1] - new_reports[0][1])
+        first_reported, first_counted = new_reports[0]
+        last_reported, last_counted = new_reports[-1]
+        metrics["own_share"] = (last_reported - first_reported) / (last_counted - first_counted)
         text += f"; its own count is {metrics['own_share']:.2f} of that"
     bounds[f"its own count within {COUNT_TOLERANCE:.0%}"] = abs(metrics.get("own_share", 0.0) - 1) <= COUNT_TOLERANCE
     if serves:
@@ -76,7 +76,8 @@ def measure_behind_nat(fleet: ShapedFleet) -> Row:
     """Send requests through the broker to a node whose MQTT keepalive is longer than its NAT's idle timeout."""
     shaper = fleet.add_node(NODE, replace(LTE, nat_idle_s=60), {"broker": {"keepalive_s": 120}})
     _serve(fleet)
-    connections, answers = len(shaper.connected_at), 0
+    connections = len(shaper.connected_at)
+    answers = 0
     for pause_s in NAT_PAUSES_S:
         fleet.pause(pause_s)
         try:

@@ -32,6 +32,7 @@ QUIET_S: Final = 5.0
 _TUNSETIFF: Final = 0x400454CA
 _TUN_WITHOUT_HEADER: Final = 0x1001
 _SYN: Final = 0x02
+_BYTES_PER_KBIT: Final = 125
 
 
 class Packet(NamedTuple):
@@ -59,7 +60,8 @@ class Direction:
     """
 
     def __init__(self, kbit: float, device: int) -> None:
-        self.bytes_per_s, self.device = kbit * 125, device
+        self.bytes_per_s = kbit * _BYTES_PER_KBIT
+        self.device = device
         self.packets: list[Packet] = []
         self.ip_bytes = 0
         self.full_packets = 0
@@ -92,7 +94,8 @@ class Shaper:
         self._nat_expired_ports: set[int] = set()
         self._rng = random.Random(0)
         server_device, node_device = _connect(namespace, address)
-        self.up, self.down = Direction(link.up_kbit, server_device), Direction(link.down_kbit, node_device)
+        self.up = Direction(link.up_kbit, server_device)
+        self.down = Direction(link.down_kbit, node_device)
         self._direction_by_device = {node_device: self.up, server_device: self.down}
         threading.Thread(target=self._run, name=f"shaper {namespace}", daemon=True).start()
 
@@ -135,15 +138,19 @@ class Shaper:
                         self._handle_packet(self._direction_by_device[device], os.read(device, 2048), time.monotonic())
 
     def _handle_packet(self, direction: Direction, data: bytes, now: float) -> None:
+        # The offsets below assume IPv4 with a header of 20 bytes (0x45), followed by TCP (protocol 6).
         is_tcp = data[0] == 0x45 and data[9] == 6
         if not is_tcp:
             return
         source, target, sequence = struct.unpack_from("!HHI", data, 20)
         port = source if direction is self.up else target
         if data[33] & _SYN:
-            direction.next_sequence[port], self._active_at[port] = (sequence + 1) % 2**32, now
+            direction.next_sequence[port] = (sequence + 1) % 2**32
+            self._active_at[port] = now
             self._nat_expired_ports.discard(port)
-        payload_bytes = len(data) - 20 - (data[32] >> 4) * 4
+        tcp_header_bytes = (data[32] >> 4) * 4
+        payload_bytes = len(data) - 20 - tcp_header_bytes
+        # Sequence numbers wrap around, so an advance of 2**31 or more is a step back, which means a retransmission.
         sequence_advance = (sequence + payload_bytes - direction.next_sequence.get(port, sequence)) % 2**32
         new_bytes = min(payload_bytes, sequence_advance) if sequence_advance < 2**31 else 0
         if new_bytes:
@@ -156,9 +163,11 @@ class Shaper:
         packet = Packet(now, arrives_at, port, len(data), payload_bytes, new_bytes)
         direction.packets.append(packet)
         direction.ip_bytes += len(data)
-        direction.full_packets += packet.is_full
+        if packet.is_full:
+            direction.full_packets += 1
         if self._awaits_transfer and direction.full_packets >= MIN_TRANSFER_PACKETS:
-            self._awaits_transfer, self.transfer_began_at = False, now
+            self._awaits_transfer = False
+            self.transfer_began_at = now
 
     def _nat_passes(self, port: int, now: float) -> bool:
         """Record activity on a connection, and return whether the emulated NAT still remembers it."""
@@ -173,7 +182,8 @@ class Shaper:
             return None
         direction.free_at = max(direction.free_at, now) + size / direction.bytes_per_s
         arrives_at = direction.free_at + self.link.rtt_ms / 2000
-        return None if self._rng.random() < self.link.loss or self._is_off(arrives_at) else arrives_at
+        is_lost = self._rng.random() < self.link.loss or self._is_off(arrives_at)
+        return None if is_lost else arrives_at
 
 
 def namespace_prefix(namespace: str) -> tuple[str, ...]:

@@ -65,9 +65,8 @@ class Traffic:
 
         It starts when the first full packet is sent, and ends when the last packet of the largest size arrives.
         """
-        packets = self.shaper.up.packets_between(
-            self.download_span(download_size)[1] - self.shaper.link.rtt_ms / 1000, self.ended_at
-        )
+        _, downloaded_at = self.download_span(download_size)
+        packets = self.shaper.up.packets_between(downloaded_at - self.shaper.link.rtt_ms / 1000, self.ended_at)
         port = Counter(packet.port for packet in packets if packet.is_full).most_common(1)[0][0]
         packets = [packet for packet in packets if packet.port == port]
         start = next(packet.sent_at for packet in packets if packet.is_full)
@@ -83,12 +82,14 @@ class Traffic:
 
         A window in which no transfer moved counts with its whole length.
         """
-        link, longest = self.shaper.link, 0.0
+        link = self.shaper.link
+        longest = 0.0
         for start in self.link_return_times():
             end = min(start + link.on_s, self.ended_at)
             packets = self.shaper.up.packets_between(start, end) + self.shaper.down.packets_between(start, end)
             times = sorted(packet.sent_at for packet in packets if packet.is_full)
-            longest = max(longest, (times[MIN_TRANSFER_PACKETS] if len(times) > MIN_TRANSFER_PACKETS else end) - start)
+            resumed_at = times[MIN_TRANSFER_PACKETS] if len(times) > MIN_TRANSFER_PACKETS else end
+            longest = max(longest, resumed_at - start)
         return longest
 
     def timeline(self) -> str:

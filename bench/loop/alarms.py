@@ -29,22 +29,25 @@ def measure(folder: Path) -> Iterator[dict[str, Any]]:
     `differing` counts the windows that differ from the reference, and `in_alarm` those after which the detector reports
     drift. `first_alarms` has the number of the first such window, for each reference that led to an alarm.
     """
-    data, rng = demo_data(), np.random.default_rng(0)
+    data = demo_data()
+    rng = np.random.default_rng(0)
     with LocalFleet(folder, 4, agent_options=capture_options(data.name)) as fleet, fleet.client(120.0) as client:
         fleet.wait_for_nodes(client, 5, 300.0)
-        (scenario := ShiftScenario(client, data)).train_and_serve()
+        scenario = ShiftScenario(client, data)
+        scenario.train_and_serve()
         signature = brief_status(client, scenario.job).serving.signature
-        streams = {
-            pixels: features_of(signature, {"input": (x := shift_images(data.test_x, pixels))}, scenario.scores(1, x))
-            for pixels in (0, 1, 2)
-        }
+        features_by_shift = {}
+        for pixels in (0, 1, 2):
+            images = shift_images(data.test_x, pixels)
+            features_by_shift[pixels] = features_of(signature, {"input": images}, scenario.scores(1, images))
 
     def sample_features(pixels: int, windows: int) -> dict[str, Any]:
         rows = rng.integers(len(data.test_y), size=windows * Drift().window_rows)
-        return {name: values[rows] for name, values in streams[pixels].items()}
+        return {name: values[rows] for name, values in features_by_shift[pixels].items()}
 
-    for pixels in streams:
-        differing, alarms = 0, np.zeros((REFERENCES, WINDOWS), bool)
+    for pixels in features_by_shift:
+        differing = 0
+        alarms = np.zeros((REFERENCES, WINDOWS), bool)
         for alarmed in alarms:
             detector = DriftDetector(Drift().window_rows, Drift().reference_windows)
             detector.add(sample_features(0, Drift().reference_windows))
@@ -54,9 +57,9 @@ def measure(folder: Path) -> Iterator[dict[str, Any]]:
         yield {
             "data": data.name,
             "shift": pixels,
-            "accuracy": float((streams[pixels]["predicted class"] == data.test_y).mean()),
+            "accuracy": float((features_by_shift[pixels]["predicted class"] == data.test_y).mean()),
             "windows": alarms.size,
             "differing": differing,
             "in_alarm": int(alarms.sum()),
-            "first_alarms": sorted(int(each.argmax()) + 1 for each in alarms if each.any()),
+            "first_alarms": sorted(int(alarmed.argmax()) + 1 for alarmed in alarms if alarmed.any()),
         }

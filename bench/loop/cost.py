@@ -37,31 +37,34 @@ def measure(folder: Path) -> Iterator[dict[str, Any]]:
     """Yield a result for each variant. `cost` is its extra CPU time per request, as a fraction of the baseline's."""
     with LocalFleet(folder, len(VARIANTS), start_agents=False) as fleet, fleet.client(120.0) as client:
         for node, rates in zip(fleet.agents, VARIANTS.values(), strict=True):
-            fleet.start_agent(
-                node, policy={"capture": {"models": [f"on-{node}"], "rows_per_minute": rates[1]}} if rates else {}
-            )
+            policy = {}
+            if rates:
+                _, rows_per_minute = rates
+                policy["capture"] = {"models": [f"on-{node}"], "rows_per_minute": rows_per_minute}
+            fleet.start_agent(node, policy=policy)
         fleet.wait_for_nodes(client, len(VARIANTS), 300.0)
         served = {
             name: ServedModel(fleet, client, "cnn", node, drift={"every_s": rates[0]} if rates else {"enabled": False})
             for node, (name, rates) in zip(fleet.agents, VARIANTS.items(), strict=True)
         }
-        for thread in (thread for each in served.values() for thread in psutil.Process(each.pid).threads()):
-            with contextlib.suppress(ProcessLookupError):
-                os.sched_setaffinity(thread.id, {min(os.sched_getaffinity(0))})
-        reference = served.pop("off")
-        for name, each in served.items():
+        for variant in served.values():
+            for thread in psutil.Process(variant.pid).threads():
+                with contextlib.suppress(ProcessLookupError):
+                    os.sched_setaffinity(thread.id, {min(os.sched_getaffinity(0))})
+        baseline = served.pop("off")
+        for name, variant in served.items():
             with ThreadPoolExecutor(2) as pool:
-                samples = np.array([[*pool.map(_measure_sample, (reference, each))] for _ in range(REPEATS)])
-            costs, capture = (
-                samples[:, 1, 0] / samples[:, 0, 0] - 1,
-                brief_status(client, each.job).serving.nodes[0].capture,
-            )
+                # The axes are the repeat, the worker (baseline or variant), and the values of `_measure_sample`.
+                samples = np.array([[*pool.map(_measure_sample, (baseline, variant))] for _ in range(REPEATS)])
+            baseline_cpu_us, variant_cpu_us = samples[:, 0, 0], samples[:, 1, 0]
+            costs = variant_cpu_us / baseline_cpu_us - 1
+            capture = brief_status(client, variant.job).serving.nodes[0].capture
             yield {
                 "variant": name,
                 "cost": round(costs.mean(), 4),
                 "two_standard_errors": round(2 * costs.std(ddof=1) / REPEATS**0.5, 4),
                 **dict(zip(("cpu_us", "requests_per_s", "p99_ms"), samples.mean(0).T.round(1).tolist(), strict=True)),
-                "captured": capture and capture.rows,
+                "captured": capture.rows if capture else None,
             }
 
 
@@ -70,12 +73,12 @@ def _measure_sample(served: ServedModel) -> tuple[float, float, float]:
 
     Each request has its own id, as it must if a client is to send a label for it later.
     """
-    head, _, tail = build_http_request(served.name, IMAGES[:1], id="#" * 16).partition(b"#" * 16)
-    started_at = _cpu_s(served.pid)
+    before_id, _, after_id = build_http_request(served.name, IMAGES[:1], id="#" * 16).partition(b"#" * 16)
+    cpu_before = _cpu_s(served.pid)
     latencies, rate = http_loop(
-        served.url, lambda: b"%b%016x%b" % (head, time.perf_counter_ns(), tail), IN_FLIGHT, SAMPLE_S
+        served.url, lambda: b"%b%016x%b" % (before_id, time.perf_counter_ns(), after_id), IN_FLIGHT, SAMPLE_S
     )
-    return 1e6 * (_cpu_s(served.pid) - started_at) / len(latencies), rate, 1000 * np.quantile(latencies, 0.99)
+    return 1e6 * (_cpu_s(served.pid) - cpu_before) / len(latencies), rate, 1000 * np.quantile(latencies, 0.99)
 
 
 def _cpu_s(pid: int) -> float:

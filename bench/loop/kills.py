@@ -50,26 +50,26 @@ def run_three_cycles(folder: Path, victims: Sequence[str]) -> dict[str, Any]:
         LocalFleet(folder, 2, agent_options=capture_options(data.name), start_agents=False) as fleet,
         fleet.client(120.0) as client,
     ):
-        run = _KillRun(fleet, scenario := ShiftScenario(client, data), victims)
+        scenario = ShiftScenario(client, data)
+        run = _KillRun(fleet, scenario, victims)
         client_thread = threading.Thread(target=run.send_requests, daemon=True)
         client_thread.start()
         try:
-            for cycle_number, shift in enumerate(SHIFTS, 1):
-                run.label(*(scenario.shift_pixels * each for each in shift))
+            for cycle_number, (right, down) in enumerate(SHIFTS, 1):
+                run.label(scenario.shift_pixels * right, scenario.shift_pixels * down)
                 wait_until(partial(run.has_ended, cycle_number), f"the end of cycle {cycle_number}", TIMEOUT_S)
         finally:
             run.done.set()
             client_thread.join()
-        expected = {
-            version: scenario.scores(version, run.images) for version in {version for version, _, _ in run.answers}
-        }
+        versions = {version for version, _, _ in run.answers}
+        expected = {version: scenario.scores(version, run.images) for version in versions}
         return {
             "victims": victims,
             "kills": Counter(phase for _, phase in run.killed),
-            "cycles": [(each.parent, each.version, each.phase) for each in client.ask(ReadLoops()).loops[0].cycles],
+            "cycles": [(cycle.parent, cycle.version, cycle.phase) for cycle in client.ask(ReadLoops()).loops[0].cycles],
             "versions": len(client.ask(ListModels()).versions),
             "trainings": sum(job.job != scenario.job for job in client.ask(ListJobs()).jobs),
-            "labels": sum(each.capture.labels_total for each in scenario.wait_for_servers()),
+            "labels": sum(server.capture.labels_total for server in scenario.wait_for_servers()),
             "answers": len(run.answers),
             "wrong": sum(
                 not np.allclose(scores, expected[version][image_index], atol=1e-3)
@@ -83,16 +83,23 @@ class _KillRun:
     """Starts the agents, the served model and its retraining, and then sends requests, labels and kills."""
 
     def __init__(self, fleet: LocalFleet, scenario: ShiftScenario, victims: Sequence[str]) -> None:
-        self.fleet, self.scenario, self.victims = fleet, scenario, itertools.cycle(victims)
+        self.fleet = fleet
+        self.scenario = scenario
+        self.victims = itertools.cycle(victims)
         self.ports = {node: free_port() for node in (*fleet.agents, CLOUD_NODE)}
-        self.images, self.done = scenario.data.test_x[:100], threading.Event()
-        self.answers, self.unanswered, self.killed = [], 0, []
+        self.images = scenario.data.test_x[:100]
+        self.done = threading.Event()
+        self.answers: list[tuple[int, int, Any]] = []
+        """The model version, the index of the image and the scores of each answer."""
+        self.unanswered = 0
+        self.killed: list[tuple[int, str]] = []
+        """The cycle number and the phase of each kill. For the phase "labelling", the number is only a counter."""
         for node, port in self.ports.items():
             fleet.start_agent(node, http={"port": port})
         fleet.wait_for_nodes(scenario.client, len(self.ports), TIMEOUT_S)
         scenario.train_and_serve()
         scenario.start_loop()
-        self.urls = [each.url for each in scenario.wait_for_servers()]
+        self.urls = [server.url for server in scenario.wait_for_servers()]
 
     def send_requests(self) -> None:
         for image_index, url in itertools.cycle(itertools.product(range(len(self.images)), self.urls)):
@@ -109,7 +116,8 @@ class _KillRun:
 
         A victim is killed after half of each node's labels, and the client then sends all of them again.
         """
-        scenario, count = self.scenario, LABELS_PER_CYCLE // len(self.urls)
+        scenario = self.scenario
+        count = LABELS_PER_CYCLE // len(self.urls)
         feedback = {
             url: _retry_until_answered(partial(scenario.send_images, url, count, right, down)) for url in self.urls
         }
@@ -122,9 +130,11 @@ class _KillRun:
     def has_ended(self, cycle_number: int) -> bool:
         """Return whether a cycle has ended. If it is in a phase that has had no kill yet, kill the next victim."""
         client = self.scenario.client
-        if not (cycles := ask_with_retry(client, ReadLoops()).loops[0].cycles[cycle_number - 1 :]):
+        cycles = ask_with_retry(client, ReadLoops()).loops[0].cycles[cycle_number - 1 :]
+        if not cycles:
             return False
-        if (phase := cycles[0].phase) == "training":
+        phase: str = cycles[0].phase
+        if phase == "training":
             phase = "training" if ask_with_retry(client, ReadJob(cycles[0].job)).round else "preparing"
         elif phase == "gating":
             phase = "gating" if ask_with_retry(client, ReadRollout()).phase == "canary" else "switching"
@@ -136,7 +146,8 @@ class _KillRun:
 
     def kill(self, cycle_number: int, phase: str) -> None:
         """Kill the next victim, and start it again. Workers are restarted by their agent."""
-        fleet, victim = self.fleet, next(self.victims)
+        fleet = self.fleet
+        victim = next(self.victims)
         node = CLOUD_NODE if victim == "root" else fleet.agents[len(self.killed) % 2]
         self.killed.append((cycle_number, phase))
         if victim == "coordinator":

@@ -20,26 +20,24 @@ SEEDS: Final = 10
 
 
 def measure(folder: Path) -> Iterator[dict[str, Any]]:
-    data, models = demo_data(), [f"seed-{seed}" for seed in range(SEEDS)]
+    data = demo_data()
+    models = [f"seed-{seed}" for seed in range(SEEDS)]
     with LocalFleet(folder, NODES, agent_options=capture_options(*models)) as fleet, fleet.client(120.0) as client:
         fleet.wait_for_nodes(client, NODES + 1, 300.0)
         for seed, model in enumerate(models):
-            (scenario := ShiftScenario(client, data, seed, model)).train_and_serve()
+            scenario = ShiftScenario(client, data, seed, model)
+            scenario.train_and_serve()
             scenario.start_loop()
             for cycle_number, pixels in enumerate((0, scenario.shift_pixels), 1):
                 for server_index, server in enumerate(scenario.wait_for_servers()):
                     feedback = scenario.send_images(server.url, LABELS_PER_CYCLE // NODES, pixels)
-                    scenario.send_labels(
-                        server.url,
-                        [
-                            each | {"label": int(scenario.rng.integers(10))} if server_index == seed else each
-                            for each in feedback
-                        ],
-                    )
+                    if server_index == seed:  # with each seed, a different node labels at random
+                        feedback = [item | {"label": int(scenario.rng.integers(10))} for item in feedback]
+                    scenario.send_labels(server.url, feedback)
                 cycle = scenario.wait_for_cycle(cycle_number)
                 before, after = (
-                    {shift: scenario.accuracy(each, shift) for shift in {0, pixels}}
-                    for each in (cycle.parent, cycle.version)
+                    {shift: scenario.accuracy(version, shift) for shift in {0, pixels}}
+                    for version in (cycle.parent, cycle.version)
                 )
                 yield {
                     "data": data.name,

@@ -122,14 +122,11 @@ def main() -> int:
     costs = {arm: median(result.moved.measured.total for result in arm_trials) for arm, arm_trials in trials.items()}
     accuracies = {arm: median(result.accuracy for result in arm_trials) for arm, arm_trials in trials.items()}
     for arm in ARMS:
-        change = (
-            (
-                f"; {1 - costs[arm] / costs['none']:.0%} less, "
-                f"accuracy {100 * (accuracies[arm] - accuracies['none']):+.1f} points"
-            )
-            if arm != "none"
-            else ""
-        )
+        change = ""
+        if arm != "none":
+            saving = 1 - costs[arm] / costs["none"]
+            accuracy_points = 100 * (accuracies[arm] - accuracies["none"])
+            change = f"; {saving:.0%} less, accuracy {accuracy_points:+.1f} points"
         write(f"median of {REPEATS}, {arm}: cost {costs[arm]:.1f} s, accuracy {accuracies[arm]:.4f}{change}\n")
     return 0
 

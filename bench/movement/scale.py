@@ -32,11 +32,10 @@ BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
 
 def measure() -> dict[str, dict[str, Any]]:
     """Return the figures of BOUNDS, except for the two ratios, which take up to half an hour."""
-    linear, window = _run_isolated("planned", "linear", 100), _run_isolated("windows")
-    convex, exact = (
-        _run_isolated("planned", "sqrt", 100, INTERVALS, CONVEX_TOLERANCE),
-        _run_isolated("planned", "sqrt", 10),
-    )
+    linear = _run_isolated("planned", "linear", 100)
+    window = _run_isolated("windows")
+    convex = _run_isolated("planned", "sqrt", 100, INTERVALS, CONVEX_TOLERANCE)
+    exact = _run_isolated("planned", "sqrt", 10)
     return {
         "plan_linear_s": {"value": linear["seconds"], "points": linear["points"], "links": 9900 * INTERVALS},
         "plan_linear_gb": {"value": linear["gb"]},
@@ -59,13 +58,13 @@ def solver_ratio(error: ErrorCost, sizes: Sequence[int], timeout_s: int = 600) -
         if isinstance(interior_point, str):
             return {**last_finished, "unfinished": f"{nodes} nodes: {interior_point}"}
         ours = _run_isolated("planned", error, nodes, INTERVALS, CONVEX_TOLERANCE if error == "sqrt" else 0.0)
-        parts = {
+        details = {
             "nodes": nodes,
             "ours_s": ours["plan_s"],
             "interior_s": interior_point["plan_s"],
             "above": ours["cost"] / interior_point["cost"] - 1,
         }
-        last_finished = {"value": interior_point["plan_s"] / ours["plan_s"], **parts}
+        last_finished = {"value": interior_point["plan_s"] / ours["plan_s"], **details}
     return last_finished
 
 

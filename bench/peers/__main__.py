@@ -47,9 +47,8 @@ def trial_order(
     for repeat in range(repeats):
         for job in JOBS:
             if chosen_parts := tuple(part for part in job if part in parts):
-                yield from (
-                    (repeat, chosen_parts, systems[(repeat + offset) % len(systems)]) for offset in range(len(systems))
-                )
+                for offset in range(len(systems)):
+                    yield repeat, chosen_parts, systems[(repeat + offset) % len(systems)]
 
 
 def parser() -> argparse.ArgumentParser:
@@ -92,14 +91,17 @@ def repeat_command(options: argparse.Namespace) -> str:
     """Return the command that repeats this measurement, without the options that name this machine's folders."""
     arguments = []
     for name in ("only", "systems", "repeats", "nodes"):
-        if (value := getattr(options, name)) != parser().get_default(name):
+        value = getattr(options, name)
+        if value != parser().get_default(name):
             arguments += [f"--{name}", *(value if isinstance(value, list) else [str(value)])]
     return f'make bench-peers ARGS="{" ".join(arguments)}"' if arguments else "make bench-peers"
 
 
 def measure(options: argparse.Namespace) -> bool:
     """Run all trials, even after one has failed, and return whether all succeeded."""
-    parts, envs, results = options.only, options.envs.resolve(), options.results.resolve()
+    parts = options.only
+    envs = options.envs.resolve()
+    results = options.results.resolve()
     if "mnist" in parts:
         try:
             workloads.dataset("mnist")
@@ -116,7 +118,8 @@ def measure(options: argparse.Namespace) -> bool:
             _log(f"{peer} is not measured: {error}")
             systems.remove(peer)
     succeeded = set(systems) == set(options.systems)
-    run_timestamp, cores = datetime.now(UTC).strftime("%Y-%m-%dT%H%M%S"), len(os.sched_getaffinity(0))
+    run_timestamp = datetime.now(UTC).strftime("%Y-%m-%dT%H%M%S")
+    cores = len(os.sched_getaffinity(0))
     finished: list[Trial] = []
 
     def run(repeat: int, chosen_parts: tuple[str, ...], system: str, nodes: int) -> None:
@@ -131,7 +134,8 @@ def measure(options: argparse.Namespace) -> bool:
             nodes=nodes,
             repeat=repeat,
         )
-        trial, started_at = Trial(result_template, chosen_parts, str(environment), str(results)), time.monotonic()
+        trial = Trial(result_template, chosen_parts, str(environment), str(results))
+        started_at = time.monotonic()
         _log(f"{system}: {', '.join(chosen_parts)} (run {repeat + 1} of {options.repeats})")
         try:
             trial.run(envs)
@@ -168,7 +172,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     texts = {}
     for marker, rows in TABLES.items():
         parts = {row.part for row in rows}
-        stored = latest(options.results, 1 if parts == set(LINKS) else options.nodes)
+        nodes = 1 if parts == set(LINKS) else options.nodes
+        stored = latest(options.results, nodes)
         if results := [result for result in stored if result.part in parts]:
             texts[marker] = table(results, rows)
     if not texts:

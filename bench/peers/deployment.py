@@ -32,7 +32,9 @@ class Deployment:
     """The processes of one system. They work in `folder`, log to `logs`, and get no variables but `environment`."""
 
     def __init__(self, folder: Path, logs: Path, environment: dict[str, str]) -> None:
-        self.folder, self._logs, self._environment = folder, logs, environment
+        self.folder = folder
+        self._logs = logs
+        self._environment = environment
         self._machines: dict[str, dict[str, subprocess.Popen[bytes]]] = {}
 
     def start(self, machine: str, name: str, *command: str | Path, **variables: str) -> None:
@@ -91,10 +93,10 @@ class Deployment:
     def kill(self, machine: str) -> None:
         """Send SIGKILL to all processes of a machine. All are suspended first, so none reacts to another's end."""
         processes = self._processes(machine)
-        for signal in (psutil.Process.suspend, psutil.Process.kill):
+        for send_signal in (psutil.Process.suspend, psutil.Process.kill):
             for process in processes:
                 with contextlib.suppress(psutil.NoSuchProcess):
-                    signal(process)
+                    send_signal(process)
         for daemon in self._machines.pop(machine, {}).values():
             daemon.wait(TIMEOUT_S)
 

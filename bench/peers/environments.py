@@ -24,7 +24,9 @@ def pinned_requirements(peer: str) -> list[str]:
 
 def install(peer: str, folder: Path, pip_args: Sequence[str], report: Callable[[str], None]) -> None:
     """Install a peer into `folder`, unless the same versions are already there. Raise Failed if pip fails."""
-    ready_marker, log, requirements = folder / ".ready", folder / "install.log", pinned_requirements(peer)
+    ready_marker = folder / ".ready"
+    log = folder / "install.log"
+    requirements = pinned_requirements(peer)
     if ready_marker.exists() and ready_marker.read_text().split() == requirements:
         return
     report(f"installing {peer} into {folder}")
@@ -45,4 +47,4 @@ def install(peer: str, folder: Path, pip_args: Sequence[str], report: Callable[[
 def version(folder: Path, package: str) -> str:
     """Return the version of a package in a virtual environment, or '' if it is not installed."""
     paths = [str(path) for path in folder.glob("lib/python*/site-packages")]
-    return next((each.version for each in metadata.distributions(name=package, path=paths)), "")
+    return next((found.version for found in metadata.distributions(name=package, path=paths)), "")

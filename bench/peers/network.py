@@ -59,7 +59,9 @@ def isolated(*command: str) -> list[str]:
 def unsupported_reason() -> str:
     """Return the reason why this machine cannot create the namespaces, or '' if it can."""
     probe = subprocess.run(isolated(*ON_NODES, "true"), capture_output=True, text=True, timeout=60, check=False)
-    return (probe.stderr.strip() or f"exit code {probe.returncode}") if probe.returncode else ""
+    if probe.returncode == 0:
+        return ""
+    return probe.stderr.strip() or f"exit code {probe.returncode}"
 
 
 def link_bytes() -> int:
@@ -71,17 +73,17 @@ def link_bytes() -> int:
 def is_listening(port: int) -> bool:
     """Return whether a process of the server side accepts connections on the port."""
     return any(
-        each.status == psutil.CONN_LISTEN and each.laddr and each.laddr.port == port
-        for each in psutil.net_connections("tcp")
+        connection.status == psutil.CONN_LISTEN and connection.laddr and connection.laddr.port == port
+        for connection in psutil.net_connections("tcp")
     )
 
 
 def ports_of_nodes() -> set[int]:
     """Return the server side's ports to which nodes are connected, or were within the last minute (TIME_WAIT)."""
     return {
-        each.laddr.port
-        for each in psutil.net_connections("tcp")
-        if each.laddr and each.raddr and each.raddr.ip == NODES_ADDRESS
+        connection.laddr.port
+        for connection in psutil.net_connections("tcp")
+        if connection.laddr and connection.raddr and connection.raddr.ip == NODES_ADDRESS
     }
 
 

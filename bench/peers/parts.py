@@ -41,10 +41,13 @@ class Outcome(NamedTuple):
 def measure_rounds(system: System) -> Outcome:
     """Measure the idle memory, the time to the first round, and the mean cost and peak memory of later rounds."""
     deployment = system.deployment
-    idle_mb, submitted_at = deployment.memory_mb(), time.monotonic()
+    idle_mb = deployment.memory_mb()
+    submitted_at = time.monotonic()
     system.submit()
     first = last = _wait_for_next_round(system, 0)
-    started_at, cpu_s, bytes_by_round = time.monotonic(), deployment.cpu_s(), {first: link_bytes()}
+    started_at = time.monotonic()
+    cpu_s = deployment.cpu_s()
+    bytes_by_round = {first: link_bytes()}
     samples: list[dict[str, float]] = []
 
     def sample() -> None:
@@ -73,7 +76,8 @@ def measure_rounds(system: System) -> Outcome:
 
 def measure_kill(system: System) -> Outcome:
     """Kill and restart the whole server side, and measure the time until rounds close again."""
-    closed, killed_at = system.closed_rounds(), time.monotonic()
+    closed = system.closed_rounds()
+    killed_at = time.monotonic()
     system.deployment.kill(SERVER)
     system.start_server()
     try:
@@ -86,14 +90,18 @@ def measure_kill(system: System) -> Outcome:
 
 def measure_mnist(system: System) -> Outcome:
     """Measure the time from submission to the last round. It counts only if the model has the target accuracy."""
-    submitted_at, cpu_s, closed = time.monotonic(), system.deployment.cpu_s(), 0
+    submitted_at = time.monotonic()
+    cpu_s = system.deployment.cpu_s()
+    closed = 0
     system.submit()
     while closed < system.workload.rounds:
         closed = _wait_for_next_round(system, closed)
     costs = {"mnist_s": time.monotonic() - submitted_at, "mnist_cpu_s": system.deployment.cpu_s() - cpu_s}
     data = dataset("mnist")
     evaluation = {"accuracy": accuracy(system.workload, system.model(), data.test_x, data.test_y)}
-    return Outcome(evaluation | costs) if evaluation["accuracy"] >= MNIST_TARGET else Outcome(evaluation, "not reached")
+    if evaluation["accuracy"] >= MNIST_TARGET:
+        return Outcome(evaluation | costs)
+    return Outcome(evaluation, "not reached")
 
 
 def _wait_for_next_round(

@@ -47,6 +47,7 @@ def latest(folder: Path, nodes: int) -> list[Result]:
     """
     stored = [msgspec.json.decode(file.read_bytes(), type=Result) for file in sorted(folder.glob("*.json"))]
     results = [result for result in stored if result.nodes == nodes]
+    # The last entry for a key wins, so successes are sorted after failures.
     newest = {
         (result.part, result.system): result.began
         for result in sorted(results, key=lambda result: (not result.error, result.began))

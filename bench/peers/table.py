@@ -66,30 +66,25 @@ class Cell(NamedTuple):
 
 def table(results: Sequence[Result], rows: Sequence[Row] = ROWS) -> str:
     """Return the table with its caption. The last column names each peer whose printed value is better than ours."""
-    headings = [
-        (
-            f"{system.title} "
-            f"{_join_distinct(each.version.partition('+')[0] for each in results if each.system == name)}"
-        ).strip()
-        for name, system in SYSTEMS.items()
-    ]
+    headings = []
+    for name, system in SYSTEMS.items():
+        versions = _join_distinct(result.version.partition("+")[0] for result in results if result.system == name)
+        headings.append(f"{system.title} {versions}".strip())
     lines = [["", *headings, f"ahead of {OURS}"], ["---"] * (len(SYSTEMS) + 2)]
     for row in rows:
         cells = {
-            name: _make_cell(row, [each for each in results if (each.system, each.part) == (name, row.part)])
+            name: _make_cell(row, [result for result in results if (result.system, result.part) == (name, row.part)])
             for name in SYSTEMS
         }
         lines.append([row.title, *(cell.text for cell in cells.values()), _better_peers(cells)])
-    repeats = (
-        "Figures are medians, with the minimum and maximum in brackets"
-        if any(each.repeat for each in results)
-        else "One run each"
-    )
-    caption = (
-        f"Measured by {_join_distinct(f'`{each.command}`' for each in results)}: "
-        f"the nodes ({_join_distinct(each.nodes for each in results)}) and the server side share "
-        f"{_join_distinct(each.cores for each in results)} cores. {repeats}."
-    )
+    if any(result.repeat for result in results):
+        repeats = "Figures are medians, with the minimum and maximum in brackets"
+    else:
+        repeats = "One run each"
+    commands = _join_distinct(f"`{result.command}`" for result in results)
+    nodes = _join_distinct(result.nodes for result in results)
+    cores = _join_distinct(result.cores for result in results)
+    caption = f"Measured by {commands}: the nodes ({nodes}) and the server side share {cores} cores. {repeats}."
     return "\n".join([caption, "", *(f"| {' | '.join(line)} |" for line in lines)])
 
 
@@ -104,10 +99,12 @@ def with_table(page: str, text: str, marker: str = "bench-peers") -> str:
 
 
 def _make_cell(row: Row, repeats: Sequence[Result]) -> Cell:
-    values = [each.figures[row.metric] for each in repeats if row.metric in each.figures]
+    values = [result.figures[row.metric] for result in repeats if row.metric in result.figures]
     if not values:
-        notes = _join_distinct(each.note for each in repeats)
-        return Cell(notes, math.inf) if notes else Cell("measurement failed" if repeats else "not measured")
+        notes = _join_distinct(result.note for result in repeats)
+        if notes:
+            return Cell(notes, math.inf)
+        return Cell("measurement failed" if repeats else "not measured")
     median = _format_number(statistics.median(values))
     text = f"{median} {row.unit}".strip()
     if len(values) > 1:

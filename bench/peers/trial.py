@@ -110,29 +110,29 @@ def _deploy(trial: Trial, folder: Path, workload: Workload) -> System:
 def _measure_behind_link(trial: Trial, folder: Path) -> None:
     (part,) = trial.parts
     shaper = Shaper("nodes", NODES_ADDRESS, bad_links.LINKS[part])
-    system = _deploy(trial, folder, workloads.one_round(folder, [500, 430] if part == "thin" else [1000, 930]))
-    metrics, note = (bad_links.measure_idle_bytes if part == "idle" else bad_links.measure_round)(system, shaper)
-    replace(trial.blank, part=part, encryption=system.encryption(), figures=metrics, note=note).store(
-        Path(trial.results)
-    )
+    hidden = [500, 430] if part == "thin" else [1000, 930]  # a model of 1 MB for the slow uplink, otherwise 4 MB
+    system = _deploy(trial, folder, workloads.one_round(folder, hidden))
+    measure = bad_links.measure_idle_bytes if part == "idle" else bad_links.measure_round
+    metrics, note = measure(system, shaper)
+    result = replace(trial.blank, part=part, encryption=system.encryption(), figures=metrics, note=note)
+    result.store(Path(trial.results))
 
 
 def _measure(trial: Trial, folder: Path) -> None:
     if trial.parts[0] in bad_links.LINKS:
         _measure_behind_link(trial, folder)
         return
-    workload = {"mnist": workloads.mnist, "large": workloads.large_rounds}.get(trial.parts[0], workloads.bare_rounds)(
-        folder, trial.blank.nodes
-    )
+    special_workloads = {"mnist": workloads.mnist, "large": workloads.large_rounds}
+    make_workload = special_workloads.get(trial.parts[0], workloads.bare_rounds)
+    workload = make_workload(folder, trial.blank.nodes)
     system = _deploy(trial, folder, workload)
     if trial.parts == ("kill",):
         system.submit()
         system.deployment.wait("round 1", lambda: system.closed_rounds() > 0)
     for part in trial.parts:
         metrics, note = PARTS[part](system)
-        replace(trial.blank, part=part, encryption=system.encryption(), figures=metrics, note=note).store(
-            Path(trial.results)
-        )
+        result = replace(trial.blank, part=part, encryption=system.encryption(), figures=metrics, note=note)
+        result.store(Path(trial.results))
 
 
 if __name__ == "__main__":

@@ -36,11 +36,11 @@ def bare_rounds(folder: Path, nodes: int) -> Workload:
     """Return a job of 1 M parameters with one step on one example a round, so that a round is almost all overhead."""
     workload = Workload(
         str(folder),
-        nodes,
-        ENDLESS_ROUNDS,
-        [1, 8, 8],
-        [963, 963],
-        10,
+        nodes=nodes,
+        rounds=ENDLESS_ROUNDS,
+        input_shape=[1, 8, 8],
+        hidden=[963, 963],
+        classes=10,
         local_steps=1,
         batch_size=1,
         lr=0.001,
@@ -55,43 +55,61 @@ def large_rounds(folder: Path, nodes: int) -> Workload:
 
     They are spread over 25 layers, because FLARE streams tensor by tensor and would gain nothing with one wide layer.
     """
-    return _write(
-        Workload(
-            str(folder),
-            nodes,
-            ENDLESS_ROUNDS,
-            [1, 8, 8],
-            [998] * 26,
-            10,
-            1,
-            1,
-            lr=0.001,
-            shift=0.0,
-            divide=16.0,
-            streams=True,
-        ),
-        dataset("digits"),
+    workload = Workload(
+        str(folder),
+        nodes=nodes,
+        rounds=ENDLESS_ROUNDS,
+        input_shape=[1, 8, 8],
+        hidden=[998] * 26,
+        classes=10,
+        local_steps=1,
+        batch_size=1,
+        lr=0.001,
+        shift=0.0,
+        divide=16.0,
+        streams=True,
     )
+    return _write(workload, dataset("digits"))
 
 
 def one_round(folder: Path, hidden: list[int]) -> Workload:
     """Return a job with a single round on one node, for measurements behind a bad link."""
-    return _write(
-        Workload(str(folder), 1, 1, [1, 8, 8], hidden, 10, 1, 1, lr=0.001, shift=0.0, divide=16.0, polls_fast=False),
-        dataset("digits"),
+    workload = Workload(
+        str(folder),
+        nodes=1,
+        rounds=1,
+        input_shape=[1, 8, 8],
+        hidden=hidden,
+        classes=10,
+        local_steps=1,
+        batch_size=1,
+        lr=0.001,
+        shift=0.0,
+        divide=16.0,
+        polls_fast=False,
     )
+    return _write(workload, dataset("digits"))
 
 
 def mnist(folder: Path, nodes: int) -> Workload:
     """Return a job that trains on MNIST for one epoch in each round."""
-    data, batch_size = dataset("mnist"), 50
+    data = dataset("mnist")
+    batch_size = 50
     steps = len(data.train_y) // nodes // batch_size
-    return _write(
-        Workload(
-            str(folder), nodes, MNIST_ROUNDS, [1, 28, 28], [128], 10, steps, batch_size, lr=0.1, shift=33.3, divide=78.6
-        ),
-        data,
+    workload = Workload(
+        str(folder),
+        nodes=nodes,
+        rounds=MNIST_ROUNDS,
+        input_shape=[1, 28, 28],
+        hidden=[128],
+        classes=10,
+        local_steps=steps,
+        batch_size=batch_size,
+        lr=0.1,
+        shift=33.3,
+        divide=78.6,
     )
+    return _write(workload, data)
 
 
 def _write(workload: Workload, data: Dataset) -> Workload:

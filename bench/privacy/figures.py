@@ -41,7 +41,7 @@ CPU_CASES: Final = {
 `mask` times the application of one mask. `node` and `head` time all the work of that party.
 """
 BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
-    **{name: ("at most", bar, "CPU ms of secure aggregation, 1 M values") for name, (*_, bar) in CPU_CASES.items()},
+    **{name: ("at most", bound, "CPU ms of secure aggregation, 1 M values") for name, (*_, bound) in CPU_CASES.items()},
     "masked_flower_ratio": ("at most", 0.25, "the largest of these / the same by Flower's functions"),
     "masked_error": ("at most", 1e-6, "largest difference from the plain mean, also with 10 of 32 gone"),
     "masked_up_ratio": ("at most", 1.02, "bytes that 10 simulated nodes send up / without masks"),
@@ -97,16 +97,10 @@ def measure_cpu() -> dict[str, dict[str, Any]]:
             if runs[nodes, dropped]
         }
     if FLOWER_PYTHON.exists():
-        results["masked_flower_ratio"] = {"value": max(each["value"] / each["flower"] for each in results.values())}
-    return results | {
-        "masked_error": {
-            "value": max(
-                sample["error"]
-                for samples in (*our_samples.values(), [_measure_secure_sum(32, 10)])
-                for sample in samples
-            )
-        }
-    }
+        results["masked_flower_ratio"] = {"value": max(times["value"] / times["flower"] for times in results.values())}
+    all_samples = (*our_samples.values(), [_measure_secure_sum(32, 10)])
+    largest_error = max(sample["error"] for samples in all_samples for sample in samples)
+    return results | {"masked_error": {"value": largest_error}}
 
 
 def _measure_secure_sum(nodes: int, dropped: int) -> dict[str, float]:
@@ -132,28 +126,28 @@ def _measure_secure_sum(nodes: int, dropped: int) -> dict[str, float]:
     rng = np.random.default_rng(0)
     template, *trained = (Arrays({"w": rng.normal(0, 0.1, VALUES).astype(np.float32)}) for _ in range(nodes + 1))
     examples = rng.integers(100, 1000, nodes).tolist()
-    run = SecureSum(template, list(zip(trained, examples, strict=True)))
+    secure_sum = SecureSum(template, list(zip(trained, examples, strict=True)))
     with tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder:
         identities = Identities(Path(folder), "bench")
-        for task in run.members:
-            run.secrets[task] = NodeSecrets("job", os.urandom, Keyring.read(identities.issue(f"node-{task}", "node")))
-            run.logs[task] = LogFolder(Path(folder, "logs", task))
-        opened = run.run(
+        for task in secure_sum.members:
+            secure_sum.secrets[task] = NodeSecrets(
+                "job", os.urandom, Keyring.read(identities.issue(f"node-{task}", "node"))
+            )
+            secure_sum.logs[task] = LogFolder(Path(folder, "logs", task))
+        unmasked = secure_sum.run(
             lambda sender, send: None if isinstance(send.message, MaskRequest) and int(send.to) < dropped else send
         )
-    assert isinstance(opened, SumUnmasked)
-    mean = np.average([each["w"] for each in trained[dropped:]], axis=0, weights=examples[dropped:])
-    keys, encoded = (
-        GroupKeys("job", (1, 1, 1, 1), "", ()),
-        FixedPointEncoding(template, (), EncodingScale(1, 1, ())).zeros(),
-    )
+    assert isinstance(unmasked, SumUnmasked)
+    mean = np.average([weights["w"] for weights in trained[dropped:]], axis=0, weights=examples[dropped:])
+    keys = GroupKeys("job", (1, 1, 1, 1), "", ())
+    encoded = FixedPointEncoding(template, (), EncodingScale(1, 1, ())).zeros()
     started_at = time.process_time()
     keys.apply_masks([keys.self_mask(bytes([index]), 1) for index in range(nodes)], encoded)
     return {
         "mask": 1e3 * (time.process_time() - started_at) / nodes,
-        "node": 1e3 * median(run.cpu_s[task] for task in opened.members),
-        "head": 1e3 * run.cpu_s[HEAD],
-        "error": float(np.abs(run.values[opened.weights]["w"] - mean).max()),
+        "node": 1e3 * median(secure_sum.cpu_s[task] for task in unmasked.members),
+        "head": 1e3 * secure_sum.cpu_s[HEAD],
+        "error": float(np.abs(secure_sum.values[unmasked.weights]["w"] - mean).max()),
     }
 
 
@@ -169,15 +163,13 @@ def measure_upload_bytes() -> dict[str, dict[str, Any]]:
         "model": {"name": "mlp", "hidden": [962, 962]},
         "train": {"rounds": 3},
     }
-    sent = []
+    byte_counts = []
     for secure in (True, False):
         simulation = Simulation(10, PRESETS["lan"], open_backend, sealed=True)
-        sent.append(
-            simulation.run(simulation.submit(job | {"privacy": {"secure_aggregation": secure}}), 3600.0)["bytes"]
-        )
-    return {
-        "masked_up_ratio": {"value": sent[0]["up"] / sent[1]["up"], "all_bytes": sent[0]["total"] / sent[1]["total"]}
-    }
+        status = simulation.run(simulation.submit(job | {"privacy": {"secure_aggregation": secure}}), 3600.0)
+        byte_counts.append(status["bytes"])
+    masked, plain = byte_counts
+    return {"masked_up_ratio": {"value": masked["up"] / plain["up"], "all_bytes": masked["total"] / plain["total"]}}
 
 
 def measure_live_round() -> dict[str, dict[str, Any]]:
@@ -221,9 +213,8 @@ def measure_row_by_row() -> dict[str, dict[str, Any]]:
         def losses(rows: Any) -> torch.Tensor:
             return nn.functional.cross_entropy(module(x[rows]), y[rows], reduction="none")
 
-        steps = noisy_gradients(
-            module, losses, len(x), DpSgdMechanism(1.0, 1.0, 1 + REPEATS, 1.0, "00" * 32), separable=separable
-        )
+        mechanism = DpSgdMechanism(sigma=1.0, rate=1.0, steps=1 + REPEATS, clip=1.0, key="00" * 32)
+        steps = noisy_gradients(module, losses, len(x), mechanism, separable=separable)
         ends = [time.process_time() for _ in steps]
         return 1e3 * median(end - start for start, end in pairwise(ends)) / len(x)
 
@@ -232,9 +223,10 @@ def measure_row_by_row() -> dict[str, dict[str, Any]]:
         layer for channels in ((1, 16), (16, 32)) for layer in (nn.Conv2d(*channels, 3), nn.ReLU(), nn.MaxPool2d(2))
     )
     cnn = nn.Sequential(*blocks, nn.Flatten(), nn.Linear(800, 10))
-    (mlp_rows, mlp_batch), (cnn_rows, cnn_batch) = (
-        [row_ms(module, separable) for separable in (False, True)] for module in (mlp, cnn)
-    )
+    mlp_rows = row_ms(mlp, separable=False)
+    mlp_batch = row_ms(mlp, separable=True)
+    cnn_rows = row_ms(cnn, separable=False)
+    cnn_batch = row_ms(cnn, separable=True)
     return {
         "dp_row_by_row_ratio": {
             "value": mlp_rows / mlp_batch,
@@ -255,6 +247,7 @@ def measure_accuracy() -> dict[str, dict[str, Any]]:
         return {}
 
     def train(job: dict[str, Any], nodes: int) -> tuple[float, float]:
+        """Return the final accuracy and the CPU seconds."""
         started_at = time.process_time()
         return run_local(job_from(job), nodes).numbers["accuracy"], time.process_time() - started_at
 

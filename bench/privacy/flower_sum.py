@@ -26,12 +26,11 @@ CLIP, STEPS, MODULUS = 8.0, 1 << 22, 1 << 32
 def measure(values: int, nodes: int, dropped: int) -> dict[str, float]:
     client: Any = import_module("flwr.client.mod.secure_aggregation.secaggplus_mod")
     server: Any = import_module("flwr.server.workflow.secure_aggregation.secaggplus_workflow")
-    states, cpu_s = [client.SecAggPlusState(nid=node) for node in range(nodes)], [0.0] * nodes
-    live_nodes, dropped_nodes, update = (
-        list(range(dropped, nodes)),
-        list(range(dropped)),
-        np.random.default_rng(0).normal(0, 0.1, values).astype(np.float32),
-    )
+    states = [client.SecAggPlusState(nid=node) for node in range(nodes)]
+    cpu_s = [0.0] * nodes
+    live_nodes = list(range(dropped, nodes))
+    dropped_nodes = list(range(dropped))
+    update = np.random.default_rng(0).normal(0, 0.1, values).astype(np.float32)
 
     def run_stage(function: Any, node: int, *arguments: Any) -> Any:
         started_at = time.process_time()
@@ -54,29 +53,27 @@ def measure(values: int, nodes: int, dropped: int) -> dict[str, float]:
     for node in live_nodes:
         others = [other for other in range(nodes) if other != node]
         shares = {Key.SOURCE_LIST: others, Key.CIPHERTEXT_LIST: [encrypted_shares[other][node] for other in others]}
-        masked.append(
-            run_stage(client._collect_masked_vectors, node, shares, 1000, ndarrays_to_parameters([update]))[
-                Key.MASKED_PARAMETERS
-            ]
-        )
+        answer = run_stage(client._collect_masked_vectors, node, shares, 1000, ndarrays_to_parameters([update]))
+        masked.append(answer[Key.MASKED_PARAMETERS])
     node_lists = {Key.ACTIVE_NODE_ID_LIST: live_nodes, Key.DEAD_NODE_ID_LIST: dropped_nodes}
     revealed = [dict(zip(*run_stage(client._unmask, node, node_lists).values(), strict=True)) for node in live_nodes]
 
     started_at = time.process_time()
     total = [*map(bytes_to_ndarray, masked[0])]
-    for each in masked[1:]:
-        total = server.parameters_addition(total, [*map(bytes_to_ndarray, each)])
+    for masked_update in masked[1:]:
+        total = server.parameters_addition(total, [*map(bytes_to_ndarray, masked_update)])
     shapes = server.get_parameters_shape(total)
     # Remove the mask of each live node, and the pairwise masks that the live nodes share with each dropped one.
     for node in range(nodes):
-        secret = server.combine_shares([each[node] for each in revealed])
-        pairs = (
+        secret = server.combine_shares([node_shares[node] for node_shares in revealed])
+        pairwise_seeds = (
             server.generate_shared_key(
                 server.bytes_to_private_key(secret), server.bytes_to_public_key(keys[str(other)][0])
             )
             for other in live_nodes
         )
-        for seed in [secret] if node in live_nodes else pairs:
+        seeds = [secret] if node in live_nodes else pairwise_seeds
+        for seed in seeds:
             total = server.parameters_subtraction(total, server.pseudo_rand_gen(seed, MODULUS, shapes))
     (summed,) = server.dequantize(server.factor_extract(server.parameters_mod(total, MODULUS))[1], CLIP, STEPS)
     mean = (summed - (len(live_nodes) - 1) * CLIP) / len(live_nodes)

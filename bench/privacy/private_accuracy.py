@@ -36,8 +36,8 @@ BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
 
 def measure(spec: dict[str, Any]) -> dict[str, dict[str, Any]]:
     """Return the figures of BOUNDS. `spec` is a job with DP for each example, which here is evaluated every round."""
-    seeds = [_measure_job(spec | {"seed": seed, "evaluation": {"where": "federated"}}) for seed in range(SEEDS)]
-    by_seed = {name: [each[name] for each in seeds] for name in seeds[0]}
+    results = [_measure_job(spec | {"seed": seed, "evaluation": {"where": "federated"}}) for seed in range(SEEDS)]
+    by_seed = {name: [result[name] for result in results] for name in results[0]}
     return {
         "dp_evaluated_accuracy": {
             "value": min(by_seed["test"]),
@@ -60,19 +60,23 @@ def _measure_job(spec: dict[str, Any]) -> dict[str, float]:
 
     job = job_from(spec)
     run = run_local(job, NODES)
+    # A backend's `run` returns the output tensors and the metrics of a named computation.
     counts = [
         run.backend.run("evaluate_local", "", {"weights": run.weights}, {"slot": slot})[1] for slot in range(NODES)
     ]
-    exact = sum(each["correct"] for each in counts) / sum(each["examples"] for each in counts)
+    exact = sum(count["correct"] for count in counts) / sum(count["examples"] for count in counts)
     rng = Random(job.seed)
     draws = [_evaluate_again(job, run, rng) for _ in range(DRAWS)]
+    _, test_metrics = run.backend.run("evaluate", "", {"weights": run.weights}, {})
+    final_metrics = run.numbers
+    first_round_metrics = run.history[0].numbers
     return {
-        "test": run.backend.run("evaluate", "", {"weights": run.weights}, {})[1]["accuracy"],
-        "reported": run.numbers["accuracy"],
+        "test": test_metrics["accuracy"],
+        "reported": final_metrics["accuracy"],
         "exact": exact,
-        "error_bar": run.numbers[ERROR_BAR],
-        "earlier_error_bar": run.history[0].numbers[ERROR_BAR],
-        "coverage": sum(abs(each["accuracy"] - exact) <= each[ERROR_BAR] for each in draws) / DRAWS,
+        "error_bar": final_metrics[ERROR_BAR],
+        "earlier_error_bar": first_round_metrics[ERROR_BAR],
+        "coverage": sum(abs(draw["accuracy"] - exact) <= draw[ERROR_BAR] for draw in draws) / DRAWS,
     }
 
 
@@ -88,10 +92,12 @@ def _evaluate_again(job: JobFile, run: LocalRun, rng: Random) -> dict[str, float
     from fog_learning.privacy.guard import PrivacyGuard
     from fog_learning.privacy.secrets import NodeSecrets
 
-    parts = {}
+    metrics_by_slot = {}
     for slot in range(NODES):
         guard = PrivacyGuard(
             job, run.backend, NODES, NodeSecrets(job.name, rng.randbytes), lambda name: MemoryLog(), MemoryLedgerStore()
         )
-        parts[slot] = guard.run("evaluate_local", "", {"weights": run.weights}, {"slot": slot, FINAL_PARAM: 1})[1]
-    return federated_metrics(parts)
+        metrics_by_slot[slot] = guard.run(
+            "evaluate_local", "", {"weights": run.weights}, {"slot": slot, FINAL_PARAM: 1}
+        )[1]
+    return federated_metrics(metrics_by_slot)

@@ -44,11 +44,12 @@ def train_copy(model: nn.Module, x: Tensor, y: Tensor) -> nn.Module:
 
 def correlations(model: nn.Module, x: Tensor, y: Tensor, nodes: int, share: float) -> tuple[float, float]:
     """Return the correlation of the largest node's update with the group's sum, and with the sum of the others."""
-    largest_rows, start = round(share * ROWS), parameters_to_vector(model.parameters()).detach()
-    parts = [torch.arange(largest_rows), *torch.arange(largest_rows, ROWS).tensor_split(nodes - 1)]
+    largest_rows = round(share * ROWS)
+    start = parameters_to_vector(model.parameters()).detach()
+    rows_by_node = [torch.arange(largest_rows), *torch.arange(largest_rows, ROWS).tensor_split(nodes - 1)]
     update, *others = (
         len(rows) * (parameters_to_vector(train_copy(model, x[rows], y[rows]).parameters()).detach() - start)
-        for rows in parts
+        for rows in rows_by_node
     )
     others_sum = torch.stack(others).sum(0)
     return float(np.corrcoef(update, update + others_sum)[0, 1]), float(np.corrcoef(update, others_sum)[0, 1])
@@ -64,7 +65,8 @@ def main() -> None:
         }
     )
     rows = TorchBackend(job, {}, 1, device="cpu", threads=1).rows.train(0)
-    images, starts = rows.unscaled_inputs(slice(None)).flatten(1) / 255, []
+    images = rows.unscaled_inputs(slice(None)).flatten(1) / 255
+    setups = []
     for seed in range(SEEDS):
         torch.manual_seed(seed)
         order = torch.randperm(len(images))
@@ -74,10 +76,10 @@ def main() -> None:
             images[pretraining_rows],
             rows.y[pretraining_rows],
         )
-        starts.append((model, images[private_rows], rows.y[private_rows]))
+        setups.append((model, images[private_rows], rows.y[private_rows]))
     for nodes, shares in GROUPS.items():
         for share in shares:
-            with_sum, with_others = zip(*(correlations(*start, nodes, share) for start in starts), strict=True)
+            with_sum, with_others = zip(*(correlations(*setup, nodes, share) for setup in setups), strict=True)
             sys.stdout.write(
                 f"{nodes} nodes, share {share:.2f}: {fmean(with_sum):.3f} with the sum, "
                 f"{fmean(with_others):.3f} with the others\n"

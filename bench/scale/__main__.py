@@ -62,13 +62,9 @@ def main() -> int:
         parser.error("--nodes: expected 2 to 10000")
     for part in options.parts:
         for method in options.method:
-            sys.stdout.write(
-                markdown(
-                    "no job" if part == "live" else method,
-                    {nodes: PARTS[part](nodes, method) for nodes in options.nodes},
-                )
-                + "\n"
-            )
+            title = "no job" if part == "live" else method
+            columns = {nodes: PARTS[part](nodes, method) for nodes in options.nodes}
+            sys.stdout.write(markdown(title, columns) + "\n")
             sys.stdout.flush()
     return 0
 

@@ -93,10 +93,12 @@ class StandInAgent:
             for effect in effects:
                 match effect:
                     case do.SendControl() | do.PublishPresence():
-                        self.heartbeats += isinstance(effect, do.SendControl) and isinstance(effect.message, Heartbeat)
+                        if isinstance(effect, do.SendControl) and isinstance(effect.message, Heartbeat):
+                            self.heartbeats += 1
                         yield from self.exchange.messages_for(effect)
                     case do.StartWorker(_, incarnation):
-                        self._incarnation, self._worker_started_at = incarnation, now
+                        self._incarnation = incarnation
+                        self._worker_started_at = now
                     case do.AssignWorker(_, desired):
                         identity = (self.core.node, self._incarnation)
                         self._tasks = {
@@ -104,10 +106,12 @@ class StandInAgent:
                             for peer in desired.placement.tasks
                             if (peer.node, peer.incarnation) == identity
                         }
-                        self._desired, self.training = desired, bool(self._tasks)
+                        self._desired = desired
+                        self.training = bool(self._tasks)
                         self._report(now, urgent=True)
                     case do.StopWorker(job):
-                        self._desired, self.training = None, False
+                        self._desired = None
+                        self.training = False
                         self.core.on_worker_exited(job, self._incarnation, 0, now)
 
     def _report(self, now: float, urgent: bool) -> None:
@@ -119,23 +123,26 @@ class StandInAgent:
         if (desired := self._desired) is None:
             return
         age_s = now - self._worker_started_at
-        closed, sent = self.initial_rounds + int(age_s / ROUND_S), int(1000 * age_s)
-        reported = min(closed, desired.stored_rounds + 500)
+        closed_rounds = self.initial_rounds + int(age_s / ROUND_S)
+        sent_bytes = int(1000 * age_s)
+        last_reported_round = min(closed_rounds, desired.stored_rounds + 500)
         history = tuple(
-            RoundRecord(number, number * ROUND_S, 1, 1, {"accuracy": 0.5}, slots=self.counted_slots)
-            for number in range(desired.stored_rounds + 1, reported + 1)
+            RoundRecord(
+                number, number * ROUND_S, updates=1, examples=1, numbers={"accuracy": 0.5}, slots=self.counted_slots
+            )
+            for number in range(desired.stored_rounds + 1, last_reported_round + 1)
         )
         tasks = tuple(
             TaskState(
                 task,
-                since,
-                (closed,),
-                closed + 1,
-                Waiting("the next round"),
-                age_s,
-                history if task == desired.placement.root else (),
+                since_view,
+                checkpoint_labels=(closed_rounds,),
+                round=closed_rounds + 1,
+                waiting=Waiting("the next round"),
+                now=age_s,
+                history=history if task == desired.placement.root else (),
             )
-            for task, since in self._tasks.items()
+            for task, since_view in self._tasks.items()
         )
         state = WorkerState(
             desired.job,
@@ -143,9 +150,9 @@ class StandInAgent:
             "ready",
             desired.placement.view,
             tasks=tasks,
-            sent=BytesByPlane(up=sent),
-            received=BytesByPlane(cast=sent),
-            usage=Usage((UsageSnapshot(closed + 1, sent, age_s),), closed, 1.0, age_s),
+            sent=BytesByPlane(up=sent_bytes),
+            received=BytesByPlane(cast=sent_bytes),
+            usage=Usage((UsageSnapshot(closed_rounds + 1, sent_bytes, age_s),), closed_rounds, 1.0, age_s),
             counters=dict.fromkeys(WORKER_COUNTERS, age_s),
             gauges=WORKER_GAUGES,
         )

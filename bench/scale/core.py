@@ -56,12 +56,12 @@ def measure_desired_messages(nodes: int, method: str) -> dict[str, float]:
     fleet.counts.clear()
     fleet.submit(method)
     fleet.run_until_training()
-    start = fleet.counts.copy()
+    startup_counts = fleet.counts.copy()
     fleet.counts.clear()
     fleet.leave_and_return(max(fleet.agents))
     return {
-        "from submit until all train, MB": start["desired"] / 1e6,
-        "from submit until all train, messages": start["tables"],
+        "from submit until all train, MB": startup_counts["desired"] / 1e6,
+        "from submit until all train, messages": startup_counts["tables"],
         "one node leaves and returns, kB": fleet.counts["desired"] / 1e3,
         "one node leaves and returns, messages": fleet.counts["tables"],
     }

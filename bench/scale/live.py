@@ -36,7 +36,9 @@ class LiveFleet:
     """Times operations on a running coordinator and its swarm of stand-in agents."""
 
     def __init__(self, fleet: LocalFleet, swarm: Swarm, timeout_s: float = TIMEOUT_S) -> None:
-        self.fleet, self.swarm, self._timeout_s = fleet, swarm, timeout_s
+        self.fleet = fleet
+        self.swarm = swarm
+        self._timeout_s = timeout_s
 
     def seconds_until(self, condition: Callable[[], bool]) -> float:
         """Return the seconds until a condition holds. Raise TimeoutError on a timeout, or if the swarm dies."""
@@ -87,7 +89,8 @@ class LiveFleet:
         return time.monotonic() - started_at
 
     def fogctl_s(self, *arguments: str) -> float:
-        started_at, broker = time.monotonic(), self.fleet.broker_config
+        started_at = time.monotonic()
+        broker = self.fleet.broker_config
         subprocess.run(
             [Path(sys.executable).with_name("fogctl"), *arguments, "--broker", f"{broker.host}:{broker.port}"],
             check=True,
@@ -102,7 +105,8 @@ class LiveFleet:
         """
         process = psutil.Process(self.fleet.processes["coordinator"].pid)
         time.sleep(SETTLE_S)
-        cpu_s, heartbeats = sum(process.cpu_times()[:2]), self.swarm.heartbeats
+        cpu_s = sum(process.cpu_times()[:2])
+        heartbeats = self.swarm.heartbeats
         time.sleep(STEADY_S)
         return {
             "CPU a heartbeat, µs": 1e6 * (sum(process.cpu_times()[:2]) - cpu_s) / (self.swarm.heartbeats - heartbeats),
@@ -115,11 +119,11 @@ class LiveFleet:
 def live_fleet(nodes: int) -> Iterator[LiveFleet]:
     """Yield a fleet whose coordinator is up, and whose agents are beginning to connect."""
     raise_open_file_limit(nodes + 100)
-    queue = f"max_queued_messages {max(1000, 4 * nodes)}"
+    queue_limit = f"max_queued_messages {max(1000, 4 * nodes)}"
     with (
         tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder,
         LocalFleet(
-            Path(folder), 0, broker="mosquitto", backend="standin", start_agents=False, broker_lines=queue
+            Path(folder), 0, broker="mosquitto", backend="standin", start_agents=False, broker_lines=queue_limit
         ) as fleet,
     ):
         with fleet.client(timeout_s=TIMEOUT_S) as client:

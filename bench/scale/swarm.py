@@ -33,7 +33,8 @@ class Swarm:
     def __init__(self, broker: BrokerConfig, nodes: int, access: Mapping[str, BrokerConfig] = {}) -> None:
         """`access` holds the broker settings of the nodes that have their own. All others use `broker`."""
         self.agents = make_stand_in_agents(nodes, time.monotonic())
-        self._broker, self._access = broker, access
+        self._broker = broker
+        self._access = access
         self._clients: dict[StandInAgent, paho.Client] = {}
         self._connecting = 0
         self._selector = selectors.DefaultSelector()
@@ -68,15 +69,15 @@ class Swarm:
         while not self._stop.is_set():
             while waiting and self._connecting < MAX_PENDING_CONNECTIONS:
                 self._connect(waiting.popleft())
-            for key, _ in self._selector.select(
-                min(0.1, self._timers[0][0] - time.monotonic()) if self._timers else 0.1
-            ):
+            timeout_s = min(0.1, self._timers[0][0] - time.monotonic()) if self._timers else 0.1
+            for key, _ in self._selector.select(timeout_s):
                 self._read(key.data)
                 self._flush_agent(key.data)
             now = time.monotonic()
             while self._timers and self._timers[0][0] <= now:
                 due_at, number = heapq.heappop(self._timers)
-                if self._timer_by_agent[agent := self.agents[number]] == due_at:
+                agent = self.agents[number]
+                if self._timer_by_agent[agent] == due_at:
                     agent.on_timer(time.monotonic())
                     self._flush_agent(agent)
 
@@ -84,7 +85,8 @@ class Swarm:
         """Read from an agent's socket, including data that TLS has buffered and the selector would not report."""
         client = self._clients[agent]
         while not client.loop_read():
-            if not (isinstance(connection := client.socket(), ssl.SSLSocket) and connection.pending()):
+            connection = client.socket()
+            if not (isinstance(connection, ssl.SSLSocket) and connection.pending()):
                 return
         raise ConnectionError(f"the broker closed the connection of {agent.core.node}")
 
@@ -115,6 +117,7 @@ class Swarm:
         """Publish an agent's pending messages, and schedule its next timer."""
         for message in agent.take_outgoing(time.monotonic()):
             self._clients[agent].publish(*message)
-        if (due_at := agent.core.next_timer()) is not None and due_at != self._timer_by_agent.get(agent):
+        due_at = agent.core.next_timer()
+        if due_at is not None and due_at != self._timer_by_agent.get(agent):
             heapq.heappush(self._timers, (due_at, agent.number))
         self._timer_by_agent[agent] = due_at

@@ -79,15 +79,13 @@ class VirtualTimeFleet:
         departed = self.agents.pop(name)
         del self._timers[departed]
         self._deliver_to_coordinator(Received(departed.exchange.last_will.topic, departed.exchange.last_will.payload))
-        self.run_until(
-            lambda: (
-                not any(
-                    assignment.incarnation
-                    for assignment in self.core.job_table[JOB].job.assignments
-                    if assignment.node == name
-                )
-            )
-        )
+
+        def has_no_worker_there() -> bool:
+            assignments = self.core.job_table[JOB].job.assignments
+            # An assignment's incarnation numbers the worker process that runs its task, and is 0 without one.
+            return not any(assignment.incarnation for assignment in assignments if assignment.node == name)
+
+        self.run_until(has_no_worker_there)
         self.agents[name] = StandInAgent(
             departed.number, name, departed.core.profile.tier, departed.core.profile.site, self.now
         )
@@ -113,7 +111,8 @@ class VirtualTimeFleet:
                 with self._metered_coordinator():
                     self._exchange.on_timer(self.now)
             else:
-                heapq.heappop(self._events)[2]()
+                _, _, action = heapq.heappop(self._events)
+                action()
         self.now = end
 
     def deliver_to_agent(self, name: str, event: BusEvent) -> None:
@@ -141,7 +140,8 @@ class VirtualTimeFleet:
                 self.now + LATENCY_S, partial(self._deliver_to_coordinator, Received(message.topic, message.payload))
             )
         self.counts["heartbeats"] += agent.heartbeats - before
-        if (due_at := agent.core.next_timer()) is not None and due_at != self._timers.get(agent):
+        due_at = agent.core.next_timer()
+        if due_at is not None and due_at != self._timers.get(agent):
             self._schedule(due_at, partial(self._fire_timer, agent, due_at))
         self._timers[agent] = due_at
 
@@ -150,13 +150,12 @@ class VirtualTimeFleet:
         """Measure a call into the coordinator, including the encoding of its messages, then carry out its effects."""
         work_before = self._meter()
         yield
-        outgoing = [
-            (
-                effect,
-                self._exchange.encode_frames(self.now, effect) if isinstance(effect, SendToNode | SendReply) else [],
+        outgoing = []
+        for effect in self._exchange.take_effects():
+            frames = (
+                self._exchange.encode_frames(self.now, effect) if isinstance(effect, SendToNode | SendReply) else []
             )
-            for effect in self._exchange.take_effects()
-        ]
+            outgoing.append((effect, frames))
         self._due_at = self._exchange.next_timer() or float("inf")
         self.coordinator_work += self._meter() - work_before
         for effect, frames in outgoing:

@@ -16,6 +16,7 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 _RESPONSE_HEADER: Final = re.compile(rb"HTTP/1.1 (\d+).*?\r\ncontent-length: (\d+).*?\r\n\r\n", re.DOTALL)
+"""Its groups are the status and the length of the body."""
 TIMEOUT_S: Final = 60.0
 
 
@@ -26,15 +27,16 @@ def build_http_request(model: str, images: Any, binary: bool = True, id: str = "
     """
     values = {"parameters": {"binary_data_size": images.nbytes}} if binary else {"data": images.ravel().tolist()}
     tensor = {"name": "input", "datatype": "FP32", "shape": images.shape, **values}
-    text = json.dumps(
-        {"inputs": [tensor], "parameters": {"binary_data_output": binary}} | ({"id": id} if id else {})
-    ).encode()
-    body, extra = (
-        (text + images.tobytes(), f"Inference-Header-Content-Length: {len(text)}\r\n") if binary else (text, "")
-    )
-    return (
-        f"POST /v2/models/{model}/infer HTTP/1.1\r\nHost: localhost\r\n{extra}Content-Length: {len(body)}\r\n\r\n"
-    ).encode() + body
+    request: dict[str, Any] = {"inputs": [tensor], "parameters": {"binary_data_output": binary}}
+    if id:
+        request["id"] = id
+    body = json.dumps(request).encode()
+    json_length_header = ""
+    if binary:
+        json_length_header = f"Inference-Header-Content-Length: {len(body)}\r\n"
+        body += images.tobytes()
+    headers = f"Host: localhost\r\n{json_length_header}Content-Length: {len(body)}\r\n"
+    return f"POST /v2/models/{model}/infer HTTP/1.1\r\n{headers}\r\n".encode() + body
 
 
 def http_loop(
@@ -44,7 +46,9 @@ def http_loop(
 
     Return the latency of each request in seconds, and the requests per second. Exit on any status but 200.
     """
-    address, latencies, sent_at = urlsplit(url), [], {}
+    address = urlsplit(url)
+    latencies = []
+    sent_at = {}
     next_request = request if callable(request) else lambda: request
     with ExitStack() as stack:
         connections = [
@@ -57,16 +61,20 @@ def http_loop(
             sent_at[connection] = time.perf_counter()
             connection.sendall(next_request())
         while sent_at:
-            if not (readable := select.select(sent_at, [], [], TIMEOUT_S)[0]):
+            readable, _, _ = select.select(sent_at, [], [], TIMEOUT_S)
+            if not readable:
                 raise SystemExit(f"bench: {url} does not answer")
             for connection in readable:
-                if not (part := connection.recv(1 << 16)):
+                chunk = connection.recv(1 << 16)
+                if not chunk:
                     raise SystemExit(f"bench: {url} has closed a connection")
-                received[connection] += part
+                received[connection] += chunk
                 if _is_complete(received[connection]):
-                    latencies.append((now := time.perf_counter()) - sent_at.pop(connection))
+                    now = time.perf_counter()
+                    latencies.append(now - sent_at.pop(connection))
                     if now < started_at + seconds:
-                        sent_at[connection], received[connection] = now, b""
+                        sent_at[connection] = now
+                        received[connection] = b""
                         connection.sendall(next_request())
         return latencies, len(latencies) / (time.perf_counter() - started_at)
 
@@ -82,7 +90,8 @@ def _is_complete(response: bytes) -> bool:
 
 def bare_loop(run: Callable[[], object], seconds: float) -> tuple[list[float], float]:
     """Call `run` repeatedly for `seconds`. Return the duration of each call in seconds, and the calls per second."""
-    latencies, started_at = [], time.perf_counter()
+    latencies = []
+    started_at = time.perf_counter()
     while (now := time.perf_counter()) < started_at + seconds:
         run()
         latencies.append(time.perf_counter() - now)

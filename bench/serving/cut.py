@@ -63,7 +63,8 @@ class MeasuredJob(NamedTuple):
 
     def measure_load(self, rows: int, in_flight: int) -> LoadSample:
         """Measure one turn with `rows` images in each request, and `in_flight` concurrent requests."""
-        request, before = build_http_request(self.served.name, IMAGES[:rows]), cpu_seconds(self.pids)
+        request = build_http_request(self.served.name, IMAGES[:rows])
+        before = cpu_seconds(self.pids)
         latencies, rate = http_loop(self.served.url, request, in_flight, SAMPLE_S)
         return LoadSample(
             1000 * median(latencies), rows * rate, 1e6 * (cpu_seconds(self.pids) - before) / (rows * len(latencies))
@@ -79,34 +80,35 @@ def measure() -> dict[str, dict[str, Any]]:
     ):
         fleet.wait_for_nodes(client, 5)
         entry, other_entry, other_helper, uncut_node = fleet.agents
-        cut, int8 = (
-            _start_cut_job(fleet, client, entry, CLOUD_NODE, "float32"),
-            _start_cut_job(fleet, client, other_entry, other_helper, "int8"),
-        )
+        cut = _start_cut_job(fleet, client, entry, CLOUD_NODE, "float32")
+        int8 = _start_cut_job(fleet, client, other_entry, other_helper, "int8")
         served = ServedModel(fleet, client, "cnn", uncut_node)
-        jobs, export = (cut, MeasuredJob(served, [served.pid]), int8), export_source(served.result).export
-        cut_tensor, port = export.borders[CUT].tensor, fleet.broker_config.port
+        uncut = MeasuredJob(served, [served.pid])
+        jobs = (cut, uncut, int8)
+        export = export_source(served.result).export
+        cut_tensor = export.borders[CUT].tensor
+        port = fleet.broker_config.port
         for job in jobs:
             job.measure_load(len(IMAGES), IN_FLIGHT)
         with (
-            reference_process("pingpong", str(port), str(row_bytes(export.signature.outputs[0]))) as far_end,
+            reference_process("pingpong", str(port), str(row_bytes(export.signature.outputs[0]))) as far_end_pid,
             near_end(port) as paho,
         ):
             latency = _latency(jobs, partial(paho.round_trip, bytes(row_bytes(cut_tensor))))
             floor = _cpu_floor(
-                jobs[1],
+                uncut,
                 partial(paho.round_trip, bytes(len(IMAGES) * row_bytes(cut_tensor))),
-                [os.getpid(), int(far_end), cut.pids[-1]],
+                [os.getpid(), int(far_end_pid), cut.pids[-1]],
             )
-        single, full, busy = (
-            _collect_samples(jobs, *load) for load in ((1, IN_FLIGHT), (len(IMAGES), 1), (len(IMAGES), IN_FLIGHT))
-        )
+        busy_single_images = _collect_samples(jobs, rows=1, in_flight=IN_FLIGHT)
+        sequential_batches = _collect_samples(jobs, rows=len(IMAGES), in_flight=1)
+        busy_batches = _collect_samples(jobs, rows=len(IMAGES), in_flight=IN_FLIGHT)
         return {
             "cut_latency": latency,
-            "cut_cpu": _compare_samples(full, "cpu_us") | _cpu_shares(cut) | floor,
-            "cut_cpu_busy": _compare_samples(busy, "cpu_us"),
-            "cut_rate": _compare_samples(single, "images_s"),
-            "cut_rate_32": _compare_samples(busy, "images_s"),
+            "cut_cpu": _compare_samples(sequential_batches, "cpu_us") | _cpu_shares(cut) | floor,
+            "cut_cpu_busy": _compare_samples(busy_batches, "cpu_us"),
+            "cut_rate": _compare_samples(busy_single_images, "images_s"),
+            "cut_rate_32": _compare_samples(busy_batches, "images_s"),
             "cut_bytes": _overhead_bytes(fleet, cut, row_bytes(cut_tensor), IDLE_PAUSE_S)
             | {"float32": row_bytes(cut_tensor), "int8": row_bytes(cut_tensor, "int8")},
             "cut_bytes_busy": _overhead_bytes(fleet, cut, row_bytes(cut_tensor), 0.0),
@@ -149,15 +151,14 @@ def _collect_samples(jobs: Sequence[MeasuredJob], rows: int, in_flight: int) -> 
 
 def _compare_samples(samples: Sequence[Sequence[LoadSample]], field: str) -> dict[str, float]:
     """Return the ratios and the medians of one field of the samples. `value` is the ratio of cut to uncut."""
-    values = [[getattr(each, field) for each in sample] for sample in samples]
+    values = [[getattr(load, field) for load in sample] for sample in samples]
     medians = (round(median(column), 1) for column in zip(*values, strict=True))
+    shown_medians = medians if field == "cpu_us" else map(round, medians)
     return {
         "value": median(cut / uncut for cut, uncut, _, _ in values),
         "to_bare": median(cut / bare for cut, _, _, bare in values),
         "int8_ratio": median(int8 / uncut for _, uncut, int8, _ in values),
-        **dict(
-            zip((field, "uncut", "int8", "bare"), medians if field == "cpu_us" else map(round, medians), strict=True)
-        ),
+        **dict(zip((field, "uncut", "int8", "bare"), shown_medians, strict=True)),
     }
 
 
@@ -184,7 +185,8 @@ def _cpu_shares(job: MeasuredJob) -> dict[str, float]:
     before = [cpu_seconds([pid]) for pid in job.pids]
     for _ in range(REPEATS):
         job.measure_load(len(IMAGES), 1)
-    entry, segment, *_, broker = used = [cpu_seconds([pid]) - each for pid, each in zip(job.pids, before, strict=True)]
+    used = [cpu_seconds([pid]) - cpu_before for pid, cpu_before in zip(job.pids, before, strict=True)]
+    entry, segment, *_, broker = used
     return {"entry_share": entry / sum(used), "segment_share": segment / sum(used), "broker_share": broker / sum(used)}
 
 
@@ -195,7 +197,8 @@ def _cpu_floor(uncut: MeasuredJob, round_trip: Callable[[], None], pids: Sequenc
     """
     ratios = []
     for _ in range(REPEATS):
-        uncut_us, before = uncut.measure_load(len(IMAGES), 1).cpu_us, cpu_seconds(pids)
+        uncut_us = uncut.measure_load(len(IMAGES), 1).cpu_us
+        before = cpu_seconds(pids)
         images = len(IMAGES) * len(bare_loop(round_trip, SAMPLE_S / 2)[0])
         ratios.append(1 + 1e6 * (cpu_seconds(pids) - before) / images / uncut_us)
     return {"floor_ratio": median(ratios)}
@@ -217,19 +220,24 @@ def _overhead_bytes(fleet: LocalFleet, job: MeasuredJob, activation_bytes: int, 
         for _ in range(request_count + 1):
             http_loop(job.served.url, build_http_request(job.served.name, IMAGES[:1]), 1, 0.0)
             time.sleep(pause_s)
-        activation_messages, packets, sizes = 0, 0, {False: 0, True: 0}
+        activation_messages = packets = entry_bytes = helper_bytes = 0
         # One extra request was sent. The packets before its activations belong to the `request_count` earlier ones.
         while activation_messages <= request_count:
             event = events.get(timeout=TIMEOUT_S)
-            if (
-                isinstance(event, Received)
-                and (route := topics.parse(event.topic)).kind == f"{topics.BULK}~{job.served.job}"
-            ):
-                activation_messages += len(event.payload) > activation_bytes
-                if activation_messages <= request_count:
-                    sizes[route.sender == CLOUD_NODE] += len(
-                        publish_header(event.topic, len(event.payload), False, True)
-                    ) + len(event.payload)
-                    packets += 1
-    entry, segment = sizes[False] / request_count - activation_bytes, sizes[True] / request_count
+            if not isinstance(event, Received):
+                continue
+            route = topics.parse(event.topic)
+            if route.kind != f"{topics.BULK}~{job.served.job}":  # not a data message of this job
+                continue
+            if len(event.payload) > activation_bytes:
+                activation_messages += 1
+            if activation_messages <= request_count:
+                packet_bytes = len(publish_header(event.topic, len(event.payload), False, True)) + len(event.payload)
+                if route.sender == CLOUD_NODE:
+                    helper_bytes += packet_bytes
+                else:
+                    entry_bytes += packet_bytes
+                packets += 1
+    entry = entry_bytes / request_count - activation_bytes
+    segment = helper_bytes / request_count
     return {"value": entry + segment, "entry": entry, "segment": segment, "packets": packets / request_count}

@@ -31,7 +31,8 @@ class Batcher:
 
     def __init__(self, result: bytes) -> None:
         files = export_source(result)
-        self._session, self._signature = runtime_session(files.full_model_bytes), files.export.signature
+        self._session = runtime_session(files.full_model_bytes)
+        self._signature = files.export.signature
         self._waiting: list[tuple[asyncio.Transport, ParsedRequest]] = []
 
     def add(self, client: asyncio.Transport, request: ParsedRequest) -> None:
@@ -42,13 +43,16 @@ class Batcher:
         self._waiting.append((client, request))
 
     def _compute(self) -> None:
-        batch, self._waiting, end = self._waiting, [], 0
+        batch, self._waiting = self._waiting, []
         rows = np.frombuffer(b"".join(request.inputs[0].data for _, request in batch), np.float32).reshape(
             self._signature.inputs[0].shape
         )
         (scores,) = self._session.run(None, {"input": rows})
+        end = 0
         for client, request in batch:
-            request_scores = scores[end : (end := end + request.inputs[0].shape[0])]
+            start = end
+            end += request.inputs[0].shape[0]
+            request_scores = scores[start:end]
             answer = InferAnswer((InferTensor("output", "FP32", request_scores.shape, request_scores.tobytes()),), 1)
             text, parts = encode_answer("floor", self._signature, request, answer)
             body = b"".join([text, *parts])
@@ -59,7 +63,9 @@ class Connection(asyncio.Protocol):
     """One client's connection. The httptools parser calls its `on_*` methods."""
 
     def __init__(self, batcher: Batcher) -> None:
-        self._batcher, self._parser, self._body = batcher, httptools.HttpRequestParser(self), b""
+        self._batcher = batcher
+        self._parser = httptools.HttpRequestParser(self)
+        self._body = b""
         self._headers: dict[bytes, bytes] = {}
 
     def connection_made(self, transport: Any) -> None:

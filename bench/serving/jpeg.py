@@ -31,11 +31,9 @@ def main(file: Path) -> None:
     session = runtime_session(file.read_bytes())
     with serving(file) as (_, export, pid, url):
         assert export.signature.image, "the model takes no images"
-        size, worker, connection = (
-            export.signature.image.size[::-1],
-            psutil.Process(pid),
-            HTTPConnection(url.removeprefix("http://")),
-        )
+        size = export.signature.image.size[::-1]
+        worker = psutil.Process(pid)
+        connection = HTTPConnection(url.removeprefix("http://"))
 
         def run_bare(content: bytes) -> None:
             image = Image.open(io.BytesIO(content))
@@ -44,7 +42,8 @@ def main(file: Path) -> None:
 
         def measure_pair(content: bytes) -> tuple[float, float]:
             """Return the CPU seconds per image of the worker and of the baseline."""
-            cpu_before, bare_s = sum(worker.cpu_times()[:2]), 0.0
+            cpu_before = sum(worker.cpu_times()[:2])
+            bare_s = 0.0
             for _ in range(REQUESTS):
                 connection.request("POST", "/v2/models/model/infer", content)
                 assert b"outputs" in connection.getresponse().read()
@@ -56,7 +55,8 @@ def main(file: Path) -> None:
         for dimensions in ((640, 480), (4000, 3000)):
             content = make_jpeg(*dimensions)
             pairs = [measure_pair(content) for _ in range(REPEATS)]
-            ratios, (served_s, bare_s) = sorted(a / b for a, b in pairs), map(median, zip(*pairs, strict=True))
+            ratios = sorted(served / bare for served, bare in pairs)
+            served_s, bare_s = map(median, zip(*pairs, strict=True))
             times = f"{1000 * served_s:.0f} against {1000 * bare_s:.0f} ms"
             sys.stdout.write(
                 f"{dimensions}, {len(content) / 1e6:.2f} MB: "

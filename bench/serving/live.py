@@ -40,10 +40,11 @@ def measure() -> dict[str, dict[str, Any]]:
         for node in (second, third):
             fleet.start_agent(node)
         fleet.wait_for_nodes(client, 3)
-        without_http, small, heavy = (
-            ServedModel(fleet, client, *each) for each in (("cnn", first), ("cnn", second), ("leaf_cnn", third))
-        )
-        ready_mb, inference_client = memory_mb(without_http.pid)["value"], InferenceClient(client, without_http.name)
+        without_http = ServedModel(fleet, client, "cnn", first)
+        small = ServedModel(fleet, client, "cnn", second)
+        heavy = ServedModel(fleet, client, "leaf_cnn", third)
+        ready_mb = memory_mb(without_http.pid)["value"]
+        inference_client = InferenceClient(client, without_http.name)
         for _ in range(BROKER_REQUESTS):
             inference_client.infer((InferTensor("input", "FP32", (1, *SHAPE), IMAGES[:1].tobytes()),))
         return {
@@ -88,14 +89,17 @@ def _rate(served: ServedModel, echo: str, rows: int) -> dict[str, float]:
         )
         for _ in range(REPEATS)
     ]
-    ours, echoed, bare = (round(rows * median(rate for _, rate in each)) for each in zip(*samples, strict=True))
+    rates = [[rate for _, rate in sample] for sample in samples]
+    served_images_s, echo_images_s, bare_images_s = (
+        round(rows * median(column)) for column in zip(*rates, strict=True)
+    )
     return {
-        "value": median(sample[0][1] / sample[2][1] for sample in samples),
-        "served": ours,
-        "bare": bare,
+        "value": median(ours / bare for ours, _, bare in rates),
+        "served": served_images_s,
+        "bare": bare_images_s,
         "bare_32": round(32 / median(served.run_bare_session(32)[0])),
-        "echo": echoed,
-        "echo_ratio": median(sample[1][1] / sample[2][1] for sample in samples),
+        "echo": echo_images_s,
+        "echo_ratio": median(echoed / bare for _, echoed, bare in rates),
     }
 
 

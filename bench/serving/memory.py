@@ -58,31 +58,25 @@ def estimates_and_peaks(source: Path | bytes) -> dict[int, tuple[float, float]]:
     Each size runs twice, with JPEGs if the model takes images.
     """
     with serving(source, deadline_s=600) as (client, export, pid, _):
-        model, spec, results = InferenceClient(client, "model"), export.signature.inputs[0], {}
+        model = InferenceClient(client, "model")
+        spec = export.signature.inputs[0]
+        results = {}
         for rows in (4, 4, DEFAULT_MAX_BATCH, DEFAULT_MAX_BATCH):
             photos = InferTensor(spec.name, "BYTES", (rows,), pack_bytes([make_jpeg(640, 480)] * rows))
-            model.infer(
-                [
-                    photos
-                    if export.signature.image
-                    else array_tensor(spec, np.ones(spec.concrete_shape(rows, 1), np.float32))
-                ],
-                deadline_s=600,
-            )
+            if export.signature.image:
+                tensor = photos
+            else:
+                tensor = array_tensor(spec, np.ones(spec.concrete_shape(rows, 1), np.float32))
+            model.infer([tensor], deadline_s=600)
             results[rows] = (SERVING_WORKER_BYTES + export.session_bytes(rows)) / 1e6, memory_mb(pid)["value"]
     return results
 
 
 if __name__ == "__main__":
     for name in sys.argv[1:] or MODELS:
-        pairs = estimates_and_peaks(
-            untrained_model_file(name, MODELS[name].example_shape) if name in MODELS else Path(name)
-        )
-        sys.stdout.write(
-            name
-            + "".join(
-                f" | {rows} rows: {estimate:.0f} / {peak:.0f} MB = {estimate / peak:.2f}"
-                for rows, (estimate, peak) in pairs.items()
-            )
-            + "\n"
-        )
+        model_file = untrained_model_file(name, MODELS[name].example_shape) if name in MODELS else Path(name)
+        columns = [
+            f" | {rows} rows: {estimate:.0f} / {peak:.0f} MB = {estimate / peak:.2f}"
+            for rows, (estimate, peak) in estimates_and_peaks(model_file).items()
+        ]
+        sys.stdout.write(name + "".join(columns) + "\n")

@@ -29,7 +29,8 @@ class PahoEnd:
     """One end of the round trip: an MQTT client that is subscribed to one topic."""
 
     def __init__(self, port: int, topic: str) -> None:
-        self.client, self._events = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, protocol=mqtt.MQTTv5), 0
+        self.client = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, protocol=mqtt.MQTTv5)
+        self._events = 0
         self.client.on_subscribe = self.client.on_message = self._count
         self.client.connect("127.0.0.1", port, keepalive=0)
         connection = self.client.socket()

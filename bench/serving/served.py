@@ -57,9 +57,11 @@ class ServedModel:
         If the model is cut in two, `via` names the node that computes the second part. `keys` are added to the job's
         `method` section.
         """
-        self.name, self.result = f"on-{node}", untrained_model_file(zoo_name)
+        self.name = f"on-{node}"
+        self.result = untrained_model_file(zoo_name)
         self.session = runtime_session(export_source(self.result).full_model_bytes)
-        client.ask(PushModel(self.name, stored := upload(client, self.result)))
+        stored = upload(client, self.result)
+        client.ask(PushModel(self.name, stored))
         poll(client, ReadPush(self.name, stored), lambda pushed: bool(pushed.model))
         spec = {
             "name": self.name,
@@ -67,13 +69,13 @@ class ServedModel:
             "model": {"registry": self.name},
             "nodes": {"select": {"names": [node]}},
         }
-        self.job = client.ask(SubmitJob(spec | ({"placement": {"names": [via]}} if via else {}))).job
+        if via:
+            spec["placement"] = {"names": [via]}
+        self.job = client.ask(SubmitJob(spec)).job
         serving = wait_until_serving(client, self.job, lambda text: None, 120.0).serving
         assert serving is not None
-        (self.url,), (self.pid,) = (
-            [server.url for server in serving.nodes if server.node == node],
-            fleet.workers_of(node),
-        )
+        (self.url,) = [server.url for server in serving.nodes if server.node == node]
+        (self.pid,) = fleet.workers_of(node)
         self.start_s = sum(psutil.Process(self.pid).cpu_times()[:2])
 
     def run_bare_session(self, rows: int) -> tuple[list[float], float]:

@@ -38,11 +38,10 @@ if __name__ == "__main__":
     )
     if workload.polls_fast:
         job.to_server({"server": {"task_request_interval": POLL_S}})
-    framework, exchanged = (
-        (FrameworkType.PYTORCH, ExchangeFormat.PYTORCH)
-        if workload.streams
-        else (FrameworkType.NUMPY, ExchangeFormat.NUMPY)
-    )
+    if workload.streams:
+        framework, exchanged = FrameworkType.PYTORCH, ExchangeFormat.PYTORCH
+    else:
+        framework, exchanged = FrameworkType.NUMPY, ExchangeFormat.NUMPY
     job.to_clients(
         ScriptRunner(
             script=str(Path(__file__).with_name("flare_client.py")),

@@ -18,7 +18,8 @@ class Trainer:
     """Trains on the rows (examples) of one slot, which is one node's numbered part of the training data."""
 
     def __init__(self, workload: Workload, slot: int) -> None:
-        self._workload, self._slot = workload, slot
+        self._workload = workload
+        self._slot = slot
         with np.load(workload.rows_file(slot)) as file:
             self._x, self._y = torch.from_numpy(file["x_train"]), torch.from_numpy(file["y_train"])
         self.rows = len(self._y)

@@ -28,7 +28,9 @@ class System(ABC):
     """Further ports that nodes may use to get their credentials."""
 
     def __init__(self, deployment: Deployment, workload: Workload) -> None:
-        self.deployment, self.workload, self.folder = deployment, workload, deployment.folder
+        self.deployment = deployment
+        self.workload = workload
+        self.folder = deployment.folder
         self.nodes = [f"node-{slot}" for slot in range(workload.nodes)]
 
     def deploy(self) -> None:

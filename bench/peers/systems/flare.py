@@ -24,7 +24,8 @@ BUILDERS: Final = (
 
 
 class Flare(System):
-    title, package = "NVIDIA FLARE", "nvflare"
+    title = "NVIDIA FLARE"
+    package = "nvflare"
 
     def configure(self) -> None:
         participants: list[dict[str, Any]] = [

@@ -40,7 +40,8 @@ root-certificates = "{{ca}}"
 
 
 class Flower(System):
-    title, package = "Flower", "flwr"
+    title = "Flower"
+    package = "flwr"
 
     def configure(self) -> None:
         # Flower leaves it to the operator to make a CA and the SuperLink's certificate.

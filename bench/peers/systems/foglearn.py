@@ -72,9 +72,10 @@ class Foglearn(System):
         answer = self.deployment.run(
             "enroll", "fogctl", "enroll", *self.nodes, "--json", "--timeout=60", "--config", OPERATOR
         )
-        for slot, (node, each) in enumerate(zip(self.nodes, json.loads(answer)["data"]["lines"], strict=True)):
+        enrolments = json.loads(answer)["data"]["lines"]
+        for slot, (node, enrolment) in enumerate(zip(self.nodes, enrolments, strict=True)):
             config = self.folder / f"agent-{node}.yaml"
-            self.deployment.run(f"join-{node}", *ON_NODES, "fog-agent", "join", each["line"], "--config", config)
+            self.deployment.run(f"join-{node}", *ON_NODES, "fog-agent", "join", enrolment["line"], "--config", config)
             with config.open("a") as file:
                 file.write(f"datasets: {json.dumps({'rows': str(self.workload.rows_file(slot))})}\n")
 
@@ -101,7 +102,8 @@ class Foglearn(System):
 
     def have_nodes_joined(self) -> bool:
         with contextlib.suppress(Unreachable):
-            return sum(node.state == ONLINE for node in self._client.ask(ListNodes()).nodes) > len(self.nodes)
+            online = sum(node.state == ONLINE for node in self._client.ask(ListNodes()).nodes)
+            return online > len(self.nodes)  # the cloud node counts too
         return False
 
     def submit(self) -> None:
@@ -119,7 +121,8 @@ class Foglearn(System):
                 raise Failed(f"the job failed: {status.why}")
             for closed in status.history:
                 self._last_round = closed.round
-                self._closed += closed.updates == len(self.nodes)
+                if closed.updates == len(self.nodes):
+                    self._closed += 1
         return self._closed
 
     def model(self) -> Arrays:
