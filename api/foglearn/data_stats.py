@@ -1,8 +1,8 @@
 """Collects statistics of a data set from the nodes that have it, for `Fleet.data_stats` and `fogctl data stats`.
 
-In the first round, each node returns a summary of its columns. The client derives common histogram bins ("limits") from
-these summaries, and in the second round each node counts its values into those bins. The coordinator relays the
-requests and answers. If the user and the node have certificates, the answers and the bins are sealed, that is,
+In the first round, each node returns a summary of its columns. The client derives common limits (edges) of histogram
+bins from these summaries, and in the second round each node counts its values into those bins. The coordinator relays
+the requests and answers. If the user and the node have certificates, the answers and the limits are sealed, that is,
 encrypted end to end.
 """
 
@@ -49,10 +49,13 @@ def data_stats(
     wait_s: float = READ_TIMEOUT_S,
     log: Callable[[str], None] = lambda text: None,
 ) -> DataStats:
-    """Implement `Fleet.data_stats`. `log` receives a progress message at the start of each round."""
+    """Implement `Fleet.data_stats`. `log` receives a progress message at the start of each round.
+
+    `label` names the label column. A node with fewer than `min_rows` rows reports no statistics of its columns.
+    """
     if min_rows < MIN_REPORTED_COUNT:
         raise ConfigError(f"min_rows: expected at least {MIN_REPORTED_COUNT}, got {min_rows}")
-    if not wait_s > 0:
+    if not wait_s > 0:  # also refuses NaN
         raise ConfigError(f"the time to wait must be above 0 s, got {wait_s:g}")
     format_keys = msgspec.to_builtins(config.convert(dict(format or {}), TableFormat, key="format"))
     request = StatsRequest(
@@ -153,6 +156,7 @@ class _StatsCollector:
                 self.failures.append(NodeFinding("no_answer", node, "", f"{prefix}the answer fails its check: {error}"))
 
     def _unseal(self, node: str, request: StatsRequest, summary: bytes | SealedEnvelope) -> bytes:
+        """Decrypt a node's summary. A user with a certificate accepts a plain one only with `broker.insecure` set."""
         signer = self._client.signer
         if isinstance(summary, bytes):
             if signer is not None and not signer.insecure:
@@ -160,6 +164,7 @@ class _StatsCollector:
             return summary
         if signer is None:
             raise WireError("it is sealed, and fogctl has no `identity:`")
+        # The last argument is the name and the kind of the party that must have signed it.
         content = open_envelope(signer.keys, summary, request.associated_data("figures"), (node, "node"))
         self._sealing_nodes[node] = signer.keys.verify_certificate(summary.certificate)
         return content

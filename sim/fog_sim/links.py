@@ -45,11 +45,11 @@ class LinkModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """
 
     def facts(self) -> NodeLink:
-        """Return the link as an agent would measure and report it."""
+        """Return the link as a real node would measure and report it."""
         return NodeLink(
             rtt_s=2 * self.latency_s,
             bandwidth_bytes_s=self.up_bytes_s,
-            byte_j=resolve_radio(self.radio).end_to_end_j_per_byte / 2,
+            byte_j=resolve_radio(self.radio).end_to_end_j_per_byte / 2,  # the mean of sending and receiving
         )
 
 
@@ -228,8 +228,8 @@ class MobilityModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     out, the nodes move as the `cell` says.
     """
     report_s: Annotated[float, Meta(ge=0.1, le=86_400)] = 5.0
-    """How often a node tells the coordinator of changed links, in seconds. It names those that it expects to last at
-    least as long.
+    """How often a node tells the coordinator of changed links, in seconds. It reports only the links that it expects
+    to last until its next report.
     """
 
 
@@ -329,7 +329,10 @@ WIRED = LinkModel(up_bytes_s=1e9, down_bytes_s=1e9, latency_s=0.0001)
 
 
 def fleet(name: str) -> Fleet:
-    """Return the preset with this name, or load the YAML file at this path. Raise ConfigError if it is neither."""
+    """Return the models of all links and nodes, from the preset with this name or the YAML file at this path.
+
+    Raise ConfigError if it is neither.
+    """
     if name in PRESETS:
         return PRESETS[name]
     if Path(name).is_file():

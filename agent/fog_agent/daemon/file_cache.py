@@ -67,7 +67,7 @@ class FileCache:
         """The digests of the files whose downloaded chunks are being decrypted."""
         self._entries: dict[StoredFile, _CacheEntry] = {}
         self._job_attempts: dict[str, tuple[float, int]] = {}
-        """The submission time and rollout number of each job, by which a new job or rollout is recognised."""
+        """Each job's submission time and rollout number (`attempt`), by which a new job or rollout is recognised."""
         self._active_entry: _CacheEntry | None = None
         """The file that is being downloaded. Other files may be verified at the same time."""
         self.max_payload_bytes = 0
@@ -118,7 +118,10 @@ class FileCache:
         return None, False
 
     def with_file_presence(self, job: DesiredJob) -> DesiredJob:
-        """Return the job with each release (version of its served model) marked as present on this node or not."""
+        """Return the job with each release (version of its served model) marked as present on this node or not.
+
+        The `standby` release is loaded beside the active one, as a rollout's candidate or as the target of a rollback.
+        """
         if (deployment := job.deployment) is None:
             return job
         active, *others = (
@@ -142,15 +145,15 @@ class FileCache:
     # -- in ----------------------------------------------------------------------------------
 
     def on_desired(self, now: float, jobs: Sequence[DesiredJob]) -> None:
-        """Set the jobs whose files are needed.
+        """Set the jobs that the coordinator wants this node to run, and whose files are therefore needed.
 
         A new job, or one that begins a new rollout of a model version, has its files verified and their failures reset.
         """
         self._set_needed_files(now, [file for job in jobs for file in job.all_files])
-        attempts = {
+        submissions_and_rollouts = {
             job.job: (job.submitted_at, job.deployment.attempt if job.deployment is not None else 0) for job in jobs
         }
-        new_jobs = [job for job in jobs if attempts[job.job] != self._job_attempts.get(job.job)]
+        new_jobs = [job for job in jobs if submissions_and_rollouts[job.job] != self._job_attempts.get(job.job)]
         for file in [file for job in new_jobs for file in job.all_files]:
             entry = self._entries[file]
             entry.state = FileState(file)
@@ -158,7 +161,7 @@ class FileCache:
             if entry.next_attempt_at is not None:
                 entry.next_attempt_at = now
             self.recheck(now, [file])
-        self._job_attempts = attempts
+        self._job_attempts = submissions_and_rollouts
 
     def recheck(self, now: float, files: Iterable[StoredFile]) -> None:
         """Verify those `files` that should be on disk. A present file counts as present until the check fails."""
@@ -189,7 +192,7 @@ class FileCache:
             self._interrupt_download(now, entry)
 
     def on_frame(self, now: float, payload: bytes) -> bool:
-        """Handle a downloaded frame, and return whether an attempt has ended. Raises WireError if malformed."""
+        """Handle a message of the download, and return whether a fetch has ended. Raises WireError if malformed."""
         entry = self._active_entry
         if entry is None or entry.fetch is None:
             return False
@@ -198,7 +201,7 @@ class FileCache:
         return self._process_fetch(now, entry, entry.fetch)
 
     def on_unsealed(self, now: float, digest: str, reason: str | None) -> bool:
-        """Handle the outcome of decrypting a file's chunks, and return whether an attempt has ended."""
+        """Handle the outcome of decrypting a file's chunks, and return whether a fetch has ended."""
         self._unsealing.discard(digest)
         ended = False
         for file, entry in self._entries.items():
@@ -248,7 +251,7 @@ class FileCache:
         if self._active_entry is not None and self._active_entry.state.file not in self._entries:
             self._active_entry = None
         for file in previous_entries:
-            self._store.touch(file.digest)
+            self._store.touch(file.digest)  # marks it as recently used
         self._delete_unused(MAX_UNUSED_FILES)
         self.recheck(now, [file for file in self._entries if file not in previous_entries])
 
@@ -278,7 +281,7 @@ class FileCache:
         if not (fetch.ended or fetch.found_damaged):
             return False
         entry.fetch = None
-        entry.present = fetch.done
+        entry.present = fetch.done  # it has ended with success
         if self._active_entry is entry:
             self._active_entry = None
         if fetch.done:
@@ -309,4 +312,5 @@ class FileCache:
         surplus = unused[keep_count:]
         for name in surplus:
             self._store.delete(name)
+        # `delete` ignores errors, so check that a file is really gone.
         return any(self._store.size(name) is None for name in surplus)

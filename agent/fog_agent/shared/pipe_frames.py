@@ -27,7 +27,7 @@ EXIT_NEEDS_FULL_WORKER: Final = 4
 
 
 class WorkerSetup(Struct, frozen=True, tag="setup"):
-    """The first frame to a worker, with the node's facts and configuration. Most fields mirror `AgentConfig`."""
+    """The first frame to a worker, which describes the node. Most fields come from the daemon's `AgentConfig`."""
 
     node: str
     site: str
@@ -35,6 +35,7 @@ class WorkerSetup(Struct, frozen=True, tag="setup"):
     tier: str
     """The node's class, from `thing` (the smallest) through `edge` and `fog` to `cloud`."""
     fleet: str
+    """The name that the node shares with its coordinator and that coordinator's other nodes."""
     broker: BrokerConfig
     state_dir: str
     """The node's state folder. The worker uses `jobs/JOB` in it, and also stores the node's measured speed there."""
@@ -42,7 +43,9 @@ class WorkerSetup(Struct, frozen=True, tag="setup"):
     incarnation: int
     """The start number of this worker, by which peers tell it from the job's earlier workers on this node."""
     datasets: dict[str, str] = {}
+    """The path of each of the node's data sets, by name."""
     weights: dict[str, str] = {}
+    """The path of each file of initial weights that a job may ask for, by name."""
     allow_models: tuple[str, ...] = ()
     """The installed user code that the job may import."""
     modules: ModuleTrust = ModuleTrust()
@@ -50,6 +53,7 @@ class WorkerSetup(Struct, frozen=True, tag="setup"):
     methods: tuple[str, ...] = ()
     """The learning methods from installed packages that the worker may load."""
     chunk_bytes: int = 256 * 1024
+    """The largest piece of a tensor in one MQTT message."""
     memory_bytes: int = 0
     """The memory that the node has for its workers, or 0 if it is unknown."""
     rows: RowPolicies = RowPolicies()
@@ -63,7 +67,7 @@ class WorkerSetup(Struct, frozen=True, tag="setup"):
     shares_machine: bool = False
     """Whether other agents run on this machine."""
     metrics: bool = True
-    """Whether to collect all metrics. If not, only bytes, requests and the speed for placement are reported."""
+    """Whether to collect all metrics. If not, only bytes, requests and the node's computing speed are reported."""
     power: PowerModel = EnergyConfig().power_model("edge")
     log_level: str = "INFO"
     http: HttpConfig | None = None
@@ -73,7 +77,9 @@ class WorkerSetup(Struct, frozen=True, tag="setup"):
     providers: tuple[str, ...] | None = None
     """The ONNX Runtime execution providers for serving, or None to try those that are available."""
     sd_card: bool = False
+    """Whether `state_dir` is on flash memory that wears out."""
     privacy_budgets: dict[str, PrivacyBudget] = {}
+    """The differential privacy budget of each data set, for all jobs together."""
     capture: CapturePolicy = CapturePolicy()
     """Which inference requests the node may keep, to be labelled and trained on."""
     max_row_share: float | None = None
@@ -99,7 +105,7 @@ class LinkLimits(Struct, frozen=True, tag="link"):
     metered: bool = False
     """Whether the link is paid by the byte."""
     max_bytes_per_s: float | None = None
-    """The rate limit of each worker that does not serve, or None if there is none."""
+    """The rate limit of each worker that does not serve a model, or None if there is none."""
 
     def keepalive_s(self, broker: BrokerConfig) -> int:
         """Return the keepalive of a connection that is mostly idle."""

@@ -92,6 +92,7 @@ class LocalFleet:
             agents: The number of edge nodes, named agent-1 and so on. There is also one cloud node.
             broker: "mosquitto", "embedded" (a pure Python broker) or "auto".
             backend: What the workers compute with. Tests use "standin", which needs no torch.
+            fleet: The fleet's name.
             metrics: Whether the coordinator serves metrics on a free local port, at `metrics_url`.
             sites: The number of sites (local networks), named site-1 and so on. Each has a mosquitto that is bridged to
                 the cloud's broker, and the agents are assigned to them round-robin. With 0, there is a single broker.
@@ -120,7 +121,10 @@ class LocalFleet:
         """The traffic counter of each broker, keyed by its site or `cloud`. It is empty in a fleet without sites."""
         self.identities = Identities(folder / "keys", fleet) if sealed else None
         self.signing_key = folder / "signing.pem"
-        """The key with which clients sign the code that they submit. Agents trust it unless given `policy.modules`."""
+        """The key with which clients sign the code that they submit.
+
+        Agents trust it, unless their options list other trusted signers in `policy.modules`.
+        """
         self.metrics_port = free_port() if metrics else 0
 
     def __enter__(self) -> Self:
@@ -265,7 +269,7 @@ class LocalFleet:
         self.spawn(
             "spawner",
             [sys.executable, "-m", "fog_agent.worker.spawner", "--socket", str(self._spawner_socket)],
-            stdin=subprocess.PIPE,
+            stdin=subprocess.PIPE,  # it exits when its standard input closes
         )
 
     def start_agent(self, node: str, **options: Any) -> None:
@@ -280,7 +284,7 @@ class LocalFleet:
             "state_dir": str(self.folder / node),
             "backend": self._backend,
             "heartbeat_s": 2.0,
-            "drain_s": 20.0,
+            "drain_s": 20.0,  # how long it waits after SIGTERM for its work to move to other nodes
             "log_level": self._log_level,
             "shares_machine": True,
             "http": {"port": 0},
@@ -333,7 +337,7 @@ class LocalFleet:
         process = self.processes.pop(name)
         with contextlib.suppress(ProcessLookupError):
             process.send_signal(signum)
-            process.send_signal(signal.SIGCONT)
+            process.send_signal(signal.SIGCONT)  # a suspended process must run to handle the signal
         try:
             process.wait(wait_s)
         except subprocess.TimeoutExpired:
@@ -454,7 +458,7 @@ class _ThrottledLog:
 
 
 def _is_short_lived(process: psutil.Process) -> bool:
-    """Whether a child of an agent only reads a data set or decrypts chunks, or has just exited."""
+    """Whether a child of an agent only reads a data set or decrypts a downloaded file, or has just exited."""
     short_lived_modules = {"fog_learning.data.contents", "fog_agent.daemon.node.unsealing"}
     try:
         return not short_lived_modules.isdisjoint(process.cmdline())

@@ -178,7 +178,7 @@ def referenced_files(config_path: Path, keys: Iterable[str]) -> list[str]:
         section, _, leaf_key = key.rpartition(".")
         settings = (document.get(section) or {}) if section else document
         name = settings.get(leaf_key) or ""
-        if Path(name).name == name:
+        if Path(name).name == name:  # a file name without a folder, or "" if the key is not set
             names.add(name)
             continue
         is_visible_certificate = (

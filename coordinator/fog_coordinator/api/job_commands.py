@@ -50,42 +50,48 @@ def submit(core: Core, now: float, user: str, request_id: str, request: SubmitJo
     token = f"{user}/{request.token}" if request.token else f"{user}/request/{request_id}"
     if len(msgspec.msgpack.encode(request.spec)) > MAX_SPEC_BYTES:
         raise ConfigError(f"spec: larger than {MAX_SPEC_BYTES // 1024} KiB: too large for a job file")
-    file, method = core.check_job(request.spec)
-    planner.check_plannable(file, method)
+    job_file, method = core.check_job(request.spec)
+    planner.check_plannable(job_file, method)
     for job in core.job_table.jobs:
         if job.token == token:
             # Compare what the user wrote, without the model versions and the Flower strategy that were filled in.
             earlier_spec = without_added_strategy(unpinned_spec(job.spec))
-            new_spec = without_added_strategy(unpinned_spec(job_spec(file)))
+            new_spec = without_added_strategy(unpinned_spec(job_spec(job_file)))
             if earlier_spec != new_spec:
                 raise ConfigError(f"token: it was used for another job ({job.id}); choose a new one")
             return JobSubmitted(job=job.id, state=job_status.displayed_state(core, job), repeated=True)
     # Replace references to the model registry, such as tags, by fixed version numbers.
-    file, files = pin_versions(file, method, core.models)
-    check_files(job_spec(file), core.files)
+    job_file, files_for_workers = pin_versions(job_file, method, core.models)
+    check_files(job_spec(job_file), core.files)
     if method.serves:
-        check_serving_job(file, core.job_table, core.models, core.node_table)
+        check_serving_job(job_file, core.job_table, core.models, core.node_table)
     same_name_job = next(
-        (job for job in core.job_table.jobs if job.name == file.name and job.state not in ENDED_STATES), None
+        (job for job in core.job_table.jobs if job.name == job_file.name and job.state not in ENDED_STATES), None
     )
     if same_name_job is not None:
         raise Refused(
-            f"a job named {file.name!r} is {same_name_job.state.replace('_', ' ')}; "
+            f"a job named {job_file.name!r} is {same_name_job.state.replace('_', ' ')}; "
             "cancel it, wait for its end, or choose another name"
         )
     if sum(job.state not in ENDED_STATES for job in core.job_table.jobs) >= MAX_UNENDED_JOBS:
         raise Refused(f"{MAX_UNENDED_JOBS} jobs have not ended yet; cancel some first")
     job = new_job(
-        file, method, job_spec(file), id=_free_id(core, file.name, user), user=user, token=token, submitted_at=now
+        job_file,
+        method,
+        job_spec(job_file),
+        id=_free_id(core, job_file.name, user),
+        user=user,
+        token=token,
+        submitted_at=now,
     )
-    job.files = files
-    job.apply_job_file(file, method)
+    job.files = files_for_workers
+    job.apply_job_file(job_file, method)
     # A job that starts from a registered model inherits its description of the inputs, its base weights, and the
     # differential privacy budget that was spent on it.
-    job.inputs = inherited_inputs(file, core.models)
-    job.initial_weights_digest = inherited_base(file, core.models)
+    job.inputs = inherited_inputs(job_file, core.models)
+    job.initial_weights_digest = inherited_base(job_file, core.models)
     job.inherited_privacy = inherited_account(job.spec, core.models)
-    if file.privacy.dp:
+    if job_file.privacy.dp:
         job.rdp = ZERO_RDP  # the job's own spending, in Rényi differential privacy
     # A job that converts a version to ONNX (an export) adds files to that version, so the user must own it.
     if (
@@ -109,8 +115,8 @@ def submit(core: Core, now: float, user: str, request_id: str, request: SubmitJo
 def _free_id(core: Core, name: str, user: str) -> str:
     """Return the job's name as its id, or the name with -2, -3 … if that id is taken.
 
-    A failed attempt of the same user does not take an id. A job that only the nodes know does, because reusing its id
-    would make them delete its checkpoints.
+    The id of a failed attempt by the same user counts as free. The id of a job that some nodes still have, but that the
+    coordinator does not know, counts as taken: reusing it would make those nodes delete that job's checkpoints.
     """
     job_id = name
     number = 1
@@ -151,6 +157,7 @@ def stop(core: Core, now: float, job: Job) -> JobStateReply:
 
 
 def cancel(core: Core, now: float, job: Job, keep_model: bool) -> JobStateReply:
+    """Cancel the job. With `keep_model`, a training job that has started first delivers its current model."""
     if job.state in {FINISHED, FAILED}:
         raise Refused(f"{job.id} is {job.state} already; nothing to cancel")
     if job.state not in ENDED_STATES:  # a repeated cancel is the same cancel
@@ -189,4 +196,5 @@ def remove(core: Core, now: float, job: Job, discard_digest: str) -> None:
             f"`fogctl job result {job.id}` fetches it, --yes removes the job"
         )
     core.remove_job(now, job)
+    # Let the file store delete the final weights, those kept from earlier rounds, and the personalised models.
     core.files.release(now, (job.digest, *job.kept_digests.values(), *job.personalised_digests))

@@ -55,15 +55,18 @@ def update_table(
     old_peers = {assignment.task: assignment.peer() for assignment in assignments}
     old_table = (old_peers, job.replica_holders, job.published_ingress, job.row_terms)
     for assignment in assignments:
+        # If the node is draining (about to leave), note the round that its task may still finish.
         assignment.drain_round = round_at_drain(job, assignment, node_table.get(assignment.node))
     log_lines = move_tasks(now, job, node_table, rules, busy, assignments)
     for assignment in assignments:
         if job.state == PREPARING:
             assignment.incarnation = 0
         else:
+            # A task with data stays live for a grace period after its node or worker has gone.
             assignment.incarnation = incarnation_with_grace(
                 now, job, assignment, node_table.get(assignment.node), rules
             )
+        # The coordinator may have lost its record of an instance that still runs. That is not a new instance.
         if assignment.incarnation and runs_last_instance(job, assignment, node_table.get(assignment.node)):
             assignment.last_instance = (assignment.node, assignment.incarnation)
     update_replica_holders(now, job, node_table, rules)
@@ -95,7 +98,9 @@ def update_table(
             node = node_table.get(assignment.node)
             assignment.live_link = NodeLink.of(node.profile) if node is not None else NodeLink()
             worker = node.workers.get(job.id) if node is not None else None
-            if worker is not None and worker.examples is not None:  # its counts are by slot, a part of the job's data
+            # The worker counts its examples by slot, which is a numbered part of the job's data. The section
+            # "learner" means that the job has the user's own training code, which may report no examples.
+            if worker is not None and worker.examples is not None:
                 assignment.examples = assignment.examples or worker.examples.rows.get(assignment.slot, 0)
                 assignment.has_no_examples = worker.examples.rows.get(assignment.slot) == 0 and "learner" in job.spec
                 assignment.class_counts = worker.examples.class_counts.get(assignment.slot, ())
@@ -129,6 +134,7 @@ def _absence_suffix(now: float, node: Node | None, rules: Rules) -> str:
 
 def _fetch_root_replica(job: Job, assignment: Assignment, node_table: NodeTable) -> list[str]:
     """Make the root task, which makes rounds final, fetch a replica if it restarts on a node without checkpoints."""
+    # A label is the number of a checkpoint.
     if assignment.task != job.root or assignment.checkpoint_source or newest_label(job, assignment) != NO_CHECKPOINT:
         return []
     assignment.checkpoint_source = newest_holder(

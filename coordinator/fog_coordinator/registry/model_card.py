@@ -35,6 +35,7 @@ def build_model_card(entry: JobEntry, kept_round: int = 0, final_records: Iterab
     job, file = entry.job, entry.file
     final_records = tuple(final_records)
     sources = _source_inputs(entry) if entry.method.branches else {}
+    # Nodes report only the first few class names. Use them only if there is one for each output.
     class_names = (
         job.classes.names if job.classes is not None and len(job.classes.names) == job.classes.output_count else ()
     )
@@ -51,6 +52,7 @@ def build_model_card(entry: JobEntry, kept_round: int = 0, final_records: Iterab
         base_card,
         inputs=job.inputs if sources else base_card.inputs,
         sources=sources,
+        # In a job that scales the inputs on each node separately, by the statistics of that node's examples.
         scales={node: scale_from_moments(moments) for node, moments in sorted(job.node_moments.items())},
         versions=job.versions,
         privacy=privacy,
@@ -62,7 +64,10 @@ def build_model_card(entry: JobEntry, kept_round: int = 0, final_records: Iterab
 
 
 def _anomaly_threshold(entry: JobEntry, kept_round: int, final_records: Iterable[RoundRecord]) -> Threshold | UnsetType:
-    """Return the threshold for anomaly scores from the newest evaluated round up to `kept_round` (0 means any)."""
+    """Return the threshold for anomaly scores from the newest evaluated round up to `kept_round` (0 means any).
+
+    The threshold also states the share of false alarms for which it was chosen.
+    """
     stored_records = (closed_round.record for closed_round in entry.history.rounds.values())
     records = {record.round: record for record in (*stored_records, *final_records)}
     for round_number in sorted(records, reverse=True):
@@ -70,7 +75,7 @@ def _anomaly_threshold(entry: JobEntry, kept_round: int, final_records: Iterable
             continue
         metrics = records[round_number].numbers
         score = metrics.get(THRESHOLD, 0.0)
-        if 0 < score <= MAX_SAFE_INTEGER:
+        if 0 < score <= MAX_SAFE_INTEGER:  # also rejects NaN and infinity
             return Threshold(score, entry.file.evaluation.false_alarm_share, round_number)
     return UNSET
 
@@ -79,7 +84,7 @@ def _source_inputs(entry: JobEntry) -> dict[str, SourceInputs]:
     """Describe the input of each data source of a model that has one branch of layers per source.
 
     The keys are the names of the data views (the features that each source sees), or else number the sources.
-    `job.roster` has the node of each source, in the same order.
+    `job.roster` has the node of each source, in the same order. A view may name its own data set and model.
     """
     nodes = entry.job.roster
     views = entry.file.data.resolved_views or {f"source-{slot}": FULL_VIEW for slot in range(len(nodes))}

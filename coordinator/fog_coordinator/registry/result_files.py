@@ -56,7 +56,7 @@ def result_files(method: Method, result: Result, weights: str, contents: Mapping
     # Blobs that were never hashed have a temporary name, which starts with "~".
     if any(blob.digest.startswith("~") for blob in result.refs.values()):
         raise WireError("one of its files has no digest")
-    if result.reason:
+    if result.reason:  # why the job has failed
         return ResultFiles()
     if method.gives_exports:
         return ResultFiles(exports=_decode_exports(result, contents))

@@ -39,8 +39,9 @@ DECODERS: Final[Mapping[str, Callable[[bytes], Any]]] = {
 }
 """The decoder of each journal table.
 
-"records" holds what operators have set for nodes, "loops" the automatic retraining of served models, "standings"
-certificates and revocations, "tickets" enrolment tokens, and "checks" the pending validations of model files.
+"counts" holds the totals of each job's counters, "records" what operators have set for nodes, "loops" the automatic
+retraining of served models, "standings" certificates and revocations, "tickets" the tokens with which new nodes enrol,
+and "checks" the pending validations of model files.
 """
 MAX_REASON_CHARS: Final = 200
 

@@ -2,8 +2,8 @@
 
 The decisions are made by the state machine `Rollout`. This module feeds it the latest reports of the job's nodes
 (`job.roster`), writes its decisions to the journal (the coordinator's database) and publishes them to the nodes. That
-happens in sweeps, the coordinator's periodic passes, and never on a heartbeat. The interval between two steps grows
-with the job's number of nodes, so that the average cost stays constant.
+happens in sweeps, the coordinator's periodic passes, and never on a heartbeat. Each such update of a rollout is a step.
+The interval between two steps grows with the job's number of nodes, so that the average cost stays constant.
 """
 
 from __future__ import annotations
@@ -113,7 +113,7 @@ class RolloutController:
         """Begin a rollout in a job whose previous rollout has ended."""
         assert job.serving is not None
         if (last_rollout := job.serving.rollout) is not None:
-            rollout.attempt = last_rollout.attempt + 1
+            rollout.attempt = last_rollout.attempt + 1  # numbers the job's rollouts
             rollout.lagging = last_rollout.lagging
             rollout.previous_version = last_rollout.rollback_version
         job.serving.rollout = rollout
@@ -126,10 +126,12 @@ class RolloutController:
 
         `line` is an extra line for the job's log, for a change that a user asked for. The rollout's
         `transitions` are the nodes that take part in it, and its `lagging` nodes those that have missed a switch.
+        A transition's `fallback` is the version that its node comes from.
         """
         serving, rollout = _serving_and_rollout(job)
         fleet_state = self._fleet_state
         old_phase = rollout.phase
+        # The label gate compares the two versions on labelled examples.
         old_stage = (rollout.phase, rollout.attempt, rollout.label_gate_passed)
         old_stable_version = rollout.stable_version
         old_transitions = set(rollout.transitions)
@@ -167,7 +169,7 @@ class RolloutController:
         elif lines or changed_nodes:
             fleet_state.write_job(job)
             for node in changed_nodes:
-                fleet_state.desired_state.mark_changed(node)
+                fleet_state.desired_state.mark_changed(node)  # send the node anew what it should run
 
     def _step(self, now: float, job: Job, elapsed_s: float, requests: dict[str, float]) -> None:
         fleet_state = self._fleet_state
@@ -223,8 +225,10 @@ def node_report(
     worker = worker_of(job, node)
     state = serving_state(job, node)
     crashing = node.node in job.worker_crashes and job.worker_crashes[node.node].count >= MAX_CRASHES
+    # The absence refusal says why a node can take no work: it is offline, is draining, or has not been seen yet.
     available = absence_refusal(node) in (None, NOT_SEEN_YET) and (worker is None or worker.phase != REFUSED)
     if worker is None or state is None or job.serving is None or job.is_stale(node.node, worker.incarnation):
+        # Lost means that the node fell silent without shutting down properly, while the coordinator was listening.
         lost = not (available or node.online or node.reason == STOPPED) and node.silent_since > listening_since
         return NodeReport(
             available, crashing=crashing, lost_at=node.silent_since if lost else None, site=node.profile.site

@@ -1,8 +1,8 @@
 """The command line `fog-coordinator run | check | install | backup | restore | migrate`.
 
-The coordinator keeps its durable state in the journal, a database in SQLite or PostgreSQL. Its results and models lie
-in its state folder, and optionally in a store (S3 or a shared folder) that a standby can read too. fogctl is the users'
-command-line client.
+The coordinator manages a fleet, a named set of nodes. It keeps its durable state in the journal, a database in SQLite
+or PostgreSQL. Its results and models lie in its state folder, and optionally in a store (S3 or a shared folder) that a
+standby can read too. fogctl is the users' command-line client.
 
 Each command imports the modules that need SQLAlchemy itself, so that `--help` works without it and an error can name
 the missing pip extra.
@@ -119,8 +119,8 @@ def check(
         raise ConfigError("; ".join(warnings))
     METHODS.allow(settings.methods)
     _load_credentials(settings)
-    check_plain_text(settings.broker)
-    tls_context(settings.broker)
+    check_plain_text(settings.broker)  # refuses a remote broker without TLS, unless `insecure` is set
+    tls_context(settings.broker)  # only to check that the TLS files can be loaded
     folder = state_dir(settings)
     with _lock_folder(folder):
         rows = _check_and_count_rows(settings, folder)
@@ -301,7 +301,11 @@ def _load_settings(
 
 
 def _load_credentials(config: CoordinatorConfig) -> Credentials:
-    """Load the coordinator's keys. Raise ConfigError if they cannot be read or belong to somebody else."""
+    """Load the coordinator's keys. Raise ConfigError if they cannot be read or belong to somebody else.
+
+    The credentials also say whether the coordinator manages the broker's users, as it can with RabbitMQ and with
+    Mosquitto's dynamic security plugin.
+    """
     if config.identity is None:
         return Credentials(
             insecure=config.broker.insecure, dynamic_security=config.dynamic_security, rabbitmq=bool(config.rabbitmq)
@@ -310,7 +314,7 @@ def _load_credentials(config: CoordinatorConfig) -> Credentials:
     from fog_common.identity.keyring import Keyring
 
     keys = Keyring.read(config.identity)
-    if keys.local_holder.kind != "coordinator":
+    if keys.local_holder.kind != "coordinator":  # the party that the certificate names
         raise ConfigError(
             f"identity.certificate: {config.identity.certificate} belongs to the {keys.local_holder.kind} "
             f"{keys.local_holder.name}, not to the coordinator"
@@ -321,7 +325,7 @@ def _load_credentials(config: CoordinatorConfig) -> Credentials:
         issuer,
         config.broker.insecure,
         config.dynamic_security,
-        config.password_port or config.broker.endpoints[0].port,
+        config.password_port or config.broker.endpoints[0].port,  # where new nodes log in to get a certificate
         config.fleet,
         bool(config.rabbitmq),
     )

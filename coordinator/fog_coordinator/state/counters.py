@@ -68,13 +68,15 @@ class CounterTotals(Struct):
         last_values = self.last_values
         for name, value in values.items():
             previous = last_values.get(name, 0.0)
-            # A counter that decreases is wrong, so its old value is kept.
+            # A counter that decreases or is not finite is wrong, so its old value is kept. The second condition
+            # records a new counter that is still 0.
             if previous < value < inf or (value == previous and name not in last_values):
                 last_values[name] = value
                 growth[name] = value - previous
         return growth
 
     def sums(self) -> dict[str, float]:
+        """Return the total of each counter."""
         if not self.base:
             return self.last_values
         return {
@@ -89,7 +91,7 @@ class EnergyReading(Struct, frozen=True):
     process: ShortStr
     """The nonce that identifies the process of the node's agent."""
     joules: CounterValues
-    """Joules by source, which says how they were obtained: measured, fitted or modelled."""
+    """Joules by source: measured (by a sensor), fitted (a sensor with a correction) or modelled (estimated)."""
     joules_by_use: CounterValues = field(name="uses")
     """Joules by keys of the form `joules/SOURCE/USE`, where the use is what they were spent on, such as `compute`."""
     incarnation: NonNegativeInt
@@ -98,7 +100,7 @@ class EnergyReading(Struct, frozen=True):
     role_seconds: CounterValues = field(name="roles")
     """Seconds of computing by role, such as `server` or `trainer`."""
     modelled_joules: tuple[NonNegativeFloat, NonNegativeFloat] = field(default=(0.0, 0.0), name="modelled")
-    """The joules that the worker's energy model estimates for preparing and for training."""
+    """The joules that the worker's energy model estimates before its first task ran, and for training."""
     taken_at: Finite = field(default=0.0, name="at")
     """Time of the heartbeat."""
 

@@ -30,13 +30,14 @@ PEER_EXCLUSION_REASONS: Final = {
 def slot_lines(status: JobStatus) -> list[str]:
     """Return the table of `fogctl job nodes`, without the columns that are unknown for all nodes."""
     if not status.slots:
-        return [f"{status.job} has no nodes with data: {status.line}"]
+        return [f"{status.job} has no nodes with data: {status.line}"]  # `line` says what the job is doing
     cells = [_slot_cells(status, slot) for slot in status.slots]
     columns = [name for name in cells[0] if any(row[name] is not None for row in cells)]
     rows = [["-" if row[name] is None else str(row[name]) for name in columns] for row in cells]
+    # No note is needed if a node has evaluated ("of round") or the data is not tied to nodes ("slot").
     if "of round" in columns or "slot" in columns:
         notes = []
-    elif status.privacy and status.privacy.unit:  # the job has differential privacy
+    elif status.privacy and status.privacy.unit:  # what differential privacy protects, if the job has it
         notes = ["a job with privacy.dp shows no accuracy of a single node"]
     else:
         notes = [

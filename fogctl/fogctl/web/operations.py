@@ -31,7 +31,10 @@ UNEXPOSED_REQUESTS: Final = (
 )
 """Requests that the API does not offer, because their replies hold secret keys or belong to one MQTT session."""
 _POST_ONLY_REQUESTS: Final = (requests.PlanJob, requests.ReadPush)
-"""Requests that change nothing, but whose arguments do not fit into a query string."""
+"""Requests that change nothing, but whose arguments do not fit into a query string.
+
+`PlanJob` has a whole job file, and `ReadPush`, which asks how the upload of a model went, has a nested object.
+"""
 
 
 class About(Struct, frozen=True):
@@ -58,7 +61,7 @@ class Operation:
 
     arguments: type[Struct]
     returns: Any
-    """The type of `data` in the response, or Path if the response is a file."""
+    """The type of `data` in the envelope (the JSON object around a result), or Path if the response is a file."""
     description: str
     methods: tuple[str, ...]
     run: Callable[[OperationContext, Any], Any] | None = None
@@ -82,7 +85,7 @@ def _request_operation(request_type: type[requests.ApiRequest[Any]]) -> Operatio
         request_type.reply_type,
         inspect.cleandoc(request_type.__doc__ or ""),
         methods,
-        lambda context, request: context.gateway.ask(request),
+        lambda context, request: context.gateway.ask(request),  # the gateway is the connection to the coordinator
         writes,
     )
 

@@ -1,8 +1,9 @@
 """The server's record of which compressed updates it has counted, and which error-feedback residuals are lost.
 
-A sender adds an update that did not count back to its residual, so the server has to tell it, in a receipt. A sender is
-identified by its slot, the number of its part of the training data, and an update by its round and its fingerprint, a
-short hash. The strings in `field(name=...)` are the names under which checkpoints store the fields.
+An update counts if it goes into the server's model. If it does not, its sender must add it back to the residual, so the
+server tells the sender in a receipt. A sender is identified by its slot, the number of its part of the training data,
+and an update by its round and its fingerprint, a short hash. The strings in `field(name=...)` are the names under which
+checkpoints store the fields.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ class ReceiptTracker(Struct):
     late_rounds: int = 0
     """The number of rounds by which an update may be late and still count."""
     newest: RoundReceipt = RoundReceipt(previous_history_hash=0, history_hash=1, oldest_open_round=0, round=0)
-    """The broadcast receipt of the last closed round. Its `history_hash` covers all that was counted so far."""
+    """The last closed round's receipt for all senders. Its `history_hash` covers all that was counted so far."""
     accounts: dict[int, SenderAccount] = field(default_factory=dict)
     """The account of each sender, by slot."""
     lost_residual_count: int = field(default=0, name="losses")
@@ -87,6 +88,7 @@ class ReceiptTracker(Struct):
         history = repr((self.newest.history_hash, round_number, counted)).encode()
         history_hash = int.from_bytes(hashlib.blake2b(history, digest_size=4).digest()) or 1  # 0 means unknown
         ages = range(max(slots_by_age, default=-1) + 1)
+        # One bitmap of senders for the updates that were on time, one for those that were a round late, and so on.
         bitmaps = tuple(Slots.of(*slots_by_age.get(age, ())).bits() for age in ages)
         self.newest = RoundReceipt(self.newest.history_hash, history_hash, oldest_open_round, round_number, bitmaps)
 

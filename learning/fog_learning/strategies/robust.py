@@ -133,10 +133,13 @@ def combine(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Ar
 
     This is an op, a computation that the server requests by name. It returns outputs and metrics.
 
-    The param `updates` is their number, and n0, n1 … are their examples. They were trained from the model in the input
-    `like`, and those that do not match it are left out. `without` lists the top-level submodules that they lack. The
-    params `rule`, `byzantine` and `clip` are those of the job's `aggregation`, with 0 for None. A Strategy in the input
-    `rule` replaces them. The new weights are rounded to a fixed grid, on which later sums are exact.
+    The param `updates` is the number of updates, and n0, n1 … are their numbers of examples. They were trained from the
+    model in the input `like`, and those whose tensors do not match it are left out. The param `without` names the
+    model's top-level submodules that are not aggregated.
+
+    The params `rule`, `byzantine` and `clip` come from the job's `aggregation` section, and are 0 where it sets no
+    value. If the input `rule` holds a Strategy, that is used instead. The new weights are rounded to multiples of a
+    fixed small step, so that later sums of them are exact.
 
     The metric `median` is 1 if too few updates came for the rule, so that their median was taken. Raise OpError if no
     update matches.
@@ -147,7 +150,7 @@ def combine(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Ar
     rule = str(params["rule"])
     f = int(params["byzantine"])
     rules: dict[str, Strategy] = {
-        "each": FedAvg(),  # a user's strategy then gets each update beside this mean
+        "each": FedAvg(),  # for a user's strategy that needs each single update as well as their mean
         "median": Median(),
         "trimmed_mean": TrimmedMean(f),
         "krum": Krum(f),

@@ -58,7 +58,7 @@ class RadioRound(Struct, frozen=True, kw_only=True):
     bytes: int
     """The bytes sent under the grants."""
     air: AirRound | None = None
-    """Set only for a cell with `cell.air`."""
+    """Set only with over-the-air aggregation."""
 
 
 class RadioReport(Struct, frozen=True):
@@ -117,6 +117,10 @@ def radio_report(log: Iterable[GrantUse], history: Sequence[RoundRecord], air: A
 
 
 def _with_air_metrics(digital: RadioRound, transmissions: Sequence[AirTransmission], silent: int) -> RadioRound:
+    """Replace a round's sending costs, which `digital` has for separate uploads, by those of sending over the air.
+
+    The costs cover all of the round's transmissions, and the errors are those of the last one.
+    """
     last = transmissions[-1] if transmissions and transmissions[-1].signal_energy else None
     air = AirRound(
         silent=silent,

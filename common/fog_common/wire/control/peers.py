@@ -16,7 +16,7 @@ from fog_common.wire.types import NonNegativeInt, OptionalSlot, ShortStr
 
 
 class Peer(Struct, frozen=True, gc=False):
-    """One task of a job, as the placement table describes it. The table validates the names of all rows at once."""
+    """One task of a job, as the placement table describes it. Its names are validated by the table, not here."""
 
     task: ShortStr
     role: ShortStr
@@ -32,7 +32,7 @@ class Peer(Struct, frozen=True, gc=False):
     is 0 if the task is placed but its worker is not ready.
     """
     since: NonNegativeInt = 0
-    """The view (the version of the table) in which this instance of the task was placed."""
+    """The version of the table in which this instance of the task (its current run on this node) began."""
     parent: ShortStr = ""
     """The id of the aggregator above this task. It is empty for the root."""
     layer: NonNegativeInt = 0
@@ -40,8 +40,8 @@ class Peer(Struct, frozen=True, gc=False):
     tasks.
     """
     link: NodeLink = NodeLink()
-    """The node's link to its broker, as measured when this instance's worker became ready. For a task with data, it is
-    only sure to be set if the link is slow or the job moves training examples between nodes.
+    """The node's link to its broker, as measured when this instance's worker became ready. For a task with data, it
+    may be left empty unless the link is slow or the job moves training examples between nodes.
     """
     examples: NonNegativeInt = 0
     """The number of training examples in the slot, as its node reported them before the job began, or 0 if unknown."""

@@ -117,7 +117,8 @@ class Testbed(Protocol):
     def current_cut(self, job: str) -> ModelSplitInfo | None:
         """Return how the job splits its model, or None while its entry node does not answer.
 
-        A job that does not split its model counts as settled on its cut point, and reports no blocks.
+        The result's `settled` says that the job has finished measuring and uses the cut that it has chosen. For a job
+        that does not split its model, it is always true, and no blocks are listed.
         """
 
     def infer(self, job: str, image: Array) -> Array | None:
@@ -135,6 +136,7 @@ OpenTestbed = Callable[[str], AbstractContextManager[Testbed]]
 def untrained_model_bytes(model: str) -> bytes:
     """Return the model's initial weights, encoded like the result of a job."""
     shape = INPUT_SHAPES[model]
+    # The model's inputs are (pixel - 127.5) / 64.
     card = ModelCard(
         job=model, model={"name": model}, outputs=len(CLASSES), inputs=Inputs(shape, (127.5,), (64.0,), classes=CLASSES)
     )

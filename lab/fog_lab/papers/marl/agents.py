@@ -34,45 +34,49 @@ RANDOM_FLIGHT = "random flight"
 
 
 def run(settings: ExperimentSettings, team: UavTeam | None = None) -> ExperimentOutcome:
-    """Run the experiment. Tests override `team`, whose `agents` is the largest team size."""
+    """Run the experiment. Tests override `team`, the parameters of the training.
+
+    Its `agents` is the largest team size, and its `updates` the number of optimiser steps in each round.
+    """
     team = team or (UavTeam(agents=4, rounds=20) if settings.quick else UavTeam(agents=6))
     seeds = settings.seed_range(full=5)
     teams = {count: replace(team, agents=count) for count in range(2, team.agents + 1)}
-    learners = (SINGLE_AGENT, "vdn")
+    algorithms = (SINGLE_AGENT, "vdn")
     runs = settings.run_per_seed(
         {
             (f"{count} UAVs", name): partial(sized_team.train_and_evaluate, name)
             for count, sized_team in teams.items()
-            for name in learners
+            for name in algorithms
         },
         seeds,
     )
     served = {
         count: {RANDOM_FLIGHT: list(map(sized_team.random_served_fraction, seeds))}
-        | {name: [run.served for run in runs[f"{count} UAVs", name]] for name in learners}
+        | {name: [run.served for run in runs[f"{count} UAVs", name]] for name in algorithms}
         for count, sized_team in teams.items()
     }
-    cells = [
+    table_rows = [
         [
             str(count),
+            # `actions` is the number of actions of one UAV.
             str(UAV_SETTINGS.spaces(count).actions ** count),
             *map(format_with_interval, values.values()),
-            *(f"{fmean(run.cpu_s for run in runs[f'{count} UAVs', name]):.0f}" for name in learners),
+            *(f"{fmean(run.cpu_s for run in runs[f'{count} UAVs', name]):.0f}" for name in algorithms),
         ]
         for count, values in served.items()
     ]
-    columns = ("UAVs", "joint actions", RANDOM_FLIGHT, *learners, *(f"CPU s, {name}" for name in learners))
+    columns = ("UAVs", "joint actions", RANDOM_FLIGHT, *algorithms, *(f"CPU s, {name}" for name in algorithms))
     lines = [
         PlotLine(name, [(count, fmean(values[name])) for count, values in served.items()])
-        for name in (RANDOM_FLIGHT, *learners)
+        for name in (RANDOM_FLIGHT, *algorithms)
     ]
     return ExperimentOutcome(
         rows=[
             mean_row(f"{count} UAVs", name, values, "served fraction")
-            for count, by_learner in served.items()
-            for name, values in by_learner.items()
+            for count, by_algorithm in served.items()
+            for name, values in by_algorithm.items()
         ],
-        tables=[ResultTable("Served fraction, with 95 % intervals", columns, cells)],
+        tables=[ResultTable("Served fraction, with 95 % intervals", columns, table_rows)],
         plots=[
             Plot(
                 name="served",
@@ -89,12 +93,12 @@ def run(settings: ExperimentSettings, team: UavTeam | None = None) -> Experiment
             for count, values in served.items()
         ],
         assumptions=[
-            EVALUATION_NOTE,
+            EVALUATION_NOTE,  # says that the scores are from new episodes, without exploration
             "An agent has learned if it serves more than random flight in the same episodes.",
             (
                 "Every number of UAVs has the same updates, hidden layers and settings, "
                 "which were tuned for three (marl-uav)."
             ),
         ],
-        simulated=[LOCAL_MODE_NOTE],
+        simulated=[LOCAL_MODE_NOTE],  # says that the learning is real, and the UAVs and their users are simulated
     )

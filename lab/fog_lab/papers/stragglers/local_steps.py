@@ -41,7 +41,10 @@ class LocalStepsFleet(Struct, frozen=True, kw_only=True):
     rounds: int = 1000
 
     def seconds_to_target(self, steps: int | str, links: str, partition: str, target: float, seed: int) -> float:
-        """Return the time of the first round that reaches the target, or that of the last round if none does."""
+        """Return the time of the first round that reaches the target, or that of the last round if none does.
+
+        `links` names one of the simulator's network presets.
+        """
         spec = {
             "name": "steps",
             "method": {"name": "fedavg", "local_steps": steps},
@@ -52,9 +55,11 @@ class LocalStepsFleet(Struct, frozen=True, kw_only=True):
         }
         link = PRESETS[links].link or WIRED
         # Trainers, whose slot numbers their part of the data, get the link under test. The server has the slot -1.
+        # None means that a node has no second link, to its neighbours.
         fixed_fleet = FixedFleet(
             spec, star_tasks(spec, self.nodes), links=lambda task: (link if task.slot >= 0 else WIRED, None), seed=seed
         )
+        # The run stops at the target, so the last point of its accuracy curve has the time.
         seconds, _accuracy = TimeToAccuracy.measure(target, fixed_fleet).curve[-1]
         return seconds
 
@@ -62,7 +67,7 @@ class LocalStepsFleet(Struct, frozen=True, kw_only=True):
 def run(
     settings: ExperimentSettings, fleet: LocalStepsFleet | None = None, targets: Mapping[str, float] = TARGETS
 ) -> ExperimentOutcome:
-    """Run the experiment. Tests override `fleet` and `targets`."""
+    """Run the experiment. Tests pass other job parameters as `fleet`, and other `targets`."""
     fleet = fleet or LocalStepsFleet()
     seeds = settings.seed_range(full=5, quick=1)
     grid = FIXED_STEPS[2::2] if settings.quick else FIXED_STEPS

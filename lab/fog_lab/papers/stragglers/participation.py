@@ -58,14 +58,15 @@ class SampledFleet(Struct, frozen=True, kw_only=True):
             "participation": {"count": self.count, "by": rule},
             "seed": seed,
         }
-        rows = TorchBackend(job_from(spec), {}, self.nodes, device="cpu", threads=1, read=load_dataset_cached).rows
+        data = TorchBackend(job_from(spec), {}, self.nodes, device="cpu", threads=1, read=load_dataset_cached).rows
         # Tell the server how many examples (rows) each node has, because a sampling rule may depend on that.
         tasks = [
-            task if task.slot < 0 else replace(task, rows=len(rows.train(task.slot)))
+            task if task.slot < 0 else replace(task, rows=len(data.train(task.slot)))
             for task in star_tasks(spec, self.nodes)
         ]
         speed_ranks = Random(seed).sample(range(self.nodes), self.nodes)
         speeds = [self.flops / self.slower ** (rank / (self.nodes - 1)) for rank in speed_ranks]
+        # The nodes of this simulation never fail. Each has a LAN link to the broker, and no link to its neighbours.
         fixed_fleet = FixedFleet(
             spec,
             tasks,
@@ -83,6 +84,7 @@ class SampledFleet(Struct, frozen=True, kw_only=True):
             "seconds to the target": (target_round or history[-1]).closed_at,
             "missed the target": float(target_round is None),
             "final accuracy": fmean(record.numbers["accuracy"] for record in history[-FINAL_ROUNDS:]),
+            # The most rounds in a row without some node, including those before its first and after its last turn.
             "longest wait": max(
                 later - earlier - 1
                 for slot_rounds in rounds_by_slot
@@ -93,7 +95,7 @@ class SampledFleet(Struct, frozen=True, kw_only=True):
 
 
 def run(settings: ExperimentSettings, fleet: SampledFleet | None = None) -> ExperimentOutcome:
-    """Run the experiment. Tests override `fleet`."""
+    """Run the experiment. Tests pass other parameters as `fleet`."""
     fleet = fleet or SampledFleet()
     seeds = settings.seed_range(full=5, quick=1)
     outcome = ExperimentOutcome(

@@ -28,7 +28,11 @@ class Traffic(Struct, frozen=True):
 
 
 def row_bytes(value_count: int, codec: CutCodec, value_bytes: int) -> float:
-    """Return the encoded size of a row of values, with its scales. `value_bytes` is the size of the job's dtype."""
+    """Return the encoded size of a row of values, including the scale factors of its quantisation.
+
+    `codec` is the name of a number type, or else has a compression scheme. `value_bytes` is the size of the job's
+    dtype.
+    """
     if codec == "float32" or not value_count:
         return value_count * value_bytes
     if isinstance(codec, str):

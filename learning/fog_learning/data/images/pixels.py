@@ -93,7 +93,7 @@ def open_image(source: Path | bytes, formats: Sequence[str] | None = None) -> It
             yield image
     except (DataError, MemoryError):
         raise
-    except pillow.DecompressionBombError:
+    except pillow.DecompressionBombError:  # Pillow raises it at twice its limit, and only warns below that
         raise BadImage(f"has more than {2 * pillow.MAX_IMAGE_PIXELS // 10**6} million pixels; scale it down") from None
     except Exception as error:  # Pillow raises many kinds for a broken file
         if isinstance(error, OSError) and error.strerror:
@@ -108,6 +108,7 @@ def _import_pillow() -> Any:
     try:
         from PIL import Image
     except ImportError:
+        # `public` marks a message as free of private data, so that it may leave the node.
         raise DataError(public("images need the package pillow; pip install pillow")) from None
     warnings.filterwarnings("ignore", category=Image.DecompressionBombWarning)  # MAX_PIXELS takes its place
     # Warnings about odd EXIF tags do not name the file, so they are of no use.
@@ -188,7 +189,7 @@ def fit_image(image: Image, image_input: ImageInput, high_bit_depth: bool = Fals
         image = image.convert(mode)
     height, width = image_input.size
     resized_height, resized_width = image_input.resize or image_input.size
-    resample = get_args(Resample).index(image_input.resample)
+    resample = get_args(Resample).index(image_input.resample)  # the names are in the order of Pillow's numbers
     if image_input.fit != "stretch":
         # Keep the aspect ratio. To crop, the image must cover the target, and to pad, it must fit inside.
         is_wider_than_target = image.width * resized_height > image.height * resized_width

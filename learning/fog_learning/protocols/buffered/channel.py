@@ -49,7 +49,8 @@ class PlainBufferServerChannel(PlainServerChannel):
     ) -> LocalRoundCall | CodedLocalRoundCall:
         """Return the call for a trainer's local round.
 
-        `bases` lists the model versions from which it may train, and `weights` is the model of the last one.
+        `bases` lists the model versions from which it may train, and `weights` is the model of the last one. The call
+        is a `CodedLocalRoundCall` if the model is compressed.
         """
         return LocalRoundCall(local_round, bases, weights)
 
@@ -91,14 +92,17 @@ class CompressedBufferServerChannel(CompressedServerChannel, PlainBufferServerCh
             local_round,
             bases,
             self.delivery_for(slot),
+            # The trainer's updates of earlier local rounds can no longer count.
             replace(self.receipts.receipt_for(slot), oldest_open_round=local_round),
         )
 
     def evaluation_model(self, weights: Ref, held_digest: int) -> ModelDelivery:
+        # The reference is the server's copy of the model as trainers decode it, with its latest changes.
         return self.main_reference.delivery_since(held_digest)
 
     def request_full_model(self, slot: int) -> bool:
         """Arrange for the trainer to get the full model, at most once for each update. Digest 0 means no model."""
+        # A trainer without an entry is assumed to hold the first model, or the last one that was sent to all.
         held_digest = self.held_digests.get(slot, self.broadcast_digest)
         self.held_digests[slot] = 0
         return held_digest != 0
@@ -132,9 +136,9 @@ class PlainBufferTrainerChannel(PlainClientChannel):
     """Whether the trainer must save a checkpoint before it sends each update."""
 
     def receive(self, call: LocalRoundCall | CodedLocalRoundCall) -> ModelDelivery | UnsetType:
-        """Record a call, and return how the inherited `fetch` and `encode` identify its model.
+        """Record a call, and return what to pass as its model to the inherited methods `fetch` and `encode`.
 
-        UNSET means that they are given the weights themselves.
+        `fetch` reconstructs that model, and `encode` compresses the update. UNSET means to pass the call's weights.
         """
         return UNSET
 

@@ -107,12 +107,12 @@ class Server(ServerWithChannel):
     channel rebuilds them.
 
     An op's result comes back with the tag of its request, which is mostly (kind, round, …). "added" adds one update,
-    "mean" and "weights" aggregate, "rated" evaluates, "valued" estimates each node's contribution, and "granted" asks
-    the radio link which nodes may send.
+    "mean" and "weights" aggregate, "rated" evaluates, and "valued" estimates each node's contribution. "granted" asks
+    the scheduler of a radio link which nodes may send. Such a link may also garble (corrupt) an update.
     """
 
     plan: StarSettings
-    """The job's `method` section."""
+    """The job's `method` section. If its `layers` is not empty, only those parts of the model are averaged."""
     round_log: RoundLog = field(name="ledger")
     """Tracks the open round, and the closed rounds that await their evaluation."""
     closing_policy: RoundClosingPolicy = field(name="closing")
@@ -120,6 +120,7 @@ class Server(ServerWithChannel):
     strikes: StrikeCounter = field(name="conduct")
     """Counts each node's refused updates, and excludes a node that has too many."""
     trainers: TrainerPool
+    """Who is live and who is called. Its `backoff` leaves stragglers out of the calls for a while."""
     phase: Literal["starting", "idle", "open", "averaging", "rating", "stopping"] = "starting"
     weights: Ref | None = None
     branch: Branch = ""
@@ -147,9 +148,11 @@ class Server(ServerWithChannel):
     loss_is_optional: bool | UnsetType = field(default=UNSET, name="learner")
     """Whether updates may lack a loss, as with a Learner (user code) or with differential privacy."""
     first_weights: FirstWeightsRequest | UnsetType = UNSET
+    """Set while the server needs a trainer to send the initial weights, because it does not run the user's code."""
     custom_strategy: bool | UnsetType = UNSET
     """Whether the job supplies its own aggregation strategy, in the section `strategy`."""
     step_chooser: StepChooser | UnsetType = field(default=UNSET, name="pace")
+    """Set if the server chooses the trainers' number of local optimiser steps for each round."""
     contributions: ContributionEstimator | UnsetType = field(default=UNSET, name="valuation")
 
     @property
@@ -188,8 +191,8 @@ class Server(ServerWithChannel):
     def step(self, event: Event, now: float) -> list[Command]:
         if self.round_log.over:
             return []
-        template = self.weights if self.round <= self.round_log.rounds else None
-        commands, events = self.channel.receive(event, self.trainers.live, template, now)
+        training_weights = self.weights if self.round <= self.round_log.rounds else None
+        commands, events = self.channel.receive(event, self.trainers.live, training_weights, now)
         for server_event in events:
             commands += self._handle_event(server_event, now)
         return commands
@@ -233,6 +236,7 @@ class Server(ServerWithChannel):
                     for slot in slots
                     if slot not in self.received_slots[round_number] and self.trainers.is_chosen(slot, round_number)
                 }
+                # This metric counts unused updates by reason. "troubled" means that the trainer had an error.
                 return [ReportMetric("updates", 1, "troubled"), *self._close_if_ready(now)]
             case CallAgain(task):
                 return self._repeat_call(task)
@@ -276,6 +280,7 @@ class Server(ServerWithChannel):
                 return self._on_evaluated(int(round_number), evaluation_metrics(metrics))
             case OpCompleted(("added", _, index, *_)) if self.tally.batches.mark_finished(int(index)):
                 return self._close_if_ready(now)
+            # A tag without a slot belongs to an op that adds a batch of several updates.
             case OpFailed(("added", _, index)):
                 return self.tally.batches.retry_individually(int(index))
             case OpFailed(("added", round_number, index, slot), reason):
@@ -309,6 +314,7 @@ class Server(ServerWithChannel):
                 self.closing_policy.opened_at,
             )
         if self.phase == "idle" or (self.phase == "open" and not self.trainers.live):
+            # Held-out trainers never train. They only test how well the final model adapts to new nodes.
             return Waiting(
                 "trainers that are not held out" if self.trainers.held_out else "trainers", 0, 1, (), self.waiting_since
             )
@@ -396,7 +402,10 @@ class Server(ServerWithChannel):
 
     @property
     def _may_accept_late(self) -> bool:
-        """Whether the job could set `late: accept`. That needs updates that are summed as they arrive (streaming)."""
+        """Whether the job could set `late: accept`. That needs updates that are summed as they arrive (streaming).
+
+        The methods that subclass this server are left out, and so are jobs whose number of local steps varies.
+        """
         return (
             type(self) is Server
             and self.aggregation.is_streaming
@@ -436,6 +445,7 @@ class Server(ServerWithChannel):
     def _on_trainer_left(self, peer: Peer, now: float) -> list[Command]:
         if self.phase == "open" and peer.task in self.trainers.called and not self._has_answered(peer.slot):
             self.trainers.backoff.record_miss(peer.task, now, self.stragglers.max_lateness)
+            # This pair identifies one run of the task, so it changes if the trainer restarts.
             self.tally.interrupted[peer.task] = (peer.since, peer.incarnation)
         self.trainers.backoff.on_left(peer)
         self._drop_trainer(peer.slot)
@@ -538,6 +548,7 @@ class Server(ServerWithChannel):
             reason = self._refusal_reason(update)
             if reason:
                 return [ReportMetric("updates", 1, "bad"), *self._refuse_update(slot, reason, update.round, now)]
+        # The round may have been waiting for this straggler (see `_expects_late_update`).
         was_expected = is_late and self.trainers.backoff.record_late_arrival(task, update.round, now)
         commands = self._process_update(update, now)
         return [*commands, *self._close_if_ready(now)] if was_expected else commands
@@ -608,6 +619,7 @@ class Server(ServerWithChannel):
 
     def _store_early_update(self, update: Update) -> list[Command]:
         others = [other for other in self.early_updates if (other.round, other.slots) != (update.round, update.slots)]
+        # There is no need to keep it if the trainer will answer the repeated call with the same update.
         if update.round > self.round + MAX_ROUNDS_AHEAD or self.channel.repeats_updates:
             return [ReportMetric("updates", 1, "late")]
         self.early_updates = [*others, update]
@@ -709,6 +721,7 @@ class Server(ServerWithChannel):
         received_count = len(self.received_slots[self.round])
         called_count = len(self.trainers.called)
         all_answered = received_count + len(self.tally.errors_by_slot) >= called_count and self._all_answered()
+        # No update has come, and at least one trainer has reported an error instead of sending a refused update.
         no_trainer_can_continue = (
             all_answered
             and not received_count
@@ -719,8 +732,10 @@ class Server(ServerWithChannel):
         needs_backed_off = all_answered and 0 < received_count < self.closing_policy.required_updates(member_count)
         if needs_backed_off and (calls := self.trainers.call_backed_off(self._round_call(), self.channel)):
             return [*calls, *self._timer_commands()]
-        waits_for_none = all_answered and not self._expects_late_update(received_count, member_count)
-        decision = self.closing_policy.decide(now, received_count, member_count, waits_for_none)
+        awaits_nobody = all_answered and not self._expects_late_update(received_count, member_count)
+        decision = self.closing_policy.decide(now, received_count, member_count, awaits_nobody)
+        # A round also closes, even without updates, if the radio link has let no node send or has garbled updates.
+        # Additions that are still pending must finish first.
         if decision != "open" or (all_answered and self.trainers.is_blocked_by_link(no_trainer_can_continue)):
             return self.tally.batches.flush() if self.tally.batches.is_busy else self._start_aggregation(now)
         if all_answered and not received_count and (calls := self.trainers.call_more(self._round_call(), self.channel)):
@@ -784,16 +799,16 @@ class Server(ServerWithChannel):
         """Return the ops that compute the next weights. The op that yields them has the tag ("weights", round)."""
         if self.strategy is None:
             return [self._mean_op()]
-        mean, step = self._mean_and_strategy_ops(self.strategy)
-        return [mean] if self.custom_strategy else [mean, step]
+        mean_op, strategy_op = self._mean_and_strategy_ops(self.strategy)
+        return [mean_op] if self.custom_strategy else [mean_op, strategy_op]
 
     def _custom_strategy_op(self, strategy: ServerStrategy, examples: float | None) -> RunOp:
         """Return the op of the user's strategy.
 
         It runs only after the mean, when it is known which updates were refused.
         """
-        _, step = self._mean_and_strategy_ops(strategy, examples)
-        return step
+        _, strategy_op = self._mean_and_strategy_ops(strategy, examples)
+        return strategy_op
 
     def _mean_op(self) -> RunOp:
         assert self.weights is not None

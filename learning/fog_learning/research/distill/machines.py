@@ -48,7 +48,10 @@ class ConsensusServer(Server, kw_only=True):
         return [RunOp("first_consensus", {}, ("init",))]
 
     def _add_update_op(self, update: Update, weight: float, index: int) -> RunOp:
-        """Return the op that checks an update and adds it to the sum in `tally`, the record of the round's updates."""
+        """Return the op that checks an update and adds it to the sum in `tally`, the record of the round's updates.
+
+        `index` is the update's position in `tally.updates`.
+        """
         assert update.weights is not None
         slot = update.slots.members[0]
         tag = ("added", self.round, index, slot)
@@ -65,7 +68,7 @@ class ConsensusServer(Server, kw_only=True):
 
     def _aggregation_ops(self) -> list[Command]:
         assert self.weights is not None
-        refs: dict[str, Ref] = {"before": self.weights}
+        refs: dict[str, Ref] = {"before": self.weights}  # the previous consensus
         if self.tally.sum is not None:
             refs["sum"] = self.tally.sum
         params: OpParams = {**self._update_shape_params, "temperature": self.temperature}
@@ -83,7 +86,7 @@ class ConsensusServer(Server, kw_only=True):
 
 
 DIGEST_TAG: Final = "learning from the consensus"
-"""The first element in the tag of the op `digest`."""
+"""The first element in the tag of the op `digest`, which trains a node's model to imitate the consensus."""
 
 
 class Student(Trainer):
@@ -126,6 +129,7 @@ class Student(Trainer):
 
     def _on_op_failed(self, op_kind: str, reason: str, now: float) -> list[Command]:
         assert self.current_call is not None
+        # "scored" is the tag of the evaluation op.
         return [
             Cancel(("scored", self.current_call.message.round_number)),
             *super()._on_op_failed(op_kind, reason, now),

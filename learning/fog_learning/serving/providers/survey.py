@@ -29,12 +29,15 @@ _EXPORT: Final = Export("float32", StoredFile("0" * 64, len(MATMUL_MODEL)), Sign
 
 
 def survey_providers(configured: Sequence[str] | None) -> dict[str, str]:
+    """Return for each provider why it does not work, or an empty string if it does."""
     problems = {}
     built = built_providers()
     for name in candidate_providers(configured, built):
         selector = ProviderSelector(
             [name], built, lambda provider: ProviderProcess(provider, ProviderLimits(load_s=120.0))
         )
+        # The selector tries in the background to move the model from the CPU to the provider, and notes why it cannot.
+        # The model's largest batch is 1, and it has no extra inputs.
         graph = selector.accelerate(
             CpuGraph(runtime_session(MATMUL_MODEL)), GraphSource(lambda: MATMUL_MODEL, _EXPORT, 1, {})
         )

@@ -91,11 +91,16 @@ class RootBridge(Struct):
 
     @classmethod
     def from_job(cls, job: JobFile, peer: Peer) -> RootBridge:
-        """Build the bridge of a task. The BufferTrainer's slot only seeds its codec, and its step count is unused."""
+        """Build the bridge of a task.
+
+        The BufferTrainer needs a slot only to seed its compression, so a head, which has none, gets a hash of its name.
+        Its number of local steps is unused, and so 0.
+        """
         slot = peer.slot if peer.slot >= 0 else zlib.crc32(peer.task.encode())
         channel = CompressedBufferTrainerChannel.from_job(job, slot)
         if channel and peer.slot < 0:
             # A head cannot run the user's training code (the Learner), so it asks the root for the initial model.
+            # The flag keeps the channel from trying to build that model itself.
             channel.first_model_done = job.learner is not UNSET
         return cls(peer.task, BufferTrainer(slot, 0, compressed=channel))
 
@@ -131,6 +136,7 @@ class RootBridge(Struct):
                     *self._step_cluster_task(task_step, event, now),
                 ]
             case Delivered(sender, LocalRoundCall() | CodedLocalRoundCall() as call):
+                # The last of a call's `bases` is the model that it carries.
                 if (
                     self.is_cluster_empty
                     and sender == SERVER
@@ -239,8 +245,10 @@ class AsyncAggregator(Aggregator, kw_only=True):
 
     def step(self, event: Event, now: float) -> list[Command]:
         if isinstance(event, Delivered) and isinstance(call := event.message, EvaluationCall):
+            # `member` is this task's role in its parent's cluster, and `head` its role in its own.
             if not self.member.accepts_from(event.sender, call):
                 return []
+            # `newest` limits how many unacknowledged calls are kept for each child.
             return [Send(name, call, newest=MAX_OPEN_EVALUATIONS) for name in self.head.children]
         return self.root_bridge.wrap_step(super().step, event, now)
 
@@ -267,6 +275,8 @@ class AsyncLeafTrainer(LeafTrainer, kw_only=True):
         The root would refuse that update. If the cluster is called again with such a model, the root has rolled back or
         lacks the earlier update, so the trainer takes part.
         """
+        # `member` is this trainer's role in its cluster. Its last update went to the head `input_sent_to`, and was for
+        # the root's round `root_round`.
         member = self.member
         call_key = (call.head, call.lineage[:3])  # the part of the lineage that the RootBridge above has set
         if call.head != member.input_sent_to and call.root_round <= member.root_round:
@@ -276,6 +286,6 @@ class AsyncLeafTrainer(LeafTrainer, kw_only=True):
                 return member.decline_duplicate(call)
             if call_key <= self.last_declined:
                 return member.decline_duplicate(call)
-            member.root_round = -1
+            member.root_round = -1  # forget that it has worked on that round
         self.last_declined = ("", ())
         return super()._on_call(call)

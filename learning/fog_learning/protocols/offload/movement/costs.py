@@ -4,8 +4,8 @@ In network-aware learning (Tu et al. 2020), trainers send rows to nodes that pro
 plan. A "flow" is the rows that one trainer sends to another. A trainer is identified by its slot, the number of its
 part of the data. A round's metrics include `cost/COMPONENT`, `plan/COMPONENT` and `rows/I.J`.
 
-`Prices` gives the price of a second (`latency`), a joule (`energy`) and a megabyte (`bytes`). In a `NodeLink`, `core_w`
-is the power of a busy core in watts, and `byte_j` the joules that it takes to transfer a byte.
+`Prices` gives the price of a second (`latency`), a joule (`energy`) and a megabyte (`bytes`). A `NodeLink` describes a
+node as well as its link: `core_w` is the power of a busy core in watts, and `byte_j` the joules to transfer a byte.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from fog_learning.job.objectives import Prices
 
 COST_COMPONENTS: Final = ("processing", "sending", "discarding")
 MEASURED_COST_PREFIX: Final = "cost/"
-"""The prefix of the measured cost of a component, over all rows of the round."""
+"""The prefix of the measured cost of one of COST_COMPONENTS, over all rows of the round."""
 PLANNED_COST_PREFIX: Final = "plan/"
-"""The prefix of the planned cost of a component, over all rows that arrived."""
+"""The prefix of the planned cost of a component, over all new rows that arrived at the trainers."""
 FLOW_PREFIX: Final = "rows/"
 """A trainer reports the rows that it sends to slot J as `rows/J`. The round's record has `rows/I.J` for sender I."""
 MAX_REPORTED_FLOWS: Final = 64

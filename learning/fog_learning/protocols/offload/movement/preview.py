@@ -26,7 +26,10 @@ from fog_learning.validation.job_reader import resolve_method
 
 INSTALL_COMMAND: Final = "pip install 'foglearn[planner]'"
 ASSUMED_ROWS_PER_INTERVAL: Final = 100
-"""The number of rows that are assumed to arrive at each node in an interval, since the real number is not known yet."""
+"""The rows that are assumed to arrive at each node in an interval, which is one of the time steps of a round.
+
+The real number is not known yet.
+"""
 
 
 class MovementPreview(Struct, frozen=True):
@@ -54,7 +57,7 @@ def preview_movement(job: JobFile, dry_run: DryRun) -> MovementPreview | None:
     method, method_settings = resolve_method(job)
     roles = {role.name for role in method.roles if issubclass(role.machine, FlowPlanner)}
     task = next((task for task in dry_run.tasks if task.role in roles), None)
-    if task is None or not dry_run.rows:
+    if task is None or not dry_run.rows:  # `rows` has what a row costs on each node with data
         return None
     planner = method.build(
         job, method_settings, Peer(task.task, task.role, slot=-1, node=task.node, site=task.site, tier=task.tier)
@@ -77,19 +80,24 @@ def _plan_preview(
         """Whether the job's and both nodes' consent allows it. `sharer` holds a node's name and sharing policy."""
         return not row_refusal(sharing, node_profiles[sender].sharer, node_profiles[receiver].sharer)
 
+    # Make up each node's report for round 0. `row_s` is the seconds that it takes to process a row.
     nodes = [
         RowNode(RowReport(slot, 0, ASSUMED_ROWS_PER_INTERVAL, profile.row_s, profile.row_bytes), profile.link)
         for slot, profile in enumerate(node_profiles)
     ]
-    links, sent, discarded, metrics = solve_row_plan(nodes, planner.planning_params(nodes), may_move)
+    node_pairs, sent_fractions, discarded_fractions, metrics = solve_row_plan(
+        nodes, planner.planning_params(nodes), may_move
+    )
     names = [profile.sharer.node for profile in node_profiles]
     flows = sorted(
         (
             (fraction, names[sender], names[receiver])
-            for fraction, (sender, receiver) in zip(sent, links, strict=True)
+            for fraction, (sender, receiver) in zip(sent_fractions, node_pairs, strict=True)
             if fraction > 0
         ),
         reverse=True,
     )
-    discarding_nodes = tuple((fraction, name) for fraction, name in zip(discarded, names, strict=True) if fraction > 0)
+    discarding_nodes = tuple(
+        (fraction, name) for fraction, name in zip(discarded_fractions, names, strict=True) if fraction > 0
+    )
     return MovementPreview(metrics["saving"], tuple(flows), discarding_nodes)
