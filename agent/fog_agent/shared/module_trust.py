@@ -42,7 +42,8 @@ class ModuleTrust(Struct, frozen=True, forbid_unknown_fields=True):
         """Return why the module may not run, or None if it may.
 
         With `verify`, the signature is checked too, which imports cryptography and raises ConfigError if that is
-        missing. The node's daemon leaves this check to the worker process that runs the code.
+        missing. The node's daemon leaves this check to the worker process that runs the code. The signature covers the
+        module's file, its name and its factory, the callable in it that builds the model.
         """
         if module.file.digest in self.digests:
             return None

@@ -2,8 +2,8 @@
 
 A backend runs the job's ops, which are named tensor computations such as `train`. The choice depends on the job file,
 on the node's configuration (WorkerSetup), and on the DesiredJob, in which the coordinator says which tasks run here. A
-worker whose tasks need no torch starts with the plain numpy backend. If a task arrives later that its backend cannot
-run, the backend calls `on_unfit`. The worker then exits, and is replaced by one that can.
+worker whose tasks need no torch starts with `PlainBackend`, which uses numpy. If a task arrives later that its backend
+cannot run, the backend calls `on_unfit`. The worker then exits, and is replaced by one that can.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def open_initial_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) 
 
     Raises:
         ConfigError: A library or a file that the backend needs is missing.
-        Refused: The job ships code that this node's policy does not allow.
+        Refused: The job ships code that this node's owner does not trust.
     """
     # A job may ship a module with a model's code for each model group, a set of nodes that train the same architecture.
     for group, module in pinned_modules(desired.spec).items():
@@ -62,7 +62,7 @@ def open_initial_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) 
     try:
         return _with_strategy(_choose_backend(setup, job, desired), setup, job, desired)
     finally:
-        gc.freeze()
+        gc.freeze()  # later collections skip those objects too
         gc.enable()
 
 
@@ -74,9 +74,12 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
     # A slot is one numbered part of the job's training data.
     local_slots, slot_count = slots_of(desired, setup.node)
     files = FolderFileStore.in_state_dir(Path(setup.state_dir))
+    # The weight files from which the model starts. Submitting the job has fixed ("pinned") each by its digest.
     base_weight_paths = {
         reference: str(files.path(file.digest)) for reference, file in pinned_base_files(job.model).items()
     }
+    # `paths` and `weights` locate data sets and weight files by name. `allow_models` is the installed code that a job
+    # may name.
     options: dict[str, Any] = {
         "paths": setup.datasets,
         "weights": setup.weights | base_weight_paths,
@@ -102,6 +105,7 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
     if desired.torch_free:
         # Huge pages in the heap would make unused memory resident.
         os.environ.setdefault("NUMPY_MADVISE_HUGEPAGE", "0")
+    # A serving job runs in onnxruntime sessions, or in tests in their stand-ins.
     if method_of(job).serves:
         name = "onnx" if setup.backend == "torch" else "standin_sessions"
         return open_backend(
@@ -109,6 +113,7 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
         )
     if method_of(job).gives_exports:  # the job converts a model to ONNX
         options |= _learner_options(setup, job, desired)
+        # The line above has replaced `weights`, so add the model's own files again.
         options["weights"] = options["weights"] | base_weight_paths
         return open_backend("exports", job, local_slots, slot_count, **options)
     if job.learner is not UNSET and setup.backend == "torch":  # the job trains with a Learner, the user's own code
@@ -120,6 +125,7 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
             # No task here runs the Learner, so the node has not fetched its files.
             options |= {"allow_models": (), "on_unfit": _exit_for_learner_files}
         options["weights"] |= parent_weight_paths
+        # The preflight includes a dry run of the Learner (`trial`), which also tries to export the model to ONNX.
         options |= {"try_export": True, "memory_bytes": setup.memory_bytes}
         needs_dry_run = desired.inputs is None  # the model's inputs are known once the job has begun
         return open_backend("learner", job, local_slots, slot_count, roles=roles, trial=needs_dry_run, **options)
@@ -127,6 +133,7 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
         from fog_learning.training.backends.numpy import PlainBackend
 
         numpy_backend = PlainBackend(job, local_slots, slot_count, on_unfit=_exit_as_unfit, **options)
+        # `knows_model` is false if only torch can tell which tensors the model has.
         if numpy_backend.knows_model or find_spec("torch") is None:
             return numpy_backend
     return open_backend(setup.backend, job, local_slots, slot_count, **options)
@@ -190,7 +197,11 @@ def _unpack_project(setup: WorkerSetup, project: ShippedProject, name: str) -> P
 
 
 def with_providers(state: WorkerState, backend: Backend) -> WorkerState:
-    """Add the ONNX execution provider and the measured memory to each reported task that has loaded a model."""
+    """Add the ONNX execution provider and the measured memory to each reported task that serves a loaded model.
+
+    The process's peak memory describes a model version only if no other version was ever opened. It is reported with
+    `peak_rows`, the size of the largest batch so far.
+    """
     if (providers := getattr(backend, "providers", None)) is None:
         return state
 
@@ -234,6 +245,7 @@ def _exit_as_unfit(reason: str) -> None:
     Failing the op instead would end the whole job. If the next worker cannot run the task either, it refuses in its
     preflight check, and the coordinator moves the task to another node.
     """
-    # The agent may report this line, so it has the `unsealed` form of the reason, which quotes no data.
+    # The agent may report this line, so it uses `unsealed`, the form of the reason that may travel without
+    # end-to-end encryption because it quotes no data.
     log.error("cannot run a task that moved here: %s", as_problem(reason).unsealed)
     os._exit(EXIT_NEEDS_FULL_WORKER)

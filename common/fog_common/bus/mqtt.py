@@ -8,7 +8,7 @@ and unsent messages stay in our own queue. Client ids are random, and change aft
 so that nobody can lock a client out by presenting its id.
 
 MQTT 5 is tried first, and 3.1.1 if the broker does not speak it. All nodes of a broker cluster are tried before the bus
-waits or reports that it cannot connect.
+waits or reports that it cannot connect. The link is the network path to the broker.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class MqttBus:
             topic, and an older one then gives way (see `ConnectionClaim`).
         batch_delay_s: How long to pause after a read, so that small messages are read in batches.
         backoff: Chooses the waits between attempts to connect.
-        max_control_messages: How many QoS 1 messages may be queued.
+        max_control_messages: How many control messages, which are those with QoS 1, may be queued.
         max_bytes: How many payload bytes may be queued.
 
     Raises:
@@ -185,11 +185,13 @@ class MqttBus:
         no_link_count = 0  # consecutive passes over all endpoints in which nothing answered
         next_log_at = 0.0
         uptime_s = 0.0
-        idle_before_s = 0.0  # the silence after which the last connection failed
+        # How long the last connection had been idle before it failed. If a NAT has dropped it for that reason, the next
+        # connection must send its pings more often.
+        idle_before_s = 0.0
         # Each iteration runs one connection. The next follows at once after a planned reconnection, to fall back to
         # MQTT 3.1.1, or to try another node of the cluster. Otherwise the failure is reported, and the thread waits.
         while not self.close_request.requested.is_set():
-            link_may_be_down = bool(no_link_count or uptime_s)
+            link_may_be_down = bool(no_link_count or uptime_s)  # nothing answered, or a connection has just broken
             gets_full_timeout = no_link_count % 4 == 3
             tcp_timeout_s: float | None
             if fast_failover:
@@ -197,7 +199,7 @@ class MqttBus:
             elif link_may_be_down and not gets_full_timeout:
                 tcp_timeout_s = RETRY_TIMEOUT_S
             else:
-                tcp_timeout_s = None
+                tcp_timeout_s = None  # the full timeout
             connection = self._connection = MqttConnection(
                 self._options, self.state, self.close_request, version, endpoints[0], tcp_timeout_s, idle_before_s
             )
@@ -229,6 +231,7 @@ class MqttBus:
             endpoints.rotate()
             if not was_connected:
                 failures.append(end)
+                # If one node of the cluster has refused the login, the others would refuse it too.
                 if len(failures) < len(endpoints) and not end.login_refused:
                     log.info("%s; trying the next node of the broker", end.reason)
                     continue
@@ -251,5 +254,8 @@ class MqttBus:
 
 
 def _informativeness(end: ConnectionEnd) -> tuple[bool, bool, bool]:
-    """Rank a failed attempt by how much it tells the user. Of a cluster's failures, the highest is reported."""
+    """Rank a failed attempt by how much it tells the user. Of a cluster's failures, the highest is reported.
+
+    `revoked` means that the broker has rejected this client's certificate as revoked.
+    """
     return end.revoked, end.credentials_refused, end.kind == "refused"

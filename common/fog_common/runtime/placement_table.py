@@ -52,7 +52,8 @@ class PlacementTable:
     def view_of(self, node: str) -> int:
         """Return the view from which that node's table agrees with this one on the entries that both have.
 
-        For an empty node name, return the view that all nodes are sent.
+        Not every view is sent to every node. `base_view` is the newest that all are sent, and `views` lists the nodes
+        with a newer one. For an empty node name, return the view that all nodes are sent.
         """
         placement = self.placement
         common_view = placement.view if placement.base_view is None else placement.base_view
@@ -144,7 +145,10 @@ class PlacementTable:
         return nodes if len(nodes) <= MAX_NAMED_BROADCASTERS else {""}
 
     def likely_senders(self) -> list[Address]:
-        """Return the addresses of the other live nodes if they are few, and otherwise those of the upstream nodes."""
+        """Return the hosts to notify after a reconnection, because their messages to this node may have been lost.
+
+        They are those of the other live nodes if these are few, and otherwise those of the upstream nodes.
+        """
         nodes = [node for node in self._incarnations if node != self._me.node]
         if len(nodes) > MAX_LIKELY_SENDERS:
             nodes = list(self.upstream_nodes)
@@ -184,12 +188,14 @@ class PlacementTable:
     def address_of(self, node: str) -> Address | None:
         """Return the address of a node's host, or of a session of an ingress peer.
 
-        Return None if the table does not name it or gives no site (local network) for it.
+        Return None if the table does not name it or gives no site (local network) for it. `Placement.places` has the
+        site and tier of the nodes and clients that have no task in the table.
         """
         if (peer := self._peer_by_node.get(node)) is not None:
             return self.address(peer) if peer.site else None
         user, _, session = node.partition(SESSION_SEPARATOR)
         if session and user in self.placement.ingress and user in self.placement.places:
+            # The last level of a session's inbox topic is `bulk~SESSION`.
             return Address(node, *self.placement.places[user], f"{BULK}~{session}")
         site_and_tier = self.placement.places.get(node)
         return Address(node, *site_and_tier, self._me.kind) if site_and_tier else None

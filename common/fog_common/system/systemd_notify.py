@@ -32,7 +32,7 @@ def watchdog_interval_s() -> float | None:
         return None
     if pid and pid != str(os.getpid()):  # the watchdog is meant for another process
         return None
-    return int(limit_us) / 3e6
+    return int(limit_us) / 3e6  # a third, and from microseconds to seconds
 
 
 class WatchdogNotifier:

@@ -2,7 +2,7 @@
 
 The input maps each metric's name to its samples, and a sample is a pair of label values and a number.
 
-Only a process that serves metrics imports this module, so an idle daemon does not load the library. Names, kinds and
+Only a process that serves metrics imports this module, so any other process does not load the library. Names, kinds and
 labels are defined in `fog_common.telemetry.metrics`.
 """
 
@@ -87,6 +87,7 @@ class SampleCollector(Collector):
         metric = self._metric
         family_name = metric.name.removesuffix("_total") if metric.kind == "counter" else metric.name
         family = Family(family_name, metric.help, metric.kind)
+        # A histogram has three series names (`_bucket`, `_sum` and `_count`), and any other metric has one.
         for name, labels in series_specs(metric):
             family.samples.extend(_prometheus_samples(name, labels, self._samples.get(name, ())))
         if family.samples:

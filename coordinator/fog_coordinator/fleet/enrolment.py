@@ -83,7 +83,11 @@ class Enrolments:
         admit_node: Callable[[float, str, NodeRecord], None],
         wall_clock: WallClock,
     ) -> None:
-        """Load the tokens from the journal's `tables`. `admit_node` is `Core.admit_node`."""
+        """Load the tokens from the journal's `tables`.
+
+        `fleet_state` is the coordinator's state of its fleet, that is of all its nodes. `admit_node` stores a node's
+        record, which holds the tier, the site and the rights that operators have given it.
+        """
         self._fleet_state = fleet_state
         self._audit = audit
         self._operators = operators
@@ -195,7 +199,7 @@ class Enrolments:
         """Age a token of an earlier process by the time for which the coordinator was down.
 
         The coordinator's time (`now`) never goes back. While it is ahead of the wall clock, a restart resumes it where
-        it stopped, and so it misses the downtime.
+        it stopped, and so it misses the downtime. The wall clock's offset from it then grows by that downtime.
         """
         downtime_s = max(0.0, self._wall_clock.offset_s - token.clock_offset_s)
         return replace(
@@ -206,7 +210,7 @@ class Enrolments:
         )
 
     def _name_refusal(self, name: str) -> str | None:
-        """Return why no node may have this name, or None if it is allowed."""
+        """Return why no node may have this name, or None. A device is a client that only queries served models."""
         record = self._fleet_state.node_table.records.get(name)
         if name == COORDINATOR or name in self._operators or (record is not None and record.device):
             return f"{name!r} is the user of an operator, a device or the coordinator; a node needs a name of its own"
@@ -240,6 +244,7 @@ class Enrolments:
         keys, _ = self._authority
         if not self._one_time_key(token).is_valid_mac(request.signed_bytes, request.mac):
             return "altered"
+        # The node has no certificate yet, so its key is wrapped in a holder with a dummy serial number and expiry.
         if not keys.is_valid_signature(
             request.signed_bytes, request.signature, CertificateHolder(token.node, "node", request.public_key, 0, now)
         ):
@@ -268,7 +273,7 @@ class Enrolments:
             self._audit.record_change(
                 now, name, token.request_token, "node.join", f"{name} key={public_key.hex()[:16]}"
             )
-            fleet_state.send_changed_desired(now)
+            fleet_state.send_changed_desired(now)  # tell the nodes of any change in what they should run
         _, issuer = self._authority
         answer = EnrolAnswer(
             public_key,
@@ -277,12 +282,12 @@ class Enrolments:
             issuer.certificate,
             token.tier,
             token.site,
-            not fleet_state.credentials.seals_jobs,
+            not fleet_state.credentials.seals_jobs,  # the node's setting `insecure`
         )
         return replace(answer, mac=self._one_time_key(token).compute_mac(answer.signed_bytes))
 
     def renew_certificate(self, now: float, node: Node) -> None:
-        """Send a new certificate for the same key if the announced one has less than half of its lifetime left."""
+        """Send a new certificate for the same key if the one that the node presents is past half of its lifetime."""
         fleet_state = self._fleet_state
         certificate_holder = node.certificate_holder
         lifetime_s = self._fleet_state.rules.certificate_s
@@ -303,17 +308,17 @@ class Enrolments:
             fleet_state.effects.emit(SendToNode(node.node, site, Renewal(certificate)))
 
     def problems(self, now: float, node: Node) -> list[str]:
-        """Describe what is wrong with the node's certificate, and any setting that lets the broker bypass it."""
+        """Describe what is wrong with the node's certificate, and warn if the node would accept unsealed jobs."""
         accepts_unsealed = (
             node.profile.insecure and node.certificate_holder is not None and self._fleet_state.credentials.seals_jobs
         )
-        downgrade = (
+        unsealed_warning = (
             "would accept jobs that are not sealed; remove `insecure: true` "
             "from its agent.yaml once its older jobs have ended, and restart it"
         )
         problems = self._certificate_problems(now, node)
         if accepts_unsealed:
-            problems.append(downgrade)
+            problems.append(unsealed_warning)
         return problems
 
     def _certificate_problems(self, now: float, node: Node) -> list[str]:
@@ -378,10 +383,11 @@ class Enrolments:
             self._delete_broker_user(token)
 
     def _create_broker_user(self, token: EnrolmentToken) -> None:
+        """Create the token's temporary user. It logs in as `key.login`, and appears in topics as `key.user`."""
         key = self._one_time_key(token)
-        fleet = self._fleet_state.credentials.fleet
-        publish_topic = topics.to_coordinator(fleet, key.user, topics.ENROL)
-        subscribe_topic = topics.from_coordinator(fleet, CLOUD_SITE, key.user, topics.ENROL)
+        fleet_name = self._fleet_state.credentials.fleet
+        publish_topic = topics.to_coordinator(fleet_name, key.user, topics.ENROL)
+        subscribe_topic = topics.from_coordinator(fleet_name, CLOUD_SITE, key.user, topics.ENROL)
         self._fleet_state.broker_users.add_member(token.node, "node")  # its certificate then works at once
         self._fleet_state.broker_users.add_temporary_user(
             key.login, TemporaryUser(key.password, publish_topics=(publish_topic,), subscribe_topics=(subscribe_topic,))

@@ -115,7 +115,7 @@ def admit_waiting_jobs(
 
 
 def unadmitted_nodes(node_table: NodeTable, names: Iterable[str]) -> list[str]:
-    """Return those of the nodes that are online but have no operator's record, as after the loss of the journal."""
+    """Return those of the nodes that are online but that no operator has admitted, as after losing the journal."""
     return sorted(
         name
         for name in set(names)
@@ -135,6 +135,7 @@ def choose_slots(job: Job, file: JobFile, method: Method, node_table: NodeTable,
         return True
     matching = node_selection.matching_nodes(file.nodes, node_table)
     task_needs = slot_task_needs(file, method)
+    # The empty mapping means that no node is treated as busy here.
     refusals_by_node = {node.node: refusals(node, task_needs, job, {}) for node in matching}
     job.roster, problem = node_selection.choose_roster(
         file.nodes,
@@ -148,6 +149,7 @@ def choose_slots(job: Job, file: JobFile, method: Method, node_table: NodeTable,
             for name, reasons in refusals_by_node.items()
             if reasons and all(reason.kind == "memory" for reason in reasons)
         ]
+        # A refusal of the kind "record" means that the node is excluded, or lacks a certificate or a permission.
         exclusions = merge_problems(
             (name, reason.text)
             for name, reasons in refusals_by_node.items()
@@ -173,7 +175,7 @@ def dry_run(
     job = new_job(file, method, job_spec(file), id="plan", user="", token="", submitted_at=0.0)
     job.roster = list(slots)
     job.serving = serving
-    job.sealed = node_table.seals_jobs
+    job.sealed = node_table.seals_jobs  # whether its messages would be encrypted end to end
     if method.serves:
         job.apply_job_file(file, method)
         job.reason = assign_first_nodes(job, file, method, node_table, ()) or ""
@@ -215,6 +217,7 @@ def place_tasks(
     if problem := grouping_problem(file, job.roster, nodes_by_name):
         job.roster = []  # nodes that join may fill the group
         return WAITING, problem
+    # A job that measures each node's contribution to the model can do so only for a limited number of nodes.
     if file.contributions and (reason := too_many_nodes_reason(file, len(job.roster))):
         return WAITING, f"contributions: {reason}"
     tasks = free_tasks(file, method)
@@ -228,6 +231,8 @@ def place_tasks(
     if blocked:
         return QUEUED, _describe_busy(blocked, busy_nodes)
     free_roles = [task.role.name for task in tasks]
+    # A free task without any candidate runs on the root's node or a data node, if one has the permission and the
+    # software for it.
     fallback_nodes = [
         nodes_by_name[name]
         for name in (named_root, *job.roster)
@@ -237,8 +242,8 @@ def place_tasks(
             for role in free_roles
         )
     ]
-    last_resort = next(iter(fallback_nodes), None)
-    if last_resort is None and not all(candidates.values()):
+    fallback_node = next(iter(fallback_nodes), None)
+    if fallback_node is None and not all(candidates.values()):
         role = next(task.role.name for task in tasks if not candidates[task.task])
         refusal_lines = merge_problems(
             (node.node, refusal.text)
@@ -247,7 +252,7 @@ def place_tasks(
         )
         return WAITING, "; ".join([f"no node is online that could run {role}", *refusal_lines])
     choice = by_cost.choose_placement(
-        file, method, tasks, job.roster, nodes_by_name, candidates, memory_needs, last_resort
+        file, method, tasks, job.roster, nodes_by_name, candidates, memory_needs, fallback_node
     )
     if choice.reason:
         return QUEUED, choice.reason
@@ -266,7 +271,7 @@ def place_tasks(
             return QUEUED, shortage
     assignments = node_selection.build_assignments(method, tasks, job.roster, nodes_by_name, choice.nodes)
     for assignment in assignments:
-        if assignment.movable:
+        if assignment.movable:  # it has no data, and so belongs to no group
             assignment.model = UNSET
         else:
             assignment.model = groups[assignment.node] or UNSET
@@ -288,6 +293,7 @@ def place_tasks(
         assignments = tree.add_tree_assignments(
             assignments, head_roles, tree_plan, nodes_by_name, root.task if root is not None else method.root
         )
+    # The plan is the option that the cost-based planner has chosen, if it was used, and the runner-up is the next best.
     job.plan = choice.plan
     job.runner_up = choice.runner_up
     job.planned_settings = dict(choice.plan.settings) if choice.plan is not None and planner.is_automatic(file) else {}
@@ -317,12 +323,14 @@ def exclusion_reasons(job: Job, node_table: NodeTable) -> str | None:
 def mark_inheritable_tasks(assignments: Sequence[Assignment], file: JobFile, method: Method) -> None:
     """Mark the slots' tasks that another node may take over, because they need no data or can read it anywhere.
 
-    Only the tasks of a `heritable` role may be handed over at all.
+    A role is `heritable` if its method allows such a takeover. A task of that role is then marked as a `dataless_slot`
+    if it needs no data, or as `inheritable` if its data can be read anywhere.
     """
     heritable = {role.name for role in method.roles if role.heritable and not file.models}
     for assignment in assignments:
         assignment.dataless_slot = assignment.role in heritable and not method.reads_data
-        # Every node can read and train every slot's part of a data set that is not local.
+        # A slot with data can move only if the job allows sharing examples, and all nodes have the same data set
+        # instead of their own (`local`) files.
         assignment.inheritable = (
             assignment.role in heritable
             and not assignment.dataless_slot
@@ -451,9 +459,9 @@ def _plan_tree(
 
 
 def memory_by_node(assignments: Sequence[Assignment], memory_needs: Mapping[str, int]) -> dict[str, list[int]]:
-    """Return, for each node, the bytes that a worker needs for each of its tasks, with 0 for an unknown amount.
+    """Return, for each node, the bytes of memory that each of its tasks needs, with 0 for an unknown amount.
 
-    `memory_needs` has the form of `Job.memory_needs`.
+    `memory_needs` gives those bytes by an assignment's `memory_key`, like `Job.memory_needs`.
     """
     bytes_by_node: dict[str, list[int]] = {}
     for assignment in assignments:

@@ -54,6 +54,7 @@ def transfer_s(size: float, sender: NodeProfile, receiver: NodeProfile, links: L
 
 
 def compute_s(phase: Phase, profile: NodeProfile) -> float:
+    """Return the seconds that a task computes. `op_s` and `step_s` are the overheads per op and per training step."""
     return (
         phase.ops * profile.op_s
         + phase.steps * profile.step_s
@@ -65,6 +66,7 @@ def finish_times(work: Sequence[tuple[NodeProfile, float]], active_fraction: flo
     """Return when each (node, CPU seconds) item finishes, if all start together.
 
     Items on one machine share its cores equally. `active_fraction` is the fraction of them that works in any one round.
+    A node's `effective_facts` are its measured and declared properties, with defaults for the rest.
     """
     end_times = [seconds for _, seconds in work]
     machines: dict[str, list[int]] = {}
@@ -101,7 +103,7 @@ def step_cost(
     """Return the modelled cost of one training step.
 
     Args:
-        requirements: The phases of the method.
+        requirements: The phases of the method. A cycle has `steps` training steps, and a round has `round_steps`.
         profiles_by_role: The nodes of each role's tasks. A role without nodes costs nothing.
         links: The links between all those nodes. By default they are as the nodes announced them.
     """
@@ -114,6 +116,7 @@ def step_cost(
         accumulator.add_phase(phase, concurrent_phases=() if index else requirements.beside)
         for index, phase in enumerate(requirements.cycle)
     ]
+    # If successive cycles overlap like a pipeline, the slowest phase sets the pace.
     cycle_s = max(phase_times, default=0.0) if requirements.overlaps else sum(phase_times)
     seconds = cycle_s / requirements.steps
     fraction = 1.0 / requirements.round_steps
@@ -150,7 +153,7 @@ def buffer_period(times: Sequence[float], size: int) -> float:
     for _ in range(BISECTION_STEPS):
         period = (low + high) / 2
         updates_per_period = sum(1 / max(1, ceil(time / period)) for time in times)
-        if updates_per_period >= size - 1e-9:
+        if updates_per_period >= size - 1e-9:  # allow for rounding errors in the sum
             high = period
         else:
             low = period
@@ -231,7 +234,8 @@ class _CostAccumulator:
         )
         phase_s = max([arrived_at, *end_times[task_count:]])
         if phase_s > arrived_at and self.requirements.head_start:
-            # The concurrent work has already begun during these last phases of the previous cycle.
+            # `head_start` lists the last phases of the previous cycle, during which the concurrent work already runs.
+            # A separate accumulator times them, so that their energy and traffic are not counted twice.
             head_start = _CostAccumulator(self.requirements, self.profiles_by_role, self.links)
             phase_s = max(arrived_at, phase_s - sum(map(head_start.add_phase, self.requirements.head_start)))
         self._add_seconds(f"{phase.role} {'evaluates' if phase.rates else 'computes'}", fraction * computed_at)
@@ -266,6 +270,7 @@ class _CostAccumulator:
                 buffer_period(times, participants),
                 sampled_period(times, participants, self.requirements.concurrency or len(times)),
             )
+        # `waits_for` is the quorum as a fraction. The 1e-9 keeps a rounding error from adding one task.
         quorum_size = max(1, ceil(self.requirements.waits_for * participants - 1e-9))
         return sorted(times)[round(quorum_size * (len(times) + 1) / (participants + 1)) - 1]
 

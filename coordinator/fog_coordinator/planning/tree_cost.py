@@ -103,6 +103,11 @@ class TreeCosts:
         return self._hops[node, head]
 
     def _compute_hop(self, node: NodeProfile, head: NodeProfile) -> TreeHop:
+        """Price the exchange over a declared direct link, else over the site's local network, else through the broker.
+
+        A factor of 2 counts the model and the update. `message_end_s` is a node's CPU time to send or receive one
+        message, `core_w` the power of a busy core, and `byte_j` the energy per byte.
+        """
         size = self.work.model_bytes
         assumed_links = self.assumed_links
         sites = {node.effective_facts.site, head.effective_facts.site}
@@ -131,6 +136,7 @@ class TreeCosts:
             )
         uplinks = [(f"site {site}", size / assumed_links.up_bytes_s) for site in sorted(sites & self.lan_sites)]
         crossing_s = sum(assumed_links.up_latency_s + seconds for _, seconds in uplinks)
+        # `transfer_s` includes the CPU time at both ends, which `fixed_s` has counted already.
         seconds = fixed_s + 2 * max(
             crossing_s, transfer_s(size, node, head, self._broker_links) - node.message_end_s - head.message_end_s
         )
@@ -187,7 +193,7 @@ class TreeCosts:
 def round_work(file: JobFile, slots: int, block_reports: planner.BlockReports = ()) -> tuple[RoundWork, bool]:
     """Return the work of a round, and whether the model's size is known. If it is not, a default size is assumed.
 
-    `block_reports` is what a worker has measured of a custom model.
+    `file` is the job file. `block_reports` is what a node has measured of each part of a user's own model.
     """
     try:
         spec = planner.model_spec_of(file, block_reports)
@@ -197,6 +203,7 @@ def round_work(file: JobFile, slots: int, block_reports: planner.BlockReports = 
         default_work = RoundWork(
             model_bytes=DEFAULT_MODEL_BYTES,
             training=Phase("trainer", flops=0.0, ops=1),
+            # Assume one FLOP per byte of the model.
             averaging=Phase("head", flops=DEFAULT_MODEL_BYTES, ops=1),
             evaluating=Phase("root", flops=0.0, ops=0),
         )
@@ -210,6 +217,7 @@ def round_work(file: JobFile, slots: int, block_reports: planner.BlockReports = 
     work = RoundWork(
         model_bytes=(training.bytes + averaging.bytes) / 2,
         training=training,
+        # `UPDATE_FLOPS` is the cost per parameter of one pass over the weights.
         averaging=Phase("head", flops=UPDATE_FLOPS * spec.parameters, ops=1),
         evaluating=Phase("root", flops=evaluation_flops, ops=0, rates=True),  # `rates` marks an evaluation
     )

@@ -215,7 +215,7 @@ def node_row(node: OverviewNode) -> tuple[str, ...]:
         format_cell(node.battery_ratio, "{:.0f} %", 100),
         format_cell(node.power_watts, "{:.1f} W"),
         format_cell(node.rtt_seconds, "{:.1f} ms", 1000),
-        _format_rate(node.bandwidth_bytes_per_second),
+        _format_rate(node.bandwidth_bytes_per_second),  # the column "link"
         ", ".join(node.jobs) or "-",
     )
 
@@ -223,6 +223,7 @@ def node_row(node: OverviewNode) -> tuple[str, ...]:
 def job_row(job: OverviewJob, rates: ByteRates) -> tuple[str, ...]:
     metric = job.headline[0] if job.headline else None  # `headline` lists the job's primary metrics
     values = job.recent.get(metric.name, ()) if metric is not None else ()
+    # Later values overwrite earlier ones, which leaves each metric's newest known value.
     latest_metrics = {name: value for name, recent in job.recent.items() for value in recent if value is not None}
     known_rates = [rate for rate in rates.values() if rate is not None]
     most_used_budget = max(job.budgets, key=lambda budget: budget.ratio or 0.0, default=None)
@@ -232,6 +233,7 @@ def job_row(job: OverviewJob, rates: ByteRates) -> tuple[str, ...]:
         result_cell = f"{metric_label(metric)} {format_metric(latest_metrics, metric)}"
     budget_cell = "-"
     if most_used_budget is not None and most_used_budget.ratio is not None:
+        # `ratio` is the fraction used, and `budget` the name of the limit, such as "time" or "bytes".
         budget_cell = f"{most_used_budget.ratio:.0%} of {most_used_budget.budget}"
     return (
         job.job,
@@ -240,13 +242,13 @@ def job_row(job: OverviewJob, rates: ByteRates) -> tuple[str, ...]:
         result_cell,
         sparkline(values),
         _format_rate(sum(known_rates) if known_rates else None),
-        "-" if energy.value is None else f"{joules_text(energy.value)} {energy.source}",
+        "-" if energy.value is None else f"{joules_text(energy.value)} {energy.source}",  # measured or modelled
         budget_cell,
     )
 
 
 def job_note(job: OverviewJob) -> str:
-    """Say what the job is waiting for or how it ended.
+    """Say what the job is waiting for or how it ended, which is its status `line`.
 
     If its model combines several data sources, also say what the best and the worst of them contribute.
     """

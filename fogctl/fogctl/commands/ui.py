@@ -60,9 +60,9 @@ def ui(
 
     listen_options = ListenOptions(host, port, token_file, tls_cert, tls_key)
     settings = session.settings()
-    session.allow_methods()
+    session.allow_methods()  # permit the plug-in learning methods that the settings name
     with interrupt_on_signals(), contextlib.closing(ClientPool(session.client)) as pool:
-        role = pool.ask(Ping()).role
+        role = pool.ask(Ping()).role  # the user's access role at the coordinator
         server_info = About(settings.fleet, settings.user, write)
         with start_web_server(session, pool, server_info, listen_options, open_browser=not no_browser) as server:
             mode = f"with the role {role or 'that it has'}" if write else "read-only (--write allows changes)"
@@ -85,7 +85,10 @@ def start_web_server(
     listen_options: ListenOptions | None = None,
     open_browser: bool = True,
 ) -> Iterator[WebServer]:
-    """Run the web server, by default on a free port, and open a browser if the user is at a desktop."""
+    """Run the web server, by default on a free port, and open a browser if the user is at a desktop.
+
+    The link contains a one-time login code, so a new link is printed whenever a browser has used one.
+    """
     import webbrowser
 
     from fogctl.web.server import ListenOptions, WebServer

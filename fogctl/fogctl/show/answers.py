@@ -17,7 +17,11 @@ MAX_ANSWER_VALUES: Final = 100
 
 
 def answer_lines(predictions: dict[str, Any]) -> list[Any]:
-    """Format predictions in the form that `fogctl.prediction.request_rows.row_answers` returns."""
+    """Format predictions in the form that `fogctl.prediction.request_rows.row_answers` returns.
+
+    A classifier's predictions have the key `accuracy`, and an anomaly detector's have `anomalies`. `labelled` counts
+    the rows whose true answer is known. `column_order` is the order that was assumed for input values without names.
+    """
     footer_lines = [
         f"{name} {format_number(predictions[name])} on {predictions['labelled']} samples"
         for name in ("accuracy", "rmse")

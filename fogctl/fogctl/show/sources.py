@@ -32,8 +32,8 @@ def source_rows(
 ) -> list[tuple[str, str]]:
     """Return a row with the gain and the cost of each source, starting with the one that adds most.
 
-    With `details`, a row also gives the source's share of the weights that join the sources, its node, and the round in
-    which it was measured.
+    With `details`, a row also gives the source's share of the weights in the layer that combines all sources, its node,
+    and the round in which it was measured.
     """
     ranked_sources = sorted(sources, key=lambda source: (source.adds is None, -(source.adds or 0.0)))
     rows = [
@@ -52,7 +52,8 @@ def _contribution_text(source: SourceInfo, primary_metrics: Sequence[MetricInfo]
     else:
         parts = ["contribution unknown"]
     if source.bytes_ratio is not None:
-        # `serves` lists other parts of the job whose traffic is included in the bytes of the source's node.
+        # The bytes are counted per node. If the node also does other work for the job, which `serves` lists, they are
+        # only an upper bound for the source.
         parts.append(f"costs {'at most ' if source.serves else ''}{100 * source.bytes_ratio:.0f} % of the bytes")
     if source.share is not None and details:
         parts.append(f"has {100 * source.share:.0f} % of the weights")

@@ -2,11 +2,12 @@
 
     python -m fog_lab.campaigns.chaos --schedules 5000
 
-A scenario is a job on a simulated fleet, and a schedule is a seeded list of faults. `play` runs one scenario under one
-schedule. The job's ops (named tensor computations, such as `train`) are run by a test oracle that uses exact numbers
-(see `fog_lab.campaigns.oracles.base`), so the campaign can check which updates were counted and not merely that the job
-finished. The history is the job's own report of its rounds. A slot is one node's numbered part of the training data,
-and a row is one example. The root is the server at the top of a star or tree. In names, "coded" means compressed.
+A scenario is a job on a fleet (a set of simulated nodes), and a schedule is a seeded list of faults. `play` runs one
+scenario under one schedule. The job's ops (named tensor computations, such as `train`) are run by a test oracle that
+uses exact numbers (see `fog_lab.campaigns.oracles.base`), so the campaign can check which updates were counted and not
+merely that the job finished. The history is the job's own report of its rounds. A slot is one node's numbered part of
+the training data, and a row is one example. The root is the server at the top of a star or tree. In names, "coded"
+means compressed.
 
 For every job:
 
@@ -17,22 +18,22 @@ For every job:
 - Rounds close once each, in order. A round that was reported as closed does not change, unless two nodes were down at
   once.
 - If every update was counted in every round, the weights equal those of a run without faults, bit for bit.
-- A host, the runtime of a job's state machines on one node, holds a bounded amount of blobs (stored tensors), messages
-  and events. The invariants of the hosts and the coordinator hold. Both are checked every second.
+- A host, which runs a job's tasks (its server, trainers …) on one node, holds a bounded amount of blobs (stored
+  tensors), messages and events. The invariants of the hosts and the coordinator hold. Both are checked every second.
 
 For particular kinds of job:
 
-- In a compressed star or tree, what the root counted + residuals + reported losses = what was computed. In the star,
-  all nodes train from a model that the root made. Compressed gossip peers agree on their approximations of each
-  other's models.
+- In a compressed star or tree, all that the trainers computed has been counted by the root, is still in an
+  error-feedback residual, or is reported as lost. In the star, all nodes train from a model that the root made.
+  Compressed gossip peers agree on their approximations of each other's models.
 - The result of gossip is the weighted mean of the last models of the peers that the status names, and the final metrics
   belong to that result.
 - When rows move between nodes, each enters the model at most once, and none that arrived is lost.
 - In vertical learning, a source (a node with some of the features) that has been back for a minute takes part again.
 - With shared rows, a trainer that has been back for a minute has the rows of exactly those owners that consent,
   provided that the task that collects and forwards the rows consents too.
-- With client sampling, exactly the slots that the seed chooses train. This holds while no task has been given up, and
-  again a minute after the last fault.
+- With client sampling, exactly the slots that the seed chooses train. This holds while the coordinator considers every
+  trainer live, and again a minute after the last fault.
 - Asynchronous rounds count an update once or refuse it as too stale, and the order in the history gives the final
   weights bit for bit. With compression, a trainer's counted updates and its residual add up to what it computed.
 - In a radio cell with a scheduler, only nodes with a grant train, only their error-free updates count, and the budgets
@@ -127,7 +128,8 @@ SHARED_ROWS_JOB: Final[dict[str, Any]] = read(JOBS_DIR / "shared.yaml").root
 LARGE_FLEET_RULES: Final = Rules(witnesses=0, inline_rows=2)
 """Coordinator settings that make a few nodes behave like thousands.
 
-Only the root's node gets the full table of which task runs where, and tables of over two rows travel as deltas.
+Only the root's node gets the full table of which task runs where (`witnesses` is the number of other nodes that do),
+and tables with more than `inline_rows` entries travel as deltas.
 """
 LIMIT_S: Final = 900.0
 """The virtual time within which every job must end."""
@@ -138,7 +140,7 @@ STEPWISE_FLEET = Fleet(
     node=NodeModel(op_overhead_s=0.15),
     cloud=NodeModel(op_overhead_s=0.15),
 )
-"""A step takes about a second."""
+"""For methods that exchange messages in every training step. A step takes about a second."""
 LONG_ROUNDS_FLEET = Fleet(link=SLOW.link, node=NodeModel(op_overhead_s=2.5), cloud=NodeModel(op_overhead_s=0.1))
 """A round takes about three seconds, so that a job of 40 outlives its faults."""
 SITES = Fleet(
@@ -210,7 +212,9 @@ UPWARDS = Scenario(
 )
 """A tree in which each cluster's members send their models up to the cluster's aggregator."""
 EXACT_CONSENSUS: Final = {"mode": "d2d", "consensus": {"shrink": 1e-9}}
-"""A cluster that has lost a link needs several iterations, whose error must stay below the oracle's tolerance."""
+"""`shrink` is the fraction of the members' disagreement that consensus may leave. It is tiny because a cluster that has
+lost a link needs several iterations, whose error must stay below the oracle's tolerance.
+"""
 SIDEWAYS = replace(UPWARDS, name="sideways", job={**TREE, "method": {**TREE["method"], **EXACT_CONSENSUS}})
 """A tree in which each cluster's members average among themselves, by consensus over device-to-device links."""
 FEDERATED_EVALUATION: Final = {"evaluation": {"where": "federated"}}
@@ -279,6 +283,7 @@ SAMPLED_TREE = replace(SIDEWAYS, name="sampled-tree", job={**SIDEWAYS.job, **TWO
 HETEROGENEOUS_FLEET = Fleet(
     link=SLOW.link, node=NodeModel(op_overhead_s=1.0), cloud=NodeModel(op_overhead_s=0.1), spread=0.5
 )
+"""`spread` multiplies each node's speed and link rates by random factors, here between 0.5 and 1.5."""
 # Asynchronous rounds: the server aggregates whenever its buffer of updates is full.
 BUFFERED = Scenario(
     "buffered", read(JOBS_DIR / "buffered.yaml").root, (*flat_fleet(4), CLOUD_2), HETEROGENEOUS_FLEET, BufferedOracle
@@ -308,6 +313,8 @@ UPWARDS_CODED = replace(
     book=CodedTreeOracle,
     kinds=(*UPWARDS.kinds, "lose_disk"),
 )
+# "upper" compresses only the links above the lowest layer of clusters. With `period`, a cluster runs that many inner
+# rounds in each round of its parent. Scenarios named "blocks" use it too.
 SIDEWAYS_CODED = replace(
     SIDEWAYS,
     name="sideways-coded",
@@ -320,6 +327,7 @@ TREE_AUTO = replace(
     job={**CODED_TREE_JOB, "compression": {"up": "auto", "down": {"quantize": 8}}},
     book=CodedTreeOracle,
 )
+# "drain" tells the coordinator to move all work off a node for a while.
 DISK_LOSS_FAULTS: Final[tuple[FaultKind, ...]] = (*NODE_FAULTS, *FLEET_FAULTS, *("lose_disk",) * 6, *("drain",) * 2)
 CODED_JOB: Final[dict[str, Any]] = read(JOBS_DIR / "coded.yaml").root
 FAST_HETEROGENEOUS_FLEET = replace(HETEROGENEOUS_FLEET, node=NodeModel(op_overhead_s=0.4))
@@ -552,6 +560,7 @@ LOST_PAUSES: Final = tuple(
     replace(scenario, name=f"paused-{scenario.name}", kinds=FAULTS_WITHOUT_PAUSE, loses_pause=True)
     for scenario in (STAR, UPWARDS, RING_GOSSIP, MULTI_SOURCE, ASYNC_SITES)
 )
+# In the scenarios named "seldom", checkpoints are at least 20 s apart instead of one in every round.
 LARGE_MODELS: Final = (
     *(replace(scenario, name=f"large-{scenario.name}", large=True) for scenario in (STAR, SAMPLED, UPWARDS)),
     *(
@@ -770,7 +779,7 @@ def _run_schedule(
             oracles[-1].world = world
         if isinstance(oracles[-1], PrivacyOracle):
             oracles[-1].watch_checkpoints(world)
-        return oracles[-1], nominal_costs(job_file, 256)
+        return oracles[-1], nominal_costs(job_file, 256)  # the costs of a model with 256 parameters
 
     world = Simulation(
         scenario.nodes,
@@ -1029,9 +1038,9 @@ def _format_violation(outcome: ScheduleOutcome, sealed: bool) -> str:
             "scenario": outcome.scenario,
             "replay": f"--only {outcome.scenario} --first {outcome.seed} --schedules 1{sealed_option}",
             "violations": outcome.violations,
-            "line": outcome.line,
+            "line": outcome.line,  # the job's last status line
             "faults": [f"{fault.at:g} {fault.kind} {fault.node} {fault.seconds:g}" for fault in outcome.faults],
-            "story": outcome.story,
+            "story": outcome.story,  # the last events of the coordinator and the hosts
         }
     )
 
@@ -1046,7 +1055,7 @@ def _format_summary(name: str, outcomes: list[ScheduleOutcome]) -> str:
         answered_count = sum(answered for _, answered in request_counts)
         return f"{prefix}; {sent_count} requests, {answered_count} answered"
     wall_times = sorted(outcome.wall_s for outcome in outcomes)
-    fully_counted = sum(outcome.whole for outcome in outcomes)
+    fully_counted = sum(outcome.whole for outcome in outcomes)  # `whole`: every round counted every update
     return (
         f"{prefix}, {fully_counted} with every update in every round; "
         f"job time median {wall_times[len(wall_times) // 2]:.1f} s, worst {wall_times[-1]:.1f} s (simulated)"

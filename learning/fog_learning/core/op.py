@@ -1,10 +1,10 @@
 """`Op`, which describes a named tensor computation such as `train`, and helpers that estimate its cost.
 
-A job consists of tasks, such as a server and trainers. Their state machines request ops by name, and a backend, which
-holds the model and the data, runs them. A slot is one node's numbered part of the training data.
+A job consists of tasks, such as a server and trainers. They request ops by name, and a backend, which holds the model
+and the data, runs them. A slot is one node's numbered part of the training data.
 
 An Op names its function as a string, so importing it does not import torch. The simulator and the coordinator's
-placement of tasks read its FLOPs, the worker reads its training steps, and telemetry reads its family.
+placement of tasks read its FLOPs, the process that runs it reads its training steps, and telemetry its family.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from fog_common.compat.deprecation import keep_old_names
 from fog_common.wire.data.consent import Statistic
 
 Arguments = Mapping[str, float | int | str]
-"""The params that a state machine passes to an op in RunOp."""
+"""The scalar parameters (`params`) that a task passes to an op."""
 
 Engine = Literal["plain", "torch", "onnx", "exports"]
 """The library that computes an op, by the name of its backend. `plain` is numpy, and `exports` converts to ONNX."""
@@ -126,8 +126,8 @@ class Op(Struct, frozen=True, kw_only=True):
     family: str
     """The group under which telemetry counts it (the label `op`), such as "train" or "average"."""
     engine: Engine = "torch"
-    """Decides what the function receives. `plain` gives it an ArrayBackend and Arrays, in any worker. `torch` gives it
-    a TensorBackend and Weights, `onnx` a SessionBackend, and `exports` an ExportBackend.
+    """Decides what the function receives. `plain` gives it an ArrayBackend and numpy arrays, with or without torch.
+    `torch` gives it a TensorBackend and torch tensors, `onnx` a SessionBackend, and `exports` an ExportBackend.
     """
     flops: Callable[[Workload, Arguments], float] = weight_pass_flops
     """FLOPs of one run."""
@@ -146,8 +146,8 @@ class Op(Struct, frozen=True, kw_only=True):
     log: bool = False
     """Whether it gets its task's durable local storage as the input `log`. It must then not run concurrently."""
     tells: Statistic | None = None
-    """The kind of statistic that its metrics reveal, where "rating" means evaluation results. If the node's policy
-    withholds that kind, the state machine gets none of them.
+    """The kind of statistic that its metrics reveal, where "rating" means evaluation results. If the node's owner
+    has forbidden revealing that kind, the task gets none of the metrics.
     """
     result: str = ""
     """Set if the op makes the job's result, and its tensors are not the model's. It names a function, as
@@ -161,4 +161,4 @@ class Op(Struct, frozen=True, kw_only=True):
     """Whether it gets the node's keys and secret randomness as the input `secrets`."""
 
 
-keep_old_names(__name__)
+keep_old_names(__name__)  # renamed or moved names can still be imported from here

@@ -32,7 +32,7 @@ TORCH_DTYPE_PROMOTIONS: Final = {
 FLOAT32_MAX: Final = 3.4028234663852886e38
 """Largest value of float32."""
 MIN_FLOAT32_STEPS: Final = 1000
-"""A column keeps float64 if float32 has fewer steps than this between its smallest and its largest value."""
+"""A column keeps float64 if float32 can represent fewer values than this between its minimum and its maximum."""
 
 
 def memory_bytes() -> int:
@@ -118,6 +118,7 @@ def check_fits_float32(location: object, x: Array, offset: int = 0) -> None:
     if fits_float32(x):
         return
     for first in range(0, len(x), BLOCK_ROWS):
+        # Unlike `>`, the negated `<=` also finds NaN.
         bad_positions = np.argwhere(~(np.abs(x[first : first + BLOCK_ROWS]) <= FLOAT32_MAX))
         if len(bad_positions):
             row, *position = bad_positions[0].tolist()
@@ -138,8 +139,8 @@ def smallest_float_dtype(x: Array) -> str:
     import numpy as np
 
     low, high = x.min(0), x.max(0)
-    step = np.maximum(np.abs(low), np.abs(high)) * np.finfo(np.float32).eps
-    loses_differences = (high > low) & (high - low < MIN_FLOAT32_STEPS * step)
+    float32_spacing = np.maximum(np.abs(low), np.abs(high)) * np.finfo(np.float32).eps
+    loses_differences = (high > low) & (high - low < MIN_FLOAT32_STEPS * float32_spacing)
     return "float64" if loses_differences.any() else "float32"
 
 
@@ -161,5 +162,6 @@ def split_rows_in_place(x: Array, train_rows: Array, test_rows: Array) -> tuple[
     if isinstance(x, LazyRows):  # these are read on demand, so selecting them copies only indices
         return x[train_rows], test
     for first in range(0, len(train_rows), BLOCK_ROWS):
+        # The second slice shortens the last block to the training rows that remain.
         x[first : first + BLOCK_ROWS][: len(train_rows) - first] = x[train_rows[first : first + BLOCK_ROWS]]
     return x[: len(train_rows)], test

@@ -27,7 +27,8 @@ from fog_learning.models.user_code import import_factory
 class BranchedNetwork(nn.Module):
     """A model with side heads (extra classifiers) for early exit. `forward` returns the output of the main head.
 
-    `parts` maps names to the blocks of the model and of its side heads.
+    `parts` maps names to the blocks of the model and of its side heads. `spec.exits` lists the side heads, and a head's
+    `after` names the block whose output it reads.
     """
 
     def __init__(self, spec: ModelSpec, parts: Mapping[str, nn.Module]) -> None:
@@ -102,6 +103,7 @@ def build_module(
             head.spec.name: build_module(head.spec, dtype=dtype).get_submodule(head.spec.name) for head in spec.exits
         }
         module = BranchedNetwork(spec, blocks | side_heads)
+    # Each numpy array shares its parameter's memory, so the initial weights are written in place.
     fill_initial_weights(spec, lambda name, _: module.get_parameter(name).detach().numpy(), first, last, seed)
     return module
 

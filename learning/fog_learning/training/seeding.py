@@ -72,6 +72,7 @@ def seed_from_secret(secret: bytes) -> None:
     np.random.seed(numpy_words)
     if (torch := sys.modules.get("torch")) is not None:
         torch.manual_seed(int(torch_words[:2].view("<u8")[0]))  # a GPU uses all 64 bits, the CPU only the lower half
+        # So overwrite the whole state of the CPU's Mersenne Twister with secret words.
         state = torch.get_rng_state()
         state.numpy()[TORCH_STATE_OFFSET:][: 8 * MT_WORDS].view(np.uint64)[:] = torch_words
         torch.set_rng_state(state)

@@ -66,6 +66,7 @@ def bottleneck_matching(seconds: Floats) -> Pairs:
     def matching_size(limit: float) -> int:
         return len(max_weight_matching((seconds <= limit).astype(np.float64)))
 
+    # Bisect for the smallest time limit that still allows a matching of the largest size.
     slowest = limits[bisect_left(limits, matching_size(limits[-1]), key=matching_size)]
     # The constant makes one more pair outweigh any saving of time.
     return max_weight_matching(np.where(seconds <= slowest, min(seconds.shape) + 1 - seconds / slowest, 0.0))
@@ -89,7 +90,7 @@ class BlockEstimates(Struct, frozen=True):
 
 
 class BlockScheduler:
-    """Assigns resource blocks to nodes by the configured rule. It implements the protocol `LinkMode`."""
+    """Assigns resource blocks to nodes by the configured rule. The simulated cell calls `grants` in each round."""
 
     def __init__(self, model: CellModel, seed: int) -> None:
         assert model.scheduler is not None
@@ -98,6 +99,7 @@ class BlockScheduler:
         self._seed = seed
         self.interference_w = np.array(self.settings.interference(model.up_interference_w))
         self.idle_s = self.settings.time_s or 0.0
+        """The duration of a round in which no node may send."""
         self._rates: dict[str, tuple[int, float]] = {}
         """For each node, the round of its last grant and its average rate after that round."""
 
@@ -109,17 +111,17 @@ class BlockScheduler:
                 for candidate in candidates
             ]
         )
-        distance_m, size, train_s, train_j, down_s = candidate_table.T[:, :, None]
-        unit_sinr = channel.sinr(1.0, distance_m, self.interference_w)
-        power_w = channel.max_power_within(unit_sinr, size, (settings.energy_j or math.inf) - train_j)
-        bytes_s = channel.bytes_s(power_w * unit_sinr)
+        distance_m, update_bytes, train_s, train_j, down_s = candidate_table.T[:, :, None]
+        sinr_per_watt = channel.sinr(1.0, distance_m, self.interference_w)
+        power_w = channel.max_power_within(sinr_per_watt, update_bytes, (settings.energy_j or math.inf) - train_j)
+        bytes_s = channel.bytes_s(power_w * sinr_per_watt)
         with np.errstate(divide="ignore"):
             # The chosen nodes share the downlink.
-            seconds = down_s * min(settings.blocks, len(candidates)) + train_s + size / bytes_s
+            seconds = down_s * min(settings.blocks, len(candidates)) + train_s + update_bytes / bytes_s
         if settings.waterfall_db is None:  # without an SINR threshold, no update is lost
-            error = np.zeros_like(unit_sinr)
+            error = np.zeros_like(sinr_per_watt)
         else:
-            error = channel.error_probability(power_w * unit_sinr, settings.waterfall_db)
+            error = channel.error_probability(power_w * sinr_per_watt, settings.waterfall_db)
         in_time = seconds <= (settings.time_s or math.inf)
         return BlockEstimates(power_w, bytes_s, error, np.where(in_time, seconds, math.inf))
 
@@ -141,7 +143,7 @@ class BlockScheduler:
                 power_w = float(estimates.power_w[pair])
                 grants.append(
                     Grant(
-                        slot=candidate.slot,
+                        slot=candidate.slot,  # the number of the node's part of the training data
                         block=block,
                         power_w=power_w,
                         bytes=candidate.bytes,

@@ -1,4 +1,4 @@
-"""A stand-in backend for tests, whose final weights show each node's share in the result of a federated job.
+"""A stand-in backend for tests, whose final weights show what fraction of a job's result came from each node.
 
 A backend runs the ops, the computations that a job's tasks request by name. Those of this one are in `shares_ops`.
 Nodes are identified by their slot, the number of their part of the training data, and `roster_size` counts the slots.

@@ -20,7 +20,7 @@ class ClassInfo(Struct, frozen=True, kw_only=True):
 
 
 class ClassMetrics(Struct, frozen=True, kw_only=True):
-    """A classifier's last evaluation, over the rows of all nodes."""
+    """A classifier's last evaluation, over the examples of all nodes."""
 
     round: int
     classes: tuple[ClassInfo, ...]

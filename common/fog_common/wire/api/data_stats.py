@@ -17,6 +17,10 @@ FindingKind = Literal[
     "no_answer", "refused", "unreadable", "few_rows", "withheld", "shape", "missing_column", "kind",
     "missing_values", "constant", "missing_class", "rare_words", "unit", "outlier"
 ]  # fmt: skip
+"""The kinds of finding, which docs/how-to/data-stats.md explains. Among the less obvious ones, `withheld` means that a
+node's owner forbids some statistics, `kind` that a column has another type of value than on other nodes, `rare_words`
+that some words may be misspelt, and `unit` that a column seems to be in another unit.
+"""
 
 
 class RelayedStats(Struct, frozen=True, kw_only=True):
@@ -42,7 +46,7 @@ class ColumnStats(Struct, frozen=True, kw_only=True):
     name: str
     kind: ColumnKind
     missing: int
-    """Rows without a value, apart from those of `few_missing`."""
+    """The number of rows without a value, apart from those on the nodes that `few_missing` counts."""
     few_missing: int = 0
     """The number of nodes on which 1 to 9 values are missing."""
     mean: float | None = None
@@ -52,7 +56,7 @@ class ColumnStats(Struct, frozen=True, kw_only=True):
     quartiles: tuple[float, ...] = ()
     """Estimated from the histogram."""
     histogram: Histogram | None = None
-    """Only the fleet-wide statistics have a histogram."""
+    """Only the statistics over all nodes have a histogram."""
     counts: dict[str, int] = {}
     """The number of rows with each category, boolean or class, the most frequent first. A node counts only if it has at
     least 10 such rows.
@@ -86,7 +90,7 @@ class DataFinding(Struct, frozen=True, kw_only=True):
 
 
 class DataStats(Struct, frozen=True, kw_only=True):
-    """A data set over the fleet, with the fields of `fogctl data stats --json`."""
+    """A data set over all nodes, with the fields of `fogctl data stats --json`."""
 
     data: str
     """The name of the data set."""

@@ -28,8 +28,9 @@ from fog_common.wire.types import (
 class Waiting(Struct, frozen=True):
     """What a task is waiting for, as `fogctl job status` prints it.
 
-    The task has `have` of the `need` things that `what` names. `since` and `until` are in seconds of job time, and
-    `until` is None without a deadline. `then` says what happens at the deadline, as in 'closes in 12 s'.
+    The task has `have` of the `need` things that `what` names, and `who` lists the tasks that it still waits for. The
+    wait began at `since` and has the deadline `until`, or None. Both are in seconds of job time. `then` says what
+    happens at the deadline, as in 'closes in 12 s'.
     """
 
     what: Text

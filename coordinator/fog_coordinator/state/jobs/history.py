@@ -33,7 +33,7 @@ from fog_learning.core.source_contributions import (
 
 MAX_LOG_LINES: Final = 500
 MAX_ROUND: Final = 1_000_000_000
-"""The highest round number that is accepted from a peer."""
+"""The highest round number that is accepted from a node."""
 
 
 class ClosedRound(Struct, frozen=True):
@@ -59,7 +59,8 @@ decode_line = msgspec.msgpack.Decoder(LogLine).decode
 def count_slot_occurrences(bitsets: Iterable[bytes], slots: Collection[int]) -> dict[int, int]:
     """Count, for each slot, the bitsets (`Slots.bits`) that contain it.
 
-    The bitsets are laid out as the rows of one table of bytes, so that counting a slot is one pass over a column.
+    The bitsets are laid out as the rows of one table of bytes, so that counting a slot is one pass over a column. Each
+    column is read as one big integer, shifted so that the slot's bit is the lowest of every byte, and masked.
     """
     if not slots:
         return {}
@@ -139,15 +140,18 @@ class RoundHistory:
         self.metric_names.update(without_breakdowns(metrics))
         if closed_round.record.pairs:
             self.last_pairwise_round = max(self.last_pairwise_round, round_number)
+        # Two breakdowns measure a contribution: how much the slot's features improve the main metric, and their share
+        # of the weights in the layer that combines all slots' features.
         for slot in metrics_by_slot(metrics, ADDED_VALUE_PREFIX).keys() | metrics_by_slot(metrics, SHARE_PREFIX).keys():
             self.last_contribution_round[slot] = max(self.last_contribution_round.get(slot, 0), round_number)
+        # This breakdown is the main metric on the slot's own held-out examples.
         for slot in metrics_by_slot(metrics, PER_SLOT_PREFIX):
             self.last_evaluated_round[slot] = max(self.last_evaluated_round.get(slot, 0), round_number)
 
     def _count_gains(self, metrics: dict[str, float], sign: int) -> None:
         """Add a round's gains to the totals if `sign` is 1, or take them out again if it is -1."""
         for slot, gain in metrics_by_slot(metrics, GAIN_PREFIX).items():
-            if is_plausible(gain):
+            if is_plausible(gain):  # a node may report NaN or an absurdly large value
                 total, rounds, pooled_rounds = self.gains.get(slot, (0.0, 0, 0))
                 if f"{POOLED_PREFIX}{slot}" in metrics:
                     pooled_rounds += sign
@@ -156,8 +160,8 @@ class RoundHistory:
     def silent_slots(self, slots: Iterable[int]) -> dict[int, int]:
         """Return the slots that have gone silent, each with the number of latest consecutive rounds that lack its data.
 
-        A slot counts if those are more than half of the rounds for which it was sampled. The result is empty if the
-        method does not report whose data a model includes.
+        Only rounds for which a slot was sampled count. It is silent if that latest run of misses is more than half of
+        them. The result is empty if the training method does not report whose data a model includes.
         """
         absent = set(slots)
         missed = Counter[int]()

@@ -38,6 +38,7 @@ class LearnerOracle(LearnerBackend):
     """
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
+        """`roster_size` is the number of slots in the job. `trial=False` skips the Learner's dry run."""
         super().__init__(job, slots, roster_size, allow_models=(traced_learner.__name__,), trial=False)
         self._backend_without_code = LearnerBackend(job, {}, roster_size, roles=())
         self._roles = method_of(job).learner_roles(job)
@@ -63,6 +64,7 @@ class LearnerOracle(LearnerBackend):
             except Refused:
                 self.violations.append(f"{task} needs the Learner for the op {op}")
                 raise
+        # Both ops make the initial model, from the input `first` if it is given.
         if op in ("init", "first_reference") and self.job.compression is not None and self._slots.get(task, 0) % 2:
             inputs = {"first": Arrays({name: array + 1 for name, array in self.initial_arrays().items()})}
         outputs, metrics = super().run(op, task, inputs, params)
@@ -81,7 +83,11 @@ class LearnerOracle(LearnerBackend):
         return outputs, metrics
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
-        """Check the metrics in the history, and that each counted training built on its slot's previous one."""
+        """Check the metrics in the history, and that each counted training built on its slot's previous one.
+
+        A training is counted if a round of the history includes its update. The verdict also says whether every round
+        has counted every slot.
+        """
         violations = list(self.violations)
         history = status["history"]
         counted: dict[int, list[tuple[int, int]]] = {slot: [] for slot in slots}
@@ -96,7 +102,7 @@ class LearnerOracle(LearnerBackend):
                 counted[slot].append((record["round"], training_id))
         for slot, trainings in counted.items():
             for (earlier, earlier_id), (later, later_id) in pairwise(trainings):
-                # A trainer may skip training and send only its residual, with the last training's metrics.
+                # A trainer may skip training and send only its error-feedback residual, with its last metrics.
                 resent = earlier_id == later_id and self.job.compression is not None
                 if not resent and earlier_id not in self._prior_trainings.get((slot, later_id), ()):
                     violations.append(
@@ -106,6 +112,8 @@ class LearnerOracle(LearnerBackend):
             violations += self._last_models.violations(
                 status, self.decode(weights), lambda model: {"size": float(np.abs(model["w"]).mean())}
             )
+        # Only an asynchronous job has the section `rounds`. Repeating its updates in their order of arrival must give
+        # the same weights, but `replay` supports neither compression nor trees (the method "fog").
         if self.job.rounds is not None and self.job.compression is None and self.job.method["name"] != "fog":
             replayed = replay(self.job, self, [record["order"] for record in history])
             if self.decode(weights)["w"].tobytes() != replayed["w"].tobytes():

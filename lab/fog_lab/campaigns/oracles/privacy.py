@@ -90,6 +90,7 @@ class PrivacyOracle(VectorOracle):
         return [self.job.data.name]
 
     def train_step(self, weights: Arrays, slot: int, round_number: int) -> Arrays:
+        """The base class seeds its noise with the round number, so a random one makes each training differ."""
         return super().train_step(weights, slot, int(self._rng.integers(2**31)))
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
@@ -104,6 +105,8 @@ class PrivacyOracle(VectorOracle):
         if op == "answer_head":
             self._check_answer(int(params["slot"]), str(params["head"]), inputs, outputs)
         elif op == "unmask" and "weights" in outputs:
+            # A group holds members that have masked with each other, and `counted_slots` are those in the sum.
+            # `examples(slot)` is the number of examples that the simulation gives a slot.
             attempt, _, groups = inputs["argument"]
             slots = [slot for group in groups for slot in group.counted_slots]
             mean = np.average(
@@ -177,7 +180,9 @@ class PrivacyOracle(VectorOracle):
         elif self.job.privacy.per_node_dp:
             model = self.encode(inputs["weights"])
             self._require(
-                self._models.setdefault(round_number, model) == model, f"round {round_number - 1} was published twice"
+                # A second model for this round would be a second noisy result of the previous one.
+                self._models.setdefault(round_number, model) == model,
+                f"round {round_number - 1} was published twice",
             )
 
     def _check_answer(self, slot: int, head: str, inputs: Mapping[str, Any], outputs: Mapping[str, Any]) -> None:
@@ -200,13 +205,16 @@ class PrivacyOracle(VectorOracle):
         elif isinstance(request, MaskRequest) and answer is None:
             sent = self.encode(outputs["masked"])
             self._require(
+                # `held_shares` are the shares of the members' secrets, which are saved along with the masked update.
                 saved.held_shares and load_masked_update(inputs["log"]) == sent,
                 f"{subject} sends masked bytes that it has not saved",
             )
             mask_key = self._mask_keys[slot, attempt]
+            # `inputs` has both the trained weights and the round's initial ones, so it is passed twice.
             first_sent, _ = self._masked_updates.setdefault(mask_key, (sent, _weight_change(inputs, inputs)))
             self._require(first_sent == sent, f"{subject} uses a mask twice")
             if mask_key not in self._metrics:
+                # `scale.metrics` names the metrics that this sum includes.
                 self._metrics[mask_key] = set(metric_names(update)) & set(request.scale.metrics)
         elif isinstance(answer, RevealedShares):
             self._require(saved.revealed_shares == answer, f"{subject} gives shares without saving its answer")
@@ -246,7 +254,7 @@ class PrivacyOracle(VectorOracle):
         previous_callback = world.on_checkpoint
 
         def on_saved(node: str, record: CheckpointRecord, replica: bool) -> None:
-            self._checkpoints[record.task].append((node, record.machine))
+            self._checkpoints[record.task].append((node, record.machine))  # `machine` is the task's encoded state
             if previous_callback is not None:
                 previous_callback(node, record, replica)
 

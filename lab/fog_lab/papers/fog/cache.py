@@ -34,7 +34,7 @@ class CacheCase(Struct, frozen=True, kw_only=True):
     shared_fractions: tuple[float, ...] = SHARED_FRACTIONS
 
     def spec(self, partition: dict[str, Any], shared_fraction: float, seed: int) -> dict[str, Any]:
-        """Return the content of the job file."""
+        """Return the content of the job file. `shared.part` is the fraction of each node's rows that is shared."""
         shared = {"shared": {"part": shared_fraction}} if shared_fraction else {}
         return {
             "name": "cache",
@@ -57,7 +57,7 @@ def run(settings: ExperimentSettings, case: CacheCase | None = None) -> Experime
         f"{shared_fraction:.0%} shared": (NON_IID_PARTITION, shared_fraction)
         for shared_fraction in case.shared_fractions
     }
-    arms["equal data"] = ({"kind": "iid"}, 0.0)
+    arms["equal data"] = ({"kind": "iid"}, 0.0)  # the report calls IID data "equal data"
     outcome = ExperimentOutcome(
         setting={
             "data": case.data,
@@ -76,8 +76,8 @@ def run(settings: ExperimentSettings, case: CacheCase | None = None) -> Experime
             "Our criterion is that sharing 5 % closes half of the gap to IID data.",
         ],
         simulated=[
-            "Training is real (torch), with the state machines and messages that run on a fleet; "
-            "the network is simulated, bytes are those of real frames.",
+            "Training is real (torch), and uses the same protocol code and messages as real nodes. "
+            "The network is simulated, but the byte counts are those of the real encoded messages.",
         ],
     )
     accuracies: dict[str, list[float]] = {}
@@ -127,7 +127,9 @@ def run(settings: ExperimentSettings, case: CacheCase | None = None) -> Experime
 
 
 def _simulate(case: CacheCase, partition: dict[str, Any], shared_fraction: float, seed: int) -> FixedFleetResult:
+    """Run one arm on simulated nodes with fixed roles: a server, its trainers and, with sharing, the keeper."""
     spec = case.spec(partition, shared_fraction, seed)
+    # "keeper" is both the name of the node and its role.
     keeper = [FixedTask("keeper", "keeper", tier="cloud", site="cloud")] if shared_fraction else []
     return FixedFleet(spec, [*star_tasks(spec, case.nodes), *keeper], seed=seed).run()
 

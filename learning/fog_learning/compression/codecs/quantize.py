@@ -35,7 +35,9 @@ def quantize_rows(rows: Array, bits: int, rng: np.random.Generator | None = None
     magnitudes = np.abs(rows)
     if bits >= 4:
         max_level = (1 << (bits - 1)) - 1
+        # Scales are sent as bfloat16. Rounding the step up keeps the largest value within `max_level` steps.
         step = round_to_bfloat16(magnitudes.max(1, keepdims=True) / max_level, round_up=True)
+        # A step of 0 is replaced by infinity, which gives zeros instead of NaN.
         steps = np.divide(rows, np.where(step > 0, step, np.inf), out=magnitudes)
         if rng:
             steps = np.floor(steps + rng.random(rows.shape, np.float32)).clip(-max_level, max_level)
@@ -82,6 +84,7 @@ def dequantize_rows(codes: Array, scales: Array, bits: int, out: Array | None = 
     value_bits: Array = values.view(np.uint32)
     scale_bits: Array = scales.view(np.uint32)
     if bits == 2:
+        # low ^ bit * (low ^ high) is `low` if the bit is 0, and `high` if it is 1.
         scale_bits = scale_bits[:, :1] ^ (codes >> 1) * (scale_bits[:, :1] ^ scale_bits[:, 1:])
     value_bits[:] = codes
     value_bits <<= 31
@@ -114,7 +117,7 @@ def write_quantized(values: Array, shapes: Shapes, bits: int, rng: np.random.Gen
 
 
 def read_quantized(reader: FieldReader, shapes: Shapes, bits: int) -> Array:
-    bucket_count = sum(-(-prod(shape) // QUANTIZE_BUCKET_SIZE) for shape in shapes)
+    bucket_count = sum(-(-prod(shape) // QUANTIZE_BUCKET_SIZE) for shape in shapes)  # division, rounded up
     scales = reader.read_scales(scales_per_bucket(bits) * bucket_count).reshape(-1, scales_per_bucket(bits))
     codes = reader.read_bit_fields(total_values(shapes), bits)
     values = np.empty(len(codes), np.float32)

@@ -44,6 +44,7 @@ class Plan(StarSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
     @property
     def personalised_steps(self) -> int:
+        """`own_steps`, or else the shared model's `local_steps` (with `auto`, those of the first round)."""
         return self.own_steps or self.nominal_steps
 
 
@@ -66,7 +67,7 @@ EVALUATE_OP: Final = replace(
 
 
 def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
-    """Return the state machine of the server or of a trainer, whichever `peer` is. Trainers keep `own` as state."""
+    """Return the protocol logic of the server or of a trainer, whichever `peer` is. Trainers keep `own` as state."""
     params: OpParams = {"pull": plan.pull, "own_steps": plan.personalised_steps}
     return star.build(job, plan, peer, TrainerOps(TRAIN_OP.name, EVALUATE_OP.name, params, keeps=True))
 
@@ -77,8 +78,9 @@ def check(job: JobFile, plan: Plan) -> None:
 
 
 def ineffective_keys(job: JobFile, plan: Plan) -> Iterator[IneffectiveKeys]:
-    yield from plan.idle_optimizer_keys()
-    if plan.personalised_steps == 1:  # otherwise the personalised model has a use for the momentum
+    """Yield the keys of the job file that would have no effect, so that the user can be warned."""
+    yield from plan.idle_optimizer_keys()  # those that the chosen server optimiser does not read
+    if plan.personalised_steps == 1:  # momentum has no effect only if both models take a single step per round
         yield from ineffective_keys_of_one_step(job, plan.nominal_steps)
 
 
@@ -108,8 +110,8 @@ SYNCHRONOUS = replace(
             "and a Learner does not show its gradients"
         )
     },
-).with_inferred_support()
+).with_inferred_support()  # derives which optional features it supports from its ops and from `refuses`
 METHOD = with_asynchronous_variant(SYNCHRONOUS, TRAIN_OP, EVALUATE_OP)
 
 
-keep_old_names(__name__)
+keep_old_names(__name__)  # renamed or moved names can still be imported from here

@@ -37,22 +37,22 @@ def train_both(backend: TensorBackend, task: str, inputs: dict[str, Any], params
     outputs, metrics = train(backend, task, {"weights": inputs["weights"]}, params)
     steps = int(params["own_steps"])
     round_number = int(params["round"])
-    module = backend.models.training_module()
-    backend.models.load(module, inputs["weights"], inputs.get("own"))
+    network = backend.models.training_module()
+    backend.models.load(network, inputs["weights"], inputs.get("own"))  # `own`, if present, overrides `weights`
     slot = backend.slot_of(task, params)
     step_range = range((round_number - 1) * steps, round_number * steps)
     batches = seeded_batches(backend, slot, step_range, stream_name=PERSONALISED_STREAM)
-    gradient_fn = make_gradient_fn(backend, module, backend.rows.train(slot).y)
+    gradient_fn = make_gradient_fn(backend, network, backend.rows.train(slot).y)
     run_optimizer_steps(
         backend,
-        module,
+        network,
         batches,
         learning_rates(backend, step_range),
         prox_mu=float(params["pull"]),
         prox_center=inputs["weights"],
         gradient_fn=gradient_fn,
     )
-    personalised_weights = backend.models.weights_of(module)
+    personalised_weights = backend.models.weights_of(network)
     check_finite(backend, as_arrays(personalised_weights), steps)
     return {**outputs, "own": personalised_weights}, metrics
 

@@ -30,6 +30,7 @@ def traffic_per_step(
     """Return the bytes of one round's weights in both directions, divided by its local steps.
 
     Args:
+        spec: The description of the model.
         layers: The top-level layers of the model that are sent. If it is empty, all are.
         sampled: Whether the nodes are a sample of the trainers, so that each gets its own message and no broadcast.
     """
@@ -54,13 +55,14 @@ def traffic(
 ) -> TrafficEstimate | None:
     """Estimate the traffic of a job from the records of its closed rounds, by this module's formula and by the paper's.
 
-    `plan` is the job's `method` section. `stored` belongs to the signature that all methods share, and is not used
-    here.
+    `plan` is the job's `method` section, and `job.participation` is set if the job samples its trainers. `stored` is
+    not used here, but every learning method's `traffic` function takes it.
     """
     # `record.unchosen` is a bitmap of the trainers that a round left out.
     trainer_counts = (record.updates + int.from_bytes(record.unchosen).bit_count() for record in records)
     trainer_count = job.nodes.count or max(trainer_counts, default=1)
     bytes_per_value = job_value_bytes(job)
+    # `nominal_steps` is the job's `local_steps`, or the first round's if they are chosen automatically.
     steps = expected_steps(job, plan.nominal_steps, trainer_count)
     rounds_by_updates = Counter(record.updates for record in records).items()  # (updates, number of such rounds)
     formula_bytes = sum(
@@ -69,6 +71,7 @@ def traffic(
         * traffic_per_step(spec, updates, steps, bytes_per_value, plan.layers, job.participation is not None).total
         for updates, round_count in rounds_by_updates
     )
+    # If the job compresses, `link_bytes` gives one node's (up, down) bytes in a round, which replace the formula above.
     compressed_rounds = [
         (updates, round_count, sizes)
         for updates, round_count in rounds_by_updates

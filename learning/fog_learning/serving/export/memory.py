@@ -1,7 +1,7 @@
 """Estimates from an ONNX file how much memory a node needs to serve it with onnxruntime.
 
 A row is one example of a batch, and the `Signature` describes the model's inputs and outputs. `python -m
-bench.serving.memory` compares the estimate with live workers.
+bench.serving.memory` compares the estimate with the memory of real serving processes.
 """
 
 from __future__ import annotations
@@ -43,6 +43,7 @@ def estimate_session_memory(
     others for one row. `tokenizer` is the JSON of a text model's tokenizer.
     """
     weight_bytes = max(constant_bytes, file_bytes)
+    # The size of one row, with every other dynamic axis taken as 1.
     input_bytes = sum(prod(spec.concrete_shape(1, 1)) * ITEM_BYTES[spec.datatype] for spec in signature.inputs)
     resident_bytes = weight_bytes + TOKENIZER_COPIES * len(tokenizer)
     return SessionMemory(
@@ -53,7 +54,10 @@ def estimate_session_memory(
 
 
 def peak_live_bytes(graph: GraphProto, sizes: Mapping[str, int]) -> int:
-    """Return the peak total size of these tensors, if each lives from its writer to its last reader in the graph."""
+    """Return the peak total size of these tensors, if each lives from its writer to its last reader in the graph.
+
+    A step is the position of an operator in the graph. The operators of a subgraph share the step of their outer one.
+    """
     steps = [(step, node) for step, outer in enumerate(graph.node) for node in all_nodes([outer])]
     written_at = {name: step for step, node in steps for name in node.output}
     last_used_at = {name: step for step, node in steps for name in (*node.input, *node.output)}

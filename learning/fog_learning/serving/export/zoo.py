@@ -31,6 +31,7 @@ def write_blocks(
     `prefix` is put before the names of blocks and weights.
     """
     shape = spec.input_shape
+    # `facts` gives the size and the cost of each block.
     writer.block_flops |= {prefix + block_costs.name: block_costs.flops for block_costs in spec.facts()}
     for block in spec.blocks:
         for layer in block.layers:
@@ -54,6 +55,7 @@ def write_joint_model(writer: GraphWriter, values: list[str], spec: JointSpec, w
         ]
     value = writer.node("Concat", features, "junction.concat", axis=1)
     if spec.junction:
+        # The junction's weight matrix is stored in pieces, each with the columns that multiply one source's features.
         weights_by_source = [weights[f"junction.columns.{source_index}"] for source_index in range(len(features))]
         weight = writer.constant("junction.weight", np.hstack(weights_by_source))
         bias = writer.constant("junction.bias", weights["junction.bias"])
@@ -73,6 +75,7 @@ def _write_layer(
     writer: GraphWriter, value: str, layer: Layer, shape: Shape, name: str, weights: Mapping[str, Array]
 ) -> str:
     def parameter(key: str, *axes: int) -> str:
+        """Add the layer's "weight" or "bias" as a constant, with `axes` appended to its shape for broadcasting."""
         array = weights[f"{name}.{key}"]
         return writer.constant(f"{name}.{key}", array.reshape(*array.shape, *axes))
 

@@ -26,7 +26,7 @@ def split(
     shares = {}
     for holder in holders:
         value = 0
-        for coefficient in coefficients:
+        for coefficient in coefficients:  # Horner's rule, which makes the secret the constant term
             value = value * (holder + 1) + coefficient
         shares[holder] = (value % PRIME).to_bytes(SECRET_BYTES)
     return shares
