@@ -13,7 +13,7 @@ from starlette.types import Receive, Scope, Send
 
 from fog_agent.shared.http_config import HttpConfig
 from fog_agent.worker.http.server import HttpServer
-from fog_agent.worker.threads import keep_freed_memory
+from fog_common.system.heap import keep_freed_memory
 
 
 async def echo(scope: Scope, receive: Receive, send: Send) -> None:

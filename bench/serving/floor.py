@@ -19,7 +19,7 @@ import numpy as np
 
 from fog_agent.worker.http.request import JSON_LENGTH_HEADER, ParsedRequest, parse_request
 from fog_agent.worker.http.response import encode_answer
-from fog_agent.worker.threads import keep_freed_memory
+from fog_common.system.heap import keep_freed_memory
 from fog_learning.serving.export.source import export_source
 from fog_learning.serving.inference.checks import request_problem
 from fog_learning.serving.inference.messages import InferAnswer, InferRequest, InferTensor
