@@ -99,7 +99,7 @@ class SimNode:
         self.op_joules = 0.0
         self.chunk_bytes = chunk_bytes
         self.keys: IdentityKeys | None = None
-        """The node's identity, which it has only in a sealed (end-to-end encrypted) fleet."""
+        """The node's identity, which it has only if the simulated nodes use end-to-end encryption."""
         self.core: AgentCore | None = None
         self.connection: Connection | None = None
         self._boots = 0
@@ -119,7 +119,11 @@ class SimNode:
         self._seed = f"{name}-{seed}"
 
     def _measured_profile(self) -> Profile:
-        """Return the profile with the speed and power filled in, as if workers had already measured them."""
+        """Return the profile with the speed and power filled in, as if workers had already measured them.
+
+        `byte_j` is the joules per byte at the network interface. `step_s`, the overhead of each training step within an
+        op, is 0 here.
+        """
         speed = self.speed_gauges()
         board = self.board
         watts = {"idle_w": board.idle_w, "core_w": board.core_w, "byte_j": self.port.link.facts().byte_j}
@@ -302,6 +306,7 @@ class SimNode:
         """Sample the energy used since the agent started, by category. Workers count as of their last report."""
         now = self.world.kernel.now
         booted_at, tail_j = self._boot_baseline
+        # The energy of the agent's own messages (`work`) is counted as idle energy.
         agent_joules = EnergyBreakdown(
             idle=self.board.idle_w * (now - booted_at) + self._agent_joules.work, tail=self.port.tail_j(now) - tail_j
         )
@@ -353,7 +358,7 @@ class SimNode:
                 case agent_effects.StoreTable(job, assigned):
                     error = None if self.disk.write_table(job, assigned) else DISK_FULL_ERROR
                     core.on_stored(job, error, self.world.kernel.now)
-                case agent_effects.StoreJobEnds(ends):
+                case agent_effects.StoreJobEnds(ends):  # the notices of jobs that have ended
                     error = None if self.disk.write_ends(ends) else DISK_FULL_ERROR
                     core.on_stored("", error, self.world.kernel.now)
                 case agent_effects.StartWorker(job, incarnation):
@@ -377,9 +382,9 @@ class SimNode:
                     refusal = LogChunk(self.name, query.request_id, refusal="it is simulated")
                     for message in messaging.messages_for(agent_effects.SendControl(refusal)):
                         connection.publish(*message)
-                case agent_effects.MeasureDataset(work_item):
+                case agent_effects.MeasureDataset(stats_query):
                     core.stats_queries.on_measured(
-                        StatsAnswer(self.name, work_item.request.ticket, refusal="it is simulated")
+                        StatsAnswer(self.name, stats_query.request.ticket, refusal="it is simulated")
                     )
                 case agent_effects.Log(text, warning):
                     self.world.trace("warning" if warning else "agent", self.name, text)

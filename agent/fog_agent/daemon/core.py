@@ -1,6 +1,6 @@
 """The agent's decisions, as a state machine that does no I/O.
 
-The agent is the daemon on each node of a fleet. It runs a worker process for each job that the coordinator assigns.
+The agent is the daemon on each node. It runs a worker process for each job that the fleet's coordinator assigns to it.
 `AgentCore` receives events through its `on_…` methods and answers with effects, which describe the I/O to perform. A
 driver performs them: `service.Daemon` on a real node, or the simulator.
 """
@@ -131,8 +131,9 @@ class AgentCore:
 
     The core is level-triggered. Each `Desired` message from the coordinator lists all jobs of this node, and the
     `Supervisor` starts and stops workers until they match. A job's entry in that list is called its *table*: a
-    `DesiredJob`, with the job's spec and the placement of its tasks. The `AssignmentTracker` stores the tables, the
-    `HeartbeatScheduler` times the reports, and the `FileCache` downloads the files that jobs need.
+    `DesiredJob`, with the job's spec and the placement of its tasks. The `AssignmentTracker` stores the tables, which
+    together are the node's *assignments*. The `HeartbeatScheduler` times the reports, and the `FileCache` downloads the
+    files that jobs need. The supervisor's `enforcer` counts bytes, energy and hours against the node's daily limits.
 
     Phases:
 
@@ -212,6 +213,7 @@ class AgentCore:
         self._max_payload_bytes = 0
         self._term = 0
         self._devices = DeviceTable()
+        """The clients that may send inference requests."""
         self._coordinator_nonce = ""
         self._superseded_nonces: tuple[str, ...] = ()
         """The random ids of the last few coordinator processes that have been replaced."""
@@ -320,7 +322,7 @@ class AgentCore:
         self._supervisor.set_desired_jobs(serving_tables, now)
 
     def on_stored(self, job: str, reason: str | None, now: float) -> None:
-        """Handle the outcome of a `StoreTable`, or of a `StoreJobEnds` if `job` is empty.
+        """Handle the outcome of storing a job's table or, if `job` is empty, the list of jobs that have ended.
 
         `reason` says why the write failed, and is None if it succeeded.
         """
@@ -490,7 +492,7 @@ class AgentCore:
         """Announce what the node's data sets contain, except for what its policy keeps private."""
         if "class_counts" in self._withheld_statistics:
             contents = tuple(replace(dataset, counts={}) for dataset in contents)
-        # With `open`, the `problem` does not keep jobs from using the data set.
+        # `open=True` means that the contents are merely unknown, so `problem` does not keep jobs from using the data.
         private_placeholder = DatasetContents(
             "", problem="it has a privacy budget, so only `fog-agent check` on the node shows what it holds", open=True
         )
@@ -648,6 +650,7 @@ class AgentCore:
             if desired.term < self._term:
                 return
             self._term = desired.term
+            # A coordinator process that was replaced may lead again in a new term.
             self._superseded_nonces = tuple(nonce for nonce in self._superseded_nonces if nonce != desired.nonce)
             self._effects.append(StoreTerm(desired.term))
         from_former_coordinator = desired.nonce in self._superseded_nonces
@@ -726,6 +729,7 @@ class AgentCore:
             self._supervisor.file_cache.set_suspension(now, self._supervisor.monthly_limit_refusal)
 
     def _has_release_files(self, release: Release) -> bool:
+        """Whether the node has downloaded all files of this version of a served model."""
         file_cache = self._supervisor.file_cache
         return file_cache is not None and all(map(file_cache.has, release.files))
 

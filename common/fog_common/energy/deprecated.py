@@ -30,6 +30,7 @@ def modelled(
     if config.idle_w is None:
         return None
     model = config.power_model("edge")
+    # The energy of computing, sending and receiving.
     work = model.work_energy(max(cpu_seconds, 0.0), max(sent_bytes, 0.0), max(received_bytes, 0.0))
     return work + EnergyBreakdown(idle=model.board.idle_w * max(seconds, 0.0))
 
@@ -55,6 +56,7 @@ def radio(
     send_mw: tuple[float, float], receive_mw: tuple[float, float], send_mbit_s: float, receive_mbit_s: float
 ) -> Radio:
     """Build a radio from its rates and its power in each direction, given as (mW per Mbit/s, constant mW)."""
+    # The sums are in mW per Mbit/s, which the last factor converts to joules per byte.
     send_j = (send_mw[0] + send_mw[1] / send_mbit_s) * hardware.MW_PER_MBIT_S
     receive_j = (receive_mw[0] + receive_mw[1] / receive_mbit_s) * hardware.MW_PER_MBIT_S
     return Radio(send_j, receive_j, send_mbit_s * hardware.BYTES_PER_MBIT, receive_mbit_s * hardware.BYTES_PER_MBIT)
@@ -67,3 +69,4 @@ def _to_deprecated_radio(new: hardware.Radio) -> Radio:
 LTE: Final = _to_deprecated_radio(hardware.LTE)
 WIFI: Final = _to_deprecated_radio(hardware.WIFI)
 OLD_WIFI: Final = _to_deprecated_radio(hardware.OLD_WIFI)
+"""The WiFi of the phone that Huang et al. measured in 2012."""

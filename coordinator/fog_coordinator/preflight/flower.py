@@ -1,8 +1,8 @@
 """Adds the aggregation strategy of an app written for the Flower framework to the job that runs this app.
 
 Only the nodes can read the app's code, so the coordinator learns the strategy from the reports that their workers send
-before training begins (ADR 80). An `entry` holds the job with its parsed job file, whose `learner` section names the
-user's training code. This module does no I/O.
+before training begins (ADR 80). An `entry` holds a job's state (`job`) and its parsed job file (`file`), whose
+`learner` section names the user's training code. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def apply_flower_strategy(entry: JobEntry, node_table: NodeTable) -> str | None:
         amended = with_flower_strategy(file, strategy)
     except ConfigError:  # the nodes have hit the same error, and have warned about it
         return None
-    if amended is None:
+    if amended is None:  # the strategy needs no settings, or the job already chooses its own aggregation
         return None
     entry.replace_spec(job_spec(amended))
     # An incarnation number identifies a worker process. Marking it as stale has the worker replaced.

@@ -40,6 +40,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     format: int = BACKUP_FORMAT
     version: str
     fleet: str
+    """The name of the fleet, which is the coordinator with its nodes."""
     nodes: int
     jobs: int
     model_versions: int
@@ -50,7 +51,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     state_dir: str
     """The value of `state_dir` in that file."""
     journal_url: bool
-    """Whether that file sets `journal`."""
+    """Whether that file sets `journal`, the URL of a database to use in place of the SQLite file in `state_dir`."""
     elsewhere: dict[str, str]
     """The original paths of the files that the configuration names outside its own folder, by their name in `config/`.
     """
@@ -111,6 +112,7 @@ def back_up(file: Path, config: CoordinatorConfig, config_file: Path | None, sta
                     _write_archive(scratch / "draft", members)
                 except FileNotFoundError:
                     continue
+                # New files may have appeared meanwhile, but no archived one may have been deleted or replaced.
                 if stored_files.items() <= _stored_files(state).items():
                     (scratch / "draft").rename(file)
                     sync_folder(file.parent)
@@ -129,7 +131,10 @@ def back_up(file: Path, config: CoordinatorConfig, config_file: Path | None, sta
 def _download_shared_only_files(
     config: CoordinatorConfig, local_names: set[str], scratch: FolderFileStore
 ) -> dict[str, Path]:
-    """Download the files that only the store shared with standbys has, and return their paths by archive name."""
+    """Download the files that exist only in the object store, and return their paths by archive name.
+
+    The coordinator shares that store with the standby coordinators that can take over from it.
+    """
     if config.store is None:
         return {}
     store = open_store(config.store, config.fleet)

@@ -2,7 +2,7 @@
 
 A job has `{job}.safetensors`, `{job}.json`, and `{job}.{round}.safetensors` for each earlier round that it keeps.
 Operators download weights from the file store, a second folder that holds files by digest, so the two folders share
-them by hard links. If several coordinators use a shared store, results are kept only in the file store.
+them by hard links. If several coordinators share an object store, results are kept only in the file store.
 
 The weights carry no format version, because they are identified by their digest. The JSON file gives the format version
 of all the job's files.
@@ -85,6 +85,7 @@ class ResultFolder:
         With a shared store these are all results, and otherwise those that are not also linked into this folder.
         """
         for job in job_table.jobs:
+            # Round 0 is the final model, and `kept_digests` has the models of earlier rounds.
             for round_number, digest in {0: job.digest, **job.kept_digests}.items():
                 if digest and (has_shared_store or not self._is_link(job.id, round_number, digest)):
                     yield digest
@@ -94,6 +95,7 @@ class ResultFolder:
         stored_inodes = {self._files.path(name).stat().st_ino for name in self._files.names()}
         for path in self.folder.glob("[!.]*.safetensors"):
             if path.stat().st_ino not in stored_inodes:
+                # The stem already includes any round number, so round 0 leads back to this same file.
                 self.link_into_store(path.stem, 0, blake3().update_mmap(path).hexdigest())
 
     def _is_link(self, job: str, round_number: int, digest: str) -> bool:

@@ -37,7 +37,7 @@ def start(
     from foglearn.jobfile import read_document
     from foglearn.loops import read_loop, submit_loop
 
-    session.allow_methods()
+    session.allow_methods()  # permits loading the plug-in learning methods that the settings name
     loop = read_loop(read_document(file), lambda text: write_note(f"warning: {text}"))
     with session.client() as client:
         reply = submit_loop(client, loop, key, unsigned, session.out.note)
@@ -102,6 +102,11 @@ def demo(
 
 
 def _loop_status_lines(loop: LoopStatus) -> list[str]:
+    """Describe a loop and its last cycles.
+
+    `loop.line` says what the loop is doing or waiting for. A cycle's `parent` is the version that was being served when
+    the cycle began.
+    """
     lines = [f"{loop.model}: {loop.state}; {loop.line}"]
     if loop.accuracy is not None:
         lines.append(f"  accuracy of the served version: {loop.accuracy:.3f}")

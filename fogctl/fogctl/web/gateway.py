@@ -68,7 +68,7 @@ class ClientPool:
             try:
                 client = self._idle_clients.pop()
             except IndexError:
-                client = self._connect().__enter__()
+                client = self._connect().__enter__()  # stays open for reuse, until `close` calls `__exit__`
             try:
                 yield client
             finally:

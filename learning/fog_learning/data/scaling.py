@@ -44,8 +44,8 @@ def derive_model_inputs(data: Data, examples: Iterable[ExampleSummary]) -> Input
         case "none":
             scale = IDENTITY_SCALE
         case "per_node":
-            scale = Scale((), ())
-        case _ if first.shift:
+            scale = Scale((), ())  # left empty, because each node uses its `local_scale`
+        case _ if first.shift:  # a well-known data set, whose constants the nodes report
             scale = Scale(first.shift, first.divide)
         case _:
             if total is None:
@@ -59,6 +59,7 @@ def derive_model_inputs(data: Data, examples: Iterable[ExampleSummary]) -> Input
     # Take the longest list, since a node may lack the highest numbered classes.
     classes = max((summary.classes for summary in summaries), key=len)
     inputs = Inputs(first.shape, scale.shift, scale.divide, targets.shift, targets.divide, first.features, classes)
+    # These say how a time series, an image file or a text is turned into examples.
     inputs = replace(inputs, windows=first.windows, image=first.image, text=first.text)
     return _with_columns(inputs, data, summaries) if any(summary.columns for summary in summaries) else inputs
 
@@ -84,6 +85,7 @@ def _with_columns(inputs: Inputs, data: Data, summaries: list[ExampleSummary]) -
             for rows, node_moments in reported_columns
             if rows and node_moments is not None and node_moments.mean
         ]
+        # `data.local` means that each node has its own files, instead of a part of a data set that all of them have.
         if not parts and kind not in UNSCALED_KINDS and (data.missing == "mean" or data.scale == "shared"):
             raise ConfigError(
                 f"column {name[:80]} has no mean, because no node has the {data.min_rows if data.local else 1} values "
@@ -133,7 +135,11 @@ def local_scale(examples: ExampleSummary) -> Scale:
 
 
 def scale_from_moments(moments: Moments) -> Scale:
-    """Return the scale that gives mean 0 and standard deviation 1. A constant channel is only shifted."""
+    """Return the scale that gives mean 0 and standard deviation 1. A constant input is only shifted.
+
+    An input is a table's column or, for example, an image's channel. In a channel, each row adds several values to
+    `value_count`.
+    """
     return _standardising_scale(moments.mean, moments.m2, moments.value_count)
 
 

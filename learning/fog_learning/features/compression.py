@@ -45,7 +45,7 @@ def _check_auto(job: JobFile) -> None:
 
 
 def _with_first_codec(job: JobFile) -> JobFile:
-    """Return the job with the first codec that `auto` tries, so that the rules for named codecs apply."""
+    """Replace `auto` by its first choice, no compression, so that the rules for named codecs can check the job."""
     assert job.compression is not None
     down = None if job.compression.down == "auto" else job.compression.down
     return replace(job, compression=replace(job.compression, up="none", down=down))
@@ -55,7 +55,7 @@ AUTO_CODEC: Final = Feature(
     "compression.up: auto",
     "Automatic codec",
     when=lambda job: job.compression and "auto" in (job.compression.up, job.compression.down),
-    error_template=BLAME_SETTING,
+    error_template=BLAME_SETTING,  # an error begins with the key of the conflicting setting
     rules=(
         _check_auto,
         Conflict(
@@ -72,6 +72,7 @@ def _incomparable_update_errors(job: JobFile) -> dict[str, str]:
     """Return an error, by key, if the aggregation rule compares single values and the codec drops some of them."""
     up, _ = _schemes(job)
     rule = job.averaging.rule
+    # A dense codec keeps every value. The rule "each" passes the single updates on to a custom strategy.
     if up.is_dense or rule in ("mean", "each", "clipped"):
         return {}
     return {
@@ -124,6 +125,7 @@ def _ineffective_keys(job: JobFile) -> Iterator[IneffectiveKeys]:
     if has_setting(job, "compression.up: sign"):
         yield IneffectiveKeys("compression", ("feedback",), "up: sign has no error feedback")
     else:
+        # `step` is how far each weight moves in a round of signSGD.
         yield IneffectiveKeys("compression", ("step",), "only up: sign reads it")
 
 
@@ -155,6 +157,7 @@ SIGN_CODEC: Final = Feature(
     rules=(
         Conflict(
             "aggregation",
+            # `$rule` is replaced by the job's aggregation rule.
             "up: sign has its own rule, the majority, in place of $rule; remove the key",
             ROBUST_RULE.is_requested,
         ),

@@ -21,7 +21,7 @@ from fog_learning.job.sections import JobFile
 def has_personalised_blocks(job: JobFile) -> bool:
     """Whether only some blocks (top-level parts of the model) are shared, so that each node keeps the others."""
     method, plan = plan_of(job)
-    return bool(method.shared(plan))
+    return bool(method.shared(plan))  # the list of shared blocks is empty if all are shared
 
 
 def _check_held_out(job: JobFile) -> None:
@@ -41,7 +41,7 @@ _NEEDS_FEDERATED_REASON: Final = (
 ADAPTATION: Final = Feature(
     "adaptation",
     "Adaptation",
-    error_template=BLAME_FEATURE,
+    error_template=BLAME_FEATURE,  # an error begins with the key `adaptation`
     rules=(
         Conflict("evaluation.where: central", _NEEDS_FEDERATED_REASON),
         Conflict("evaluation.where: none", _NEEDS_FEDERATED_REASON),
@@ -52,7 +52,7 @@ ADAPTATION: Final = Feature(
 
 def _check_has_personalised_models(job: JobFile) -> None:
     method, plan = plan_of(job)
-    if method.own(plan) == "none":
+    if method.own(plan) == "none":  # `own` gives the kind of personalised models
         raise ConfigError(
             f"own_models: the nodes of this job have no personalised models (method {method.name}); remove the section"
         )
@@ -63,6 +63,7 @@ def _ineffective_keys(job: JobFile) -> Iterator[IneffectiveKeys]:
         return
     destination = job.own_models.to or method_of(job).own_to  # `own_to` is the method's default
     if destination != "result":
+        # `most_mb` limits the total size of the collected models, and `wait_s` how long the job waits for them.
         keys = ("most_mb", "wait_s") if destination == "nowhere" else ("most_mb",)
         yield IneffectiveKeys(
             "own_models", keys, f"with to: {destination} the models are not collected", "set to: result"

@@ -12,8 +12,9 @@ from fog_common.wire.data.media import FitMode, ImageSide
 class ImageSection(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     # Not a fixed-length tuple: msgspec 0.22 corrupts memory with the union of one and a bounded number.
     size: ImageSide | Annotated[tuple[ImageSide, ...], Meta(min_length=2, max_length=2)] | None = None
-    """The size to which every image is brought: one number for a square, or `[height, width]`. If it is left out, it is
-    that of a pretrained model, or that in `model.input_shape`, or the images' own if all have the same, or else 224.
+    """The size to which every image is brought: one number for a square, or `[height, width]`. If it is left out, the
+    first of these that applies is used: a pretrained model's size, the size in `model.input_shape`, the images' own
+    size if all have the same, and 224.
     """
     fit: FitMode | None = None
     """What happens to an image of another aspect ratio. `crop` keeps its centre, `pad` adds black bars, and `stretch`

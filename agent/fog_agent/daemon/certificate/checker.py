@@ -1,7 +1,7 @@
 """A short-lived child process that verifies a renewed certificate, so that the daemon need not import cryptography.
 
 The coordinator sends each node a new certificate before the old one expires. The node's identity is three PEM files:
-the fleet's CA, the node's certificate and its private key.
+the certificate of the certificate authority (CA), the node's certificate and its private key.
 
     python -m fog_agent.daemon.certificate.checker ACTION CA CERTIFICATE KEY < NEW.der
 

@@ -51,7 +51,7 @@ class TrafficFile:
 
     def save_if_due(self, now: float, traffic: Traffic) -> None:
         """Write at the first call, and then only if enough has changed."""
-        unsaved_bytes = abs(traffic.month_bytes - self.traffic.month_bytes)
+        unsaved_bytes = abs(traffic.month_bytes - self.traffic.month_bytes)  # the count drops in a new month
         changed = unsaved_bytes >= MAX_UNSAVED_BYTES or traffic.day != self.traffic.day
         if self._last_save_attempt_at is None or (changed and now - self._last_save_attempt_at >= MIN_SAVE_INTERVAL_S):
             self._last_save_attempt_at = now

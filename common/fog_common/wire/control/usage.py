@@ -15,7 +15,7 @@ from fog_common.wire.types import MAX_ITEMS, NonNegativeFloat, NonNegativeInt
 
 
 class UsageSnapshot(Struct, frozen=True, array_like=True, gc=False):
-    """A worker's running totals at the moment when it left a round."""
+    """A worker's running totals at the end of one of its rounds."""
 
     round: NonNegativeInt
     sent_bytes: NonNegativeInt
@@ -27,11 +27,11 @@ class Usage(Struct, frozen=True, array_like=True):
     """The snapshots since the last report. The last one is provisional, and covers the current round so far."""
 
     snapshots: Annotated[tuple[UsageSnapshot, ...], Meta(max_length=MAX_ITEMS)] = ()
-    """The snapshots in order. There are none until a task has run."""
+    """The snapshots in order. There are none until the worker has begun to run its part of the job."""
     first_index: NonNegativeInt = 0
     """The number of snapshots that this worker has taken before these."""
     preparing_j: NonNegativeFloat = 0.0
-    """Modelled joules of the worker before its first task ran."""
+    """Modelled joules of the worker before it began to run its part of the job."""
     training_j: NonNegativeFloat = 0.0
     """Modelled joules since then, including those of received bytes that belong to no round yet."""
 

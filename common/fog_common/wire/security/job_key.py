@@ -25,5 +25,5 @@ class KeyGrant(Struct, frozen=True):
     """The signature of `fog_common.sealing.signed_tables.grant_bytes_to_sign`."""
     vocabulary_key: ShortBytes | UnsetType = UNSET
     """The key for the job's vocabulary (the values of its categorical columns), encrypted like the job's key. It needs
-    no signature, because no other key decrypts the vocabulary.
+    no signature, because a forged key would simply fail to decrypt the vocabulary.
     """

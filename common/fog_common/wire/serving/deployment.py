@@ -251,7 +251,7 @@ class EarlyExit(Struct, frozen=True):
     block: ShortStr
     threshold: Ratio
     share: Ratio = 0.0
-    """The fraction of all held-out training rows that end here."""
+    """The fraction of the held-out rows (training data set aside for evaluation) that end here."""
 
 
 MAX_EXITS: Final = 3
@@ -302,7 +302,7 @@ class Export(Struct, frozen=True):
     """The file of the full, unsplit model."""
     signature: Signature
     memory_bytes: NonNegativeInt = 0
-    """The estimated memory of a session with batches of 32 rows, on top of the worker's own memory."""
+    """The estimated memory of a session with batches of 32 rows, on top of that of the worker process itself."""
     flops: NonNegativeFloat = 0.0
     """The floating-point operations for one row, or 0 if unknown."""
     blocks: Annotated[dict[ShortStr, StoredFile], Meta(max_length=MAX_ITEMS)] = {}
@@ -339,7 +339,7 @@ class Release(Struct, frozen=True):
     scale: Scale | None = None
     """This node's normalisation, for a model with `Signature.own_scale`."""
     is_stored: bool = field(default=False, name="present")
-    """Whether `export.whole` is in the node's file store. The agent sets this."""
+    """Whether `export.whole` is in the node's file store. The node's daemon sets this."""
     split: NodeSplit | None = None
     """If set, the node runs single blocks of the model and does not need `export.whole`."""
     exits: Annotated[tuple[EarlyExit, ...], Meta(max_length=MAX_ITEMS)] = ()
@@ -385,11 +385,11 @@ class Deployment(Struct, frozen=True):
     attempt: NonNegativeInt = 0
     """The number of the rollout. A new number resets the shadow counts, and makes the node retry failed versions."""
     stable_release: Release | None = field(default=None, name="stable")
-    """The job's version, if this node has failed to run it and keeps another. It is not loaded, but is there for a
-    coordinator that has lost its database.
+    """The version that the job as a whole serves, if this node failed to run it and stays on another. The node does not
+    load it. A coordinator that has lost its database learns the job's version from it.
     """
     task: TaskOrNone = ""
-    """The id of the serving job's task that runs on this node."""
+    """The id of the task (one participant of the serving job) that runs on this node."""
     is_helper: bool = field(default=False, name="segment")
     """The node takes no requests. It computes blocks of `active` and `other_releases` for other nodes."""
     other_releases: Annotated[tuple[Release, ...], Meta(max_length=MAX_ITEMS)] = field(default=(), name="others")

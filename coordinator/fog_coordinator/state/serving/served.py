@@ -28,7 +28,9 @@ class ServedVersion(Struct, frozen=True):
     scales: Annotated[dict[Id, Scale], Meta(max_length=MAX_FLEET_ITEMS)] = {}
     """Each node's input normalisation, if every node has its own (`Signature.own_scale`)."""
     adopted_view: NonNegativeInt = 0
-    """0 if this comes from the registry. If it was recovered from a node, the version of the job's placement there."""
+    """0 if this comes from the model registry. If the coordinator lost its database and recovered this from a node, it
+    is the version of that node's table of where the job's tasks run. The node with the newest table wins.
+    """
     exits: Annotated[tuple[EarlyExit, ...], Meta(max_length=MAX_ITEMS)] = ()
     """The rules by which a confident prediction skips the model's later blocks."""
 
@@ -98,6 +100,7 @@ class ServingJobState(Struct):
             peak = served.export.session_bytes(batch_size)
             estimate = served.export.memory
             extra = int(memory.extra_bytes) if served.version == memory.version else 0
+            # `held_bytes` stay in use after loading, and each row of a batch adds `row_bytes`.
             loaded_bytes = min(peak, estimate.held_bytes + batch_size * estimate.row_bytes) if estimate else peak
             loading_session_bytes = peak + extra
             answering_session_bytes = min(loaded_bytes + max(0, extra), loading_session_bytes)
@@ -106,7 +109,7 @@ class ServingJobState(Struct):
         return max(map(two_sessions_bytes, self.all_versions))
 
     def versions_of(self, node: str) -> tuple[int, ...]:
-        """Return the versions that the entry on a node is told to load."""
+        """Return the versions that the entry on a node is told to load: the one that answers, and any on standby."""
         if self.rollout is None:
             return (self.active.version,)
         versions = self.rollout.versions_for(node)
@@ -116,7 +119,10 @@ class ServingJobState(Struct):
         return self.other_versions.get(version, self.active).release(node)
 
     def sync_with_rollout(self) -> None:
-        """Make the rollout's stable version the active one, and drop the versions that it no longer needs."""
+        """Make the rollout's stable version the active one, and drop the versions that it no longer needs.
+
+        The stable version is the old one until the rollout is done, and then the new one.
+        """
         assert self.rollout is not None
         needed = self.rollout.needed_versions()
         self.other_versions = {served.version: served for served in self.all_versions if served.version in needed}

@@ -32,9 +32,14 @@ class CodedGossipOracle(VectorOracle):
         self._public_copies: dict[bytes, list[Array]] = {}  # a sent value -> its senders' public copies
         self.iterations = 0
         self._last_models = GossipResultOracle()
+        """Records the peers' last models, against which the job's result is checked."""
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
-        if op == "evaluate":
+        """Run an op, and check it if it is a mixing step (`public_mix`).
+
+        Among the op's tensors, `value` is the peer's x, `public` its x̂, and `sent` its compressed message.
+        """
+        if op == "evaluate":  # made-up metrics that tell different models apart
             return {}, fingerprint_metrics(inputs["weights"])
         before = self._flatten(inputs["value"]) if op == "public_mix" else None
         outputs, metrics = super().run(op, task, inputs, params)
@@ -46,6 +51,7 @@ class CodedGossipOracle(VectorOracle):
         return outputs, metrics
 
     def _flatten(self, model: Mapping[str, Array]) -> Array:
+        """Join the model's trained tensors into one vector, in the order of the layout `self.form`."""
         return np.concatenate([model[name].reshape(-1) for name in self.form.trained_names], dtype=np.float64)
 
     def _check_mixing(
@@ -81,8 +87,11 @@ class CodedGossipOracle(VectorOracle):
             )
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
-        """Check a finished job, given its status and its final weights."""
+        """Check a finished job, given its status and its final weights.
+
+        The verdict lists the violations, and says whether every round counted every slot's update.
+        """
         slot_count = len(list(slots))
-        unmixed = [] if self.iterations else ["no compressed turn has run"]
-        violations = [*self.violations, *unmixed, *self._last_models.violations(status, self.decode(weights))]
+        never_mixed = [] if self.iterations else ["no compressed turn has run"]
+        violations = [*self.violations, *never_mixed, *self._last_models.violations(status, self.decode(weights))]
         return Verdict(violations, all(record["updates"] == slot_count for record in status["history"]))

@@ -48,6 +48,9 @@ class MarlTeamOracle:
         self._backend = open_backend("torch", job, slots, roster_size, device="cpu", threads=1)
         self._job = job
         self._plan = team_plan(job)
+        """The method's settings. `updates` is the number of optimiser steps in a round. With `share`, the agents'
+        networks are averaged, and that one network is the job's result.
+        """
         self._slots = dict(slots)
         self.violations: list[str] = []
         self._open_episodes: dict[int, tuple[int, list[Array]]] = {}
@@ -60,7 +63,7 @@ class MarlTeamOracle:
         self._consistent_episodes: dict[tuple[tuple[int, ...], int], set[int]] = {}
         """For each (cursor, round), the plays that match the replay buffers of all tasks.
 
-        A cursor identifies the end of a replay buffer, and begins with the buffer's last round.
+        A cursor marks the end of a replay buffer: (last round, id after the last transition, that round's attempt).
         """
         self._rounds_in_training: WeakKeyDictionary[Any, tuple[int, ...]] = WeakKeyDictionary()
         """For each training in progress, the rounds that its network will have learned from."""
@@ -74,7 +77,7 @@ class MarlTeamOracle:
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         # `playing` is an environment in mid-episode, `practice` a training in progress, `opt` an optimiser's state, and
-        # `first` the id of the oldest transition to train on.
+        # `first` the id of the oldest transition to train on. For `step_episodes`, `argument` is the agents' actions.
         starts_training = "replay" in inputs and "first" in params
         earlier_rounds = self._rounds_by_optimizer[_tensor_bytes(inputs.get("opt", {}))] if starts_training else ()
         outputs, metrics = self._backend.run(op, task, inputs, params)
@@ -114,10 +117,10 @@ class MarlTeamOracle:
         rounds = tuple(record["round"] for record in history if record["updates"])
         replay_sizes = [record["replay"] for record in history]
         expected_replay_sizes = [record.numbers["replay"] for record in reference.history]
-        all_counted = replay_sizes == expected_replay_sizes and all(
+        nothing_lost = replay_sizes == expected_replay_sizes and all(
             learned == rounds for network, learned in self._last_checkpoints.values() if network
         )
-        if all_counted:
+        if nothing_lost:
             if any(
                 record[name] != value
                 for record, expected in zip(history, reference.history, strict=True)
@@ -127,9 +130,13 @@ class MarlTeamOracle:
             networks = [self._last_checkpoints[task][0] for task in sorted(self._slots, key=self._slots.__getitem__)]
             if networks != [_tensor_bytes(reference.own.get(slot, reference.weights)) for slot in slots]:
                 violations.append("nothing was lost, and the agents' networks differ from the undisturbed run's")
-        if self._plan.share and all_counted and _tensor_bytes(self.decode(weights)) != _tensor_bytes(reference.weights):
+        if (
+            self._plan.share
+            and nothing_lost
+            and _tensor_bytes(self.decode(weights)) != _tensor_bytes(reference.weights)
+        ):
             violations.append("nothing was lost, and the result differs from the undisturbed run's")
-        return Verdict([*self.violations, *violations], all_counted)
+        return Verdict([*self.violations, *violations], nothing_lost)
 
     def _record_step(self, environment: Any, moves: Iterable[bytes], is_last_step: bool) -> None:
         round_number, actions = self._open_episodes[id(environment)]
@@ -139,7 +146,7 @@ class MarlTeamOracle:
         observed = [environment.first_observed, *(step.observed for step in environment.steps)]
         observations = np.stack([snapshot.observations for snapshot in observed])
         states = np.stack([snapshot.state for snapshot in observed])
-        rewards = np.stack([step.team for step in environment.steps])
+        rewards = np.stack([step.team for step in environment.steps])  # the reward of the team as a whole
         all_actions = np.stack(actions)
         by_task = {slot: (observations[:, :, slot], all_actions[:, :, slot]) for slot in range(self._plan.slots)}
         by_task[-1] = (states, 0 * rewards)  # the mixing network sees the global state, and takes no actions
@@ -164,10 +171,10 @@ class MarlTeamOracle:
             rows = replay.get_transitions(ids)
             matching = {
                 index
-                for index, episodes in enumerate(self._played_episodes[round_number])
+                for index, play in enumerate(self._played_episodes[round_number])
                 if all(
                     np.array_equal(column[ids % transitions_per_round], stored)
-                    for column, stored in zip(episodes[slot], rows, strict=False)
+                    for column, stored in zip(play[slot], rows, strict=False)
                 )
             }
             key = (replay.cursor, round_number)

@@ -57,11 +57,15 @@ class MobileFleet(Struct, frozen=True, kw_only=True):
     bandwidth_hz: float = 5e6
 
     def simulate(self, topology: str, links: Fleet, seed: int) -> dict[str, float]:
-        """Return the METRICS of one job, and under "missing" the number of updates that its rounds lack."""
+        """Return the METRICS of one job, and under "missing" the number of updates that its rounds lack.
+
+        `links` describes the simulated network. "uplink MB" is the traffic between the nodes and the cloud, in both
+        directions.
+        """
         spec = {
             **JOBS[topology],
             "name": "mobility",
-            "method": {"name": "fog", "mode": "vertical"},
+            "method": {"name": "fog", "mode": "vertical"},  # members send their updates to the cluster head
             "model": {"name": "mlp", "hidden": [self.hidden]},
             "data": {"name": "digits", "partition": {"kind": "dirichlet"}},
             "train": {"rounds": self.rounds},
@@ -71,7 +75,7 @@ class MobileFleet(Struct, frozen=True, kw_only=True):
         trees = set[object]()
         # Collect the tree of every placement table (the assignment of roles to nodes) that the coordinator sends.
         world.nodes["cloud-1"].on_table = lambda table: trees.add(table.tree)
-        world.start(600.0)
+        world.start(600.0)  # this and the 1e5 below are time limits in simulated seconds
         status = world.run(world.submit(spec), 1e5)
         if status["state"] != "finished":
             raise JobFailed(status["line"])
@@ -218,7 +222,7 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
             ),
             *(
                 format_verdict(
-                    f"{name} gets a run or one sentence",
+                    f"{name} either runs or is refused with a one-line error",
                     all(_is_expected(name, text) for text in texts),
                     texts[0] or "it runs",
                 )

@@ -50,7 +50,7 @@ def run(
         simulated=[
             (
                 "Costs are synthetic. Each plan is made in a process of its own with one thread; "
-                "times are CPU seconds without drawing the problem."
+                "times are CPU seconds without generating the random problem."
             )
         ],
     )
@@ -69,18 +69,18 @@ def run(
         lines = []
         for title in SOLVERS:
             outcome.rows += series[title, axis]
-            points = [
+            curve = [
                 (float(value), row.ours)
                 for value, row in zip(values, series[title, axis], strict=False)
                 if row.ours is not None
             ]
-            lines.append(PlotLine(title, points))
+            lines.append(PlotLine(title, curve))
         outcome.plots.append(Plot(name=axis, title="CPU seconds for a plan", x=axis, y="s", lines=lines, log_x=True))
     return outcome
 
 
 def _measure_series(title: str, sizes: Sequence[tuple[int, int]], limit_s: int) -> list[TableRow]:
-    """One row per (nodes, intervals), up to the first plan that is not made in time."""
+    """One row per (nodes, intervals), up to the first plan that is not made in time. `ours` is the measured time."""
     case, error_cost_kind, extra_arguments = SOLVERS[title]
     rows: list[TableRow] = []
     for nodes, intervals in sizes:

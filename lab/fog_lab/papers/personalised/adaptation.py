@@ -46,7 +46,7 @@ HESSIAN_FREE = "per_fedavg, Hessian-free"
 NODE_GROUPS: Final = {False: "trained", True: "held-out"}
 """The label of the nodes for each value of `held_out`."""
 PARITY_MARGIN_POINTS: Final = 1.0
-"""The percentage points by which a method's confidence interval may reach below tuned fine-tuning for parity."""
+"""A method is on a par with tuned fine-tuning if its confidence interval rules out a loss of this many points."""
 PROTOTYPE_NOTES: Final = {
     FEDAVG: "prototype 0.966",
     FIRST_ORDER: "prototype 0.962 to 0.964",
@@ -82,7 +82,7 @@ def method_configs(local_steps: int) -> dict[tuple[str, str], MethodConfig]:
 
 
 def run(settings: ExperimentSettings, fleet: NonIidFleet | None = None) -> ExperimentOutcome:
-    """Run the experiment. Tests override `fleet`."""
+    """Run the experiment. Tests override `fleet`, which holds the settings of the nodes, their data and the job."""
     fleet = fleet or NonIidFleet(rounds=10 if settings.quick else 40)
     seeds = settings.seed_range(full=10)
     cases = method_configs(fleet.local_steps)
@@ -101,7 +101,7 @@ def run(settings: ExperimentSettings, fleet: NonIidFleet | None = None) -> Exper
         findings=list(_findings(runs)),
         assumptions=[
             (
-                "A figure is the mean over nodes of the accuracy on each node's own held-out rows; "
+                "A figure is the mean over nodes of the accuracy on each node's own test examples; "
                 "± is the standard deviation over seeds."
             ),
             f"fixed: adaptation has the step size {FIXED_STEP_SIZE}, for which per_fedavg is trained.",
@@ -110,19 +110,19 @@ def run(settings: ExperimentSettings, fleet: NonIidFleet | None = None) -> Exper
                 "for each method, kind of nodes and number of steps."
             )
             + (" With one seed it is chosen on that seed." if len(seeds) < 2 else ""),
-            "The learning rates, the pull of ditto, "
-            f"delta and the step size {FIXED_STEP_SIZE} were each chosen from a few values on the seeds 100 and 101; "
+            "The learning rates, the pull of ditto, delta (the finite-difference step of the Hessian-free form) "
+            f"and the step size {FIXED_STEP_SIZE} were each chosen from a few values on the seeds 100 and 101; "
             f"with {TWO_SHARDS} the Hessian-free form has the learning rate of the first-order one.",
             (
                 f"Parity: the paired 95 % interval lies above -{PARITY_MARGIN_POINTS:g} point. "
-                "The prototype had another setting, so only its gap compares."
+                "An earlier prototype ran in another setting, so only its difference between the methods is comparable."
             ),
             "local is ditto with pull 0; it has no model for held-out nodes.",
         ],
         simulated=[
             (
-                "Training and adaptation are real (torch, CPU), by the same state machines, "
-                "transfer and messages as on a fleet."
+                "Training and adaptation are real (torch, CPU), with the same protocol code, "
+                "transfers and messages as on real nodes."
             )
         ],
     )

@@ -1,6 +1,6 @@
 """The arithmetic of buffered asynchronous aggregation (FedBuff, Nguyen et al. 2022, Algorithms 1 and 2).
 
-The two public functions are ops: tensor computations that a job's state machines request by name. Each takes named
+The two public functions are ops: tensor computations that the server and the trainers request by name. Each takes named
 tensor `inputs` and scalar `params`, and returns named outputs and metrics.
 
 `difference` computes a trainer's change to a model, and `advance` applies a buffer of such changes on the server.
@@ -30,6 +30,7 @@ from fog_learning.strategies.update_checks import is_finite
 def difference(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Return the output `change`, which is `trained` - `base` with the model's names, shapes and dtypes."""
     trained, base = inputs["trained"], inputs["base"]
+    # `packed` allocates the arrays inside one serialised buffer, so that sending them needs no copy.
     change = Arrays.packed({name: (tensor.dtype, tensor.shape) for name, tensor in trained.items()})
     for name, tensor in trained.items():
         if name in backend.untrained_tensors:
@@ -40,7 +41,7 @@ def difference(backend: ArrayBackend, task: str, inputs: dict[str, Any], params:
 
 
 def advance(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Return the next `weights`, by aggregating the models weights + factor{i} · add{i}.
+    """Return the next `weights`. Each change i gives a model, weights + factor{i} · add{i}, and these are aggregated.
 
     The inputs add{i} are the trainers' changes, which are already validated, and the param `updates` is their number.
     n{i} is a change's number of examples, and factor{i} is the server's learning rate, discounted for staleness. With
@@ -93,6 +94,6 @@ def _apply_changes(
             total = np.array(old_chunk, np.float64) if is_trained else np.zeros(len(old_chunk))
             for change_chunk, share, factor in zip(change_chunks, shares, factors, strict=True):
                 total += to_float64(change_chunk) * (share * factor if is_trained else share)
-                record_bytes_read(change_chunk.nbytes)
+                record_bytes_read(change_chunk.nbytes)  # lets the pages of memory-mapped files be released
             new_chunk[:] = cast_to(total, tensor.dtype)
     return new_weights

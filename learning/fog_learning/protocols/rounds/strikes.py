@@ -36,7 +36,7 @@ class StrikeCounter(Struct):
     """Why each node's latest refused update was refused."""
 
     def add_peer(self, peer: Peer) -> bool:
-        """Record a task that has become live, and return whether its node may take part."""
+        """Record a task that has started running, and return whether its node may take part."""
         self.node_by_task[peer.task] = peer.node
         if peer.examples:
             self.declared_rows.setdefault(peer.task, peer.examples)

@@ -87,6 +87,8 @@ class TrainerPool(Struct):
         self.live[peer.task] = peer.slot
         if self.sampler is not None:
             self.sampler.add_peers([peer])
+        # `backoff.select` keeps those of the given trainers that backoff lets take part in the open round.
+        # If the round has called everyone but this trainer must stay out, the others now have to be listed.
         if self.sample is None and not self.backoff.select([peer.task]):
             self.sample = {task: slot for task, slot in self.live.items() if task != peer.task}
         elif self.sample is not None and self.is_chosen(peer.slot, round_number) and self.backoff.select([peer.task]):
@@ -121,7 +123,7 @@ class TrainerPool(Struct):
             self.live = self.live | self.held_out.waiting
             self.held_out = HeldOutTrainers(self.held_out.count, called=True)
         if not call.train:
-            self.backoff.recall(self.live)
+            self.backoff.recall(self.live)  # stragglers in backoff take part in an evaluation too
         if not call.train or (self.sampler is None and not self.backoff.in_backoff(self.live)):
             self.sample = None
             return self._call_all(call, channel)
@@ -149,7 +151,7 @@ class TrainerPool(Struct):
         return self._call_chosen(already_chosen | granted, call, channel)
 
     def check_garbled(self, slot: int, round_number: int, open_round: int) -> bool:
-        """Return whether the link has corrupted an update that has just arrived, and record it for the open round."""
+        """Return whether the link has garbled an update that has just arrived, and record it for the open round."""
         if self.link_grants is UNSET or slot not in self.link_grants.garbled.get(round_number, ()):
             return False
         if round_number == open_round:
@@ -188,7 +190,7 @@ class TrainerPool(Struct):
         uncalled_slots = self._uncalled_slots()
         if not uncalled_slots:
             return []
-        self.sampler.gains = {}
+        self.sampler.gains = {}  # the importance-sampling factors hold only for the round's first draw
         return [self.link_grants.request_op(call.round_number, uncalled_slots)]
 
     def call_for(self, slot: int, call: RoundCall) -> RoundCall:

@@ -8,7 +8,7 @@ The machine turns events into commands without I/O. It holds only refs (referenc
 a value inside this process. It computes by requesting ops (named tensor computations) as `RunOp(name, input tensors,
 tag, scalar params, output names)`, and the tag comes back with the result. The ops call the front's weights "local",
 the optimiser state "opt", the autograd graph of a forward pass "graph", the activations at the cut "rows", their
-gradient "cut", the trunk's outputs "features", and the gradient of those "heads".
+gradient "cut", the trunk's outputs "features", and the gradient of those outputs "heads".
 """
 
 from __future__ import annotations
@@ -57,7 +57,8 @@ class Front(Machine):
 
     In a step it sends its activations, waits for the gradient at the cut, and finishes the backward pass. It then sends
     its gradient to the trunk or, between syncs, takes a local optimiser step. With `u_shaped` it also runs the last
-    layers (the tail) and the loss, in the op `front_head`. A frozen front only runs the forward pass.
+    layers and the loss. Those layers are the *tail*, although their op is named `front_head` and tagged "head". A
+    frozen front only runs the forward pass.
 
     It saves no checkpoints, because the trunk can always send the weights again. A newer step, attempt or trunk
     instance replaces the work in progress.
@@ -82,6 +83,7 @@ class Front(Machine):
     tail_gradients: Handle | None = field(default=None, name="tail")
     """With `u_shaped`, the gradients of the tail's weights in the running step."""
     next_step: int = field(default=0, name="next")
+    """Unused. The next step comes with each CutGradient."""
     batch_examples: int = field(default=0, name="batch")
     """The number of examples in the running step."""
     examples_since_sync: int = field(default=0, name="seen")
@@ -235,7 +237,11 @@ class Front(Machine):
         return self._advance_to_step(requested_step, call.until_step, now)
 
     def _advance_to_step(self, requested_step: tuple[int, int], until_step: int, now: float) -> list[Command]:
-        """Go on with a newer (step number, attempt), or begin the same one again."""
+        """Go on with a newer (step number, attempt), or begin the same one again.
+
+        Cancel the ops of the steps that this abandons, and request the forward passes up to `until_step` that have not
+        been started yet.
+        """
         cancellations: list[Command] = []
         if _is_newer(requested_step, self.current_step):
             requested_number, requested_attempt = requested_step
@@ -248,7 +254,7 @@ class Front(Machine):
                     ]
                 self.last_started_step = requested_number - 1
                 self.graph = self.tail_gradients = None
-            else:  # the trunk closed these steps without this node, whose activations would come too late
+            else:  # the trunk finished these steps without this node, whose activations would come too late
                 cancellations = [
                     Cancel(("forward", self.trunk_instance, step_number, requested_attempt))
                     for step_number in range(old_number, min(requested_number, self.until_step + 1))

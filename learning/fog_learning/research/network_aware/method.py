@@ -43,11 +43,11 @@ from fog_learning.research.network_aware.machines import OffloadingServer, Offlo
 
 
 class Plan(StarSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """`local_steps` is the number of intervals in a round."""
+    """The inherited key `local_steps` sets the number of time intervals in a round."""
 
     movement: PlanningMethod | Movement = "optimal"
     """How the job decides whether an example is processed where it arrives, moved to another node, or discarded. Give
-    `none`, `theorem3` or `optimal`, or a section with `way` and its parameters.
+    `none`, `theorem3` or `optimal`, or a section that has one of these as `way`, along with its parameters.
     """
 
     @property
@@ -56,12 +56,14 @@ class Plan(StarSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
 
 def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
+    """Build the state machine for a peer's role. `plan.nominal_steps` is the number of intervals in a round."""
     if peer.role == "planner":
         return plan.row_movement.build_planner(plan.nominal_steps)
     machine = star.build(job, plan, peer)
     if isinstance(machine, Server):
         # `strikes` counts each trainer's refused updates.
         machine.strikes.example_limit = example_limit(job)
+        # `LostTrainers` tracks the trainers that the server has given up on.
         return OffloadingServer(**asdict(machine), lost_trainers=LostTrainers())
     if isinstance(machine, Trainer):
         return OffloadingTrainer(
@@ -110,7 +112,7 @@ METHOD = Method(
         Role("planner", FlowPlanner, bound="free", light=True, count=planner_count, talks_to=("trainer",)),
         evaluator.role("server"),
     ),
-    messages=(*star.MESSAGES, *MESSAGES, *star.CODED_MESSAGES),
+    messages=(*star.MESSAGES, *MESSAGES, *star.CODED_MESSAGES),  # the coded ones serve compression
     ops=(*star.OPS, *OPS, *compression.OPS),
     root="server",  # the role whose checkpoints make a round final
     build=build,
@@ -118,7 +120,7 @@ METHOD = Method(
     rows=("arrive",),  # supports the job key `data.arrive`
     headline=(EVALUATION_METRICS, LOSS, COST_METRIC),  # the primary metrics, which users follow
     check=check,
-    idle=ineffective_keys,
+    idle=ineffective_keys,  # the keys that have no effect in a given job
     # Each unsupported feature has a reason, which completes a sentence that begins with "method network_aware".
     # A Learner is training code that the user supplies.
     refuses={
@@ -128,4 +130,4 @@ METHOD = Method(
         ),
         "anomalies": "trains only on examples with labels",
     },
-).with_inferred_support()
+).with_inferred_support()  # derives the supported features from the roles, the ops and `refuses`

@@ -67,11 +67,11 @@ def write_anomaly_scores(writer: GraphWriter, scaled: str, reconstructed: str, s
         "ReduceMean", [value, writer.constant("_score.places", [2], np.int64)], "_score.columns", keepdims=0
     )
     writer.node("ReduceMax", [value, writer.constant("_score.axis", [1], np.int64)], SCORE_OUTPUT, keepdims=0)
-    normal = writer.node(
+    is_normal = writer.node(
         "LessOrEqual", [SCORE_OUTPUT, writer.constant("_score.threshold", threshold, np.float64)], "_score.normal"
     )
     # Negating the comparison makes a NaN score an anomaly.
-    writer.node("Not", [normal], ANOMALY_OUTPUT)
+    writer.node("Not", [is_normal], ANOMALY_OUTPUT)
     writer.graph.output.extend(
         [
             batched_value_info(SCORE_OUTPUT, TensorProto.DOUBLE, ()),
@@ -126,6 +126,7 @@ def build_result_model(
     writer = GraphWriter()
     arrays = Arrays.decode(content)
     heads = {}
+    # With "" as the node, each source uses the scale of its own node.
     if sources := source_inputs(ERROR_SUBJECT, card, inputs, ""):
         values = [write_scaled_input(writer, name, [source]) for name, source in sources.items()]
         features = next(iter(sources.values())).features
@@ -150,7 +151,7 @@ def build_result_model(
             check_shapes(ERROR_SUBJECT, spec, spec.parameter_shapes(), arrays)
             weights = _cast_to_float32(arrays)
             value = write_blocks(writer, value, spec, weights)
-            flops = sum(block.flops for block in spec.facts())
+            flops = sum(block.flops for block in spec.facts())  # the facts are each block's sizes and costs
             heads = build_side_heads(spec, writer.cut_points, weights)
         elif write_module is None:
             kind = "a network of transformers" if is_full_pretrained_network(spec) else "a custom module"
@@ -174,6 +175,7 @@ def build_result_model(
     if classes := class_names(msgspec.structs.replace(card, outputs=spec.classes), inputs):
         classes += tuple(map(str, range(len(classes), spec.classes)))  # model.classes may exceed those of the data
     media = () if sources else (("image", inputs.image), ("text", inputs.text))
+    # `windows` says how a client cuts a time series into examples.
     for key, description in (("classes", classes), ("features", features), ("windows", inputs.windows), *media):
         if description:
             writer.proto.metadata_props.add(key=key, value=msgspec.json.encode(description).decode())

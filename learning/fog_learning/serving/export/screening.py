@@ -273,7 +273,7 @@ def _check_data_flow(
         if node.op_type == "NonMaxSuppression" and depends_on_request:
             _check_non_max_suppression(node, constants, final_outputs)
         for body in subgraphs(node):
-            # A loop's first two inputs, the counter and the condition, do not depend on the request.
+            # A loop body's first two inputs, the counter and the condition, do not depend on the request.
             body_inputs = body.input[2:] if is_loop else body.input
             request_dependent.update(info.name for info in body_inputs)
             _check_data_flow(body, request_dependent, constants)

@@ -27,7 +27,10 @@ from fog_learning.training.process.child import as_arrays
 
 NO_MODULE_MESSAGE: Final = "the Learner has no method module(weights) that returns a model"
 REAL_ROWS_PREFIX: Final = "real rows of the "
-"""With `example` or `batch` appended, this names real inputs, against which a declared value range is checked."""
+"""The start of the keys under which `write` returns real inputs, so that the declared range of values can be checked.
+
+A key ends in "example" for the Learner's example input, or in "batch" for one of its training batches.
+"""
 
 
 def write(
@@ -59,6 +62,7 @@ def write(
         ConfigError: The Learner gives no module or no example, or they cannot be exported.
     """
     name = type(learner).__name__
+    # `full_model` checks the shapes of the weights, and calls `learner.module` with them.
     module = full_model(learner, as_arrays("initial_weights", learner.initial_weights()) if initial else weights)
     library = _detect_library(name, module)
     declared = {key: getattr(learner, key, None) for key in ("image", "sound")}

@@ -32,14 +32,14 @@ from fog_learning.training.packed_rows import pack_rows, rows_by_owner, validate
 def sample_rows(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Output the `rows` that the slot shares, and its class counts as `labels`.
 
-    The sample is drawn from the job's seed, and is as balanced between the classes as the data allows. It is refused
-    without the job's consent.
+    The sample is drawn from the job's seed, and is as balanced between the classes as the data allows. Raise OpError
+    if the job does not set `data.shared`.
     """
     slot = backend.slot_of(task, params)
     rows = backend.rows.train(slot)
     order = stream("shared rows", backend.job.seed, slot).permutation(len(rows))
     sample_size = min(
-        ceil(_sharing_settings(backend).part * len(rows) - 1e-9),
+        ceil(_sharing_settings(backend).part * len(rows) - 1e-9),  # so that a rounding error does not add a row
         _max_shared_rows(backend, rows.unscaled_inputs(slice(1))),
     )
     counts = torch.zeros(backend.models.spec.classes, dtype=torch.int64)
@@ -78,9 +78,9 @@ def check_samples(backend: TensorBackend, task: str, inputs: dict[str, Any], par
 def share_rows(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Merge the samples `slot{N}` into sets for the slots in `to` (`Slots.bits` in hex).
 
-    Each slot gets the rows of the owners that consent to it, according to the input `may_move`. Slots that get the same
-    rows share one output, whose name `parse_set_name` reads. If the job shares only what a node lacks, a slot gets the
-    classes whose count in its `labels{N}` is below the mean.
+    The input `may_move` says which owners allow their rows to go to which slots. Slots that get the same rows share one
+    output, whose name encodes those slots and the owners (see `messages.parse_set_name`). If the job shares only what a
+    node lacks, a slot gets the classes whose count in its `labels{N}` is below the mean.
     """
     samples = {
         int(name.removeprefix("slot")): value for name, value in sorted(inputs.items()) if name.startswith("slot")
@@ -115,6 +115,7 @@ def _sharing_settings(backend: TensorBackend) -> Any:
 
 def _max_shared_rows(backend: TensorBackend, x: Tensor) -> int:
     """Return how many rows like those of `x` fit in one slot's equal part of the size limit, but at least one."""
+    # `roster_size` is the number of slots in the whole job.
     slot_count = max(1, backend.roster_size)
     max_bytes_per_slot = _sharing_settings(backend).most_mb * 1e6 / slot_count
     row_bytes = max(1, x[:1].nbytes)

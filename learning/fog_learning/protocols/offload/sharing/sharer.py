@@ -44,7 +44,9 @@ class SampleSharer(Struct):
     """The number of this trainer's part of the training data."""
     keeper: str = ""
     keeper_view: int = field(default=0, name="since")
-    """The version of the job's assignment of tasks to nodes in which the keeper got its node (`Peer.since`)."""
+    """The version of the job's assignment of tasks to nodes in which the keeper got its node (`Peer.since`). It changes
+    when the keeper moves, and so tells a new keeper from the old one.
+    """
     set_number: int = field(default=0, name="number")
     """The number of the newest set accepted from this keeper, or 0 if there is none."""
     shared_rows: Ref | None = field(default=None, name="rows")
@@ -54,8 +56,9 @@ class SampleSharer(Struct):
     own_sample: RowSample | None = field(default=None, name="given")
 
     def step(self, event: Event) -> list[Command]:
+        """Handle an event. A refused set is counted in the metric "updates", with the reason "bad"."""
         match event:
-            case Started(roster) | Restored(_, roster):
+            case Started(roster) | Restored(_, roster):  # the roster lists the running tasks
                 self.unchecked_set = None
                 return [command for peer in roster for command in self._track_keeper(peer)]
             case Joined(peer):

@@ -120,6 +120,7 @@ def settle(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arg
     flat = _flatten(value)
     start = slice_index * len(flat) // slice_count
     end = (slice_index + 1) * len(flat) // slice_count
+    # For a name that is not one of the model's tensors, `dtype_of` gives the job's default dtype.
     return {"weights": Arrays({"slice": cast_to(flat[start:end] / mass, backend.dtype_of(""))})}, {}
 
 
@@ -132,7 +133,7 @@ def join(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Argum
     Raises:
         OpError: If the slices hold the wrong number of values, or values that are not finite.
     """
-    template = inputs["like"].only(parse_block_names(params.get("without")), inside=False)
+    template = inputs["like"].only(parse_block_names(params.get("without")), inside=False)  # all but those layers
     flat = np.concatenate([inputs[f"slice{i}"]["slice"] for i in range(len(inputs) - 1)])
     value_count = sum(tensor.size for tensor in template.values())
     if len(flat) != value_count:
@@ -160,7 +161,7 @@ def sketch(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arg
     """
     size = int(params["size"])
     untrained = backend.untrained_tensors
-    value = inputs["value"].only(parse_block_names(params.get("without")), inside=False)
+    value = inputs["value"].only(parse_block_names(params.get("without")), inside=False)  # all but those layers
     trained = {
         name: tensor for name, tensor in value.items() if name not in untrained and not name.startswith(TRACKING_PREFIX)
     }
@@ -182,9 +183,10 @@ def sketch(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arg
 def spread(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Measure the consensus error from the members' sketches sketch0, sketch1 … and masses m0, m1 ….
 
-    The metric `error` is max_i |y_i/m_i - sum(y)/sum(m)|. Unless `exact` is set, it is multiplied by sqrt(2) to make it
-    an upper bound. The metric `norm` is the norm of the mean. If the members' graph is disconnected, the params part0,
-    part1 … give each member's connected component, and it is compared with the mean of that component.
+    The metric `error` is max_i |y_i/m_i - sum(y)/sum(m)|. Unless `exact` is set, it is multiplied by sqrt(2). A sketch
+    may underestimate a distance, and with this margin the result is almost certainly an upper bound. The metric `norm`
+    is the norm of the mean. If the members' graph is disconnected, the params part0, part1 … give each member's
+    connected component, and each member is compared with the mean of its component.
 
     With `base` = 1, the last sketch is of the weights from which the members trained. The metrics then also include
     each member's error0, error1 …, and `step`, which is the distance of the mean from those weights.
