@@ -108,6 +108,7 @@ class Fleet:
             raise ConfigError("token: expected 1 to 64 characters")
         submitted = submission.submit(self._client, spec, token, key=Path(key) if key else None, unsigned=unsigned)
         project = spec.get("learner", {}).get("project", "")
+        # `serves` says whether jobs of this method serve a model, and do not train one.
         return Job(self._client, submitted.job, METHODS[spec["method"]["name"]].serves, project)
 
     def plan(self, job: JobSource, *, name: str | None = None, changes: Mapping[str, Any] | None = None) -> DryRun:
@@ -139,11 +140,11 @@ class Fleet:
         """
         from foglearn.sweeps import grid_points, sweep_on_fleet
 
-        METHODS.allow(self._client.settings.methods)
+        METHODS.allow(self._client.settings.methods)  # enables the plugin learning methods that the settings list
         return sweep_on_fleet(self._client, grid_points(job, grid, seeds, changes), parallel, fresh)
 
     def _checked_spec(self, job: JobSource, name: str | None, changes: Mapping[str, Any] | None) -> dict[str, Any]:
-        METHODS.allow(self._client.settings.methods)
+        METHODS.allow(self._client.settings.methods)  # enables the plugin learning methods that the settings list
         return checked_spec(job, name, changes)
 
     def job(self, name: str) -> Job:
@@ -252,7 +253,7 @@ class Fleet:
     def start_loop(
         self, loop: JobSource, *, key: str | os.PathLike[str] | None = None, unsigned: bool = False
     ) -> LoopStatus:
-        """Start a loop, in which the coordinator retrains a served model as labels arrive.
+        """Start a retraining loop, in which the coordinator retrains a served model as labels arrive.
 
         If the model has a loop already, its settings are replaced.
 
@@ -319,6 +320,7 @@ class Fleet:
                 f"{model} scales its inputs differently on each node (data.scale: per_node); "
                 "pass node= to name the node that these samples come from"
             )
+        # The empty string is the optional id of the request.
         return predict(inference_client, input_arrays(rows, inference_client.signature), "", timeout)
 
 
@@ -421,11 +423,12 @@ def local_fleet(
             coordinator_options=shared_options,
         )
         exit_stack.enter_context(running_fleet)
+        # The lambda discards the notes that are given while the coordinator is silent.
         with running_fleet.client_without_timeout(lambda text: None) as startup_client:
-            running_fleet.wait_for_nodes(startup_client, nodes + 1, math.inf)
+            running_fleet.wait_for_nodes(startup_client, nodes + 1, math.inf)  # including the cloud agent
         client = Client(
             replace(startup_client.settings, methods=tuple(shared_options["methods"])),
             timeout_s=60.0,
-            watchdog=lambda silent_s: running_fleet.check_alive(),
+            watchdog=lambda silent_s: running_fleet.check_alive(),  # ends a wait if a process has exited
         )
         return Fleet(exit_stack.enter_context(client), exit_stack.pop_all())

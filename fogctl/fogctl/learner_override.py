@@ -40,6 +40,7 @@ def override_learner(
 
     if trained_section is UNSET:
         raise ConfigError(f"{result_name} is not the result of a Learner; leave out --project and --set learner.…")
+    # CODE_KEYS are the keys that say which code runs and how, such as `import`, `arguments` and `timeout_s`.
     section = {key: value for key, value in trained_section.items() if key in CODE_KEYS}
     folder = project.expanduser() if project is not None else None
     if folder is not None and folder.is_file():

@@ -36,9 +36,9 @@ class StoredAssignments(Struct, frozen=True):
 
 
 def is_serving_entry(table: DesiredJob) -> bool:
-    """Return whether this node takes inference requests for the job, which it can do without any other node.
+    """Return whether this node is an entry point for inference requests, which it can answer without any other node.
 
-    A helper takes none: it only computes some layers of the model for other nodes.
+    A helper takes no requests: it only computes some layers of the model for other nodes.
     """
     return table.deployment is not None and not table.deployment.is_helper and table.pause is UNSET
 
@@ -52,7 +52,7 @@ class AssignmentTracker:
         `has_release_files` says whether the files of a release (one version of a served model) are on disk.
         """
         self.tables: dict[str, DesiredJob] = {}
-        """The stored tables by job, without the flags that say which files are present on this node."""
+        """The stored tables by job. They do not say which of the job's files are present on this node."""
         self.job_ends: tuple[JobEnd, ...] = ()
         self.retry_at: float | None = None
         self._effects = effects
@@ -87,12 +87,12 @@ class AssignmentTracker:
     ) -> None:
         """Update what is stored from a `Desired` message, the coordinator's list of this node's jobs.
 
-        `tables` are the message's tables, with deltas expanded, and `devices` lists the clients that may send inference
-        requests. The message's `untouched_jobs` have no table in it, and continue as they are. While the agent is
-        `draining` (handing over its work before it exits), the coordinator withdraws all its jobs, so their tables are
-        kept for the next start.
+        `tables` are the message's tables in full, even if it carried only their changes. `devices` lists the clients
+        that may send inference requests. The message's `untouched_jobs` have no table in it, and continue as they are.
+        While the agent is `draining` (handing over its work before it exits), the coordinator withdraws all its jobs,
+        so their tables are kept for the next start.
         """
-        # A coordinator with an older journal may assign a job that is recorded here as ended. It counts as live again.
+        # A coordinator with an older database may assign a job that is recorded here as ended. It counts as live again.
         live_jobs = {(table.job, table.submitted_at) for table in tables}
         valid_ends = (end for end in self.job_ends if (end.job, end.submitted_at) not in live_jobs)
         ends_by_job = {(end.job, end.submitted_at): end for end in (*valid_ends, *desired.ended_jobs)}
@@ -101,7 +101,7 @@ class AssignmentTracker:
             self.job_ends = newest_ends
             self._effects.append(StoreJobEnds(newest_ends))
         ended_jobs = [(end.job, end.submitted_at) for end in desired.ended_jobs]
-        self._drop_ended([*ended_jobs, *desired.removed_jobs.items()])
+        self._drop_ended([*ended_jobs, *desired.removed_jobs.items()])  # both are (name, submission time)
         self._store_tables(tables)
         serving_tables = {
             job: table for job, table in (self.tables | self._awaiting_model).items() if is_serving_entry(table)

@@ -73,12 +73,12 @@ class SupervisedJob(Struct):
     killed: bool = False
     """Whether the agent has killed the worker for a fault, which `reason` then names."""
     connecting_since: float | None = None
-    """Since when the worker has been trying to reach a broker that the daemon can reach. Otherwise None."""
+    """Since when the worker has been trying to reach a broker that the agent can reach. Otherwise None."""
     is_serving_job: bool = False
     failed_to_start: bool = False
     """Whether the last worker could not be started at all."""
     downloaded_bytes: int = 0
-    """The bytes of the job's files that were downloaded, as counted for this incarnation."""
+    """The downloaded bytes of the job's files, less those that were reported before this worker started."""
     reported_bytes: int = 0
     """The part of `downloaded_bytes` that a heartbeat has already reported."""
 
@@ -102,6 +102,7 @@ def worker_state(supervised: SupervisedJob, now: float, fetching: tuple[FileStat
     state = replace(
         _base_state(supervised, now),
         submitted_at=submitted_at,
+        # A partial placement table may leave out tasks of the job that this node need not know.
         partial_table=supervised.desired is not None and supervised.desired.placement.partial,
         fetching=fetching,
     )

@@ -19,11 +19,11 @@ class CapturePolicy(Struct, frozen=True, forbid_unknown_fields=True):
     models: tuple[Id, ...] = ()
     """The served models whose requests this node may keep on its disk, to be labelled and trained on here."""
     rows_per_minute: Annotated[float, Meta(gt=0, le=1e6)] = 10.0
-    """How many examples of each model are kept. Below this rate all are. Above it, half are drawn at random, and half
-    are those of which the model was least sure.
+    """How many examples (rows) are kept per minute for each model. If fewer arrive, all are kept. Otherwise half of the
+    kept ones are drawn at random, and half are those of which the model was least sure.
     """
     max_mb: Annotated[int, Meta(ge=1, le=100_000)] = 100
-    """The size of each model's store in MB. The oldest examples give way, those without a label first."""
+    """The size of each model's store in MB. When it is full, the oldest examples are erased, unlabelled ones first."""
     max_days: Annotated[float, Meta(gt=0, le=36_500)] = 30.0
     """The age at which an example is erased, with or without a label."""
 

@@ -16,7 +16,7 @@ from fog_common.wire.security.signatures import SealedEnvelope
 from fog_common.wire.text import printable
 
 MAX_SUMMARY_LENGTH: Final = 300
-"""The length limit of a summary. Reports truncate long texts, and the coordinator must still recognise it."""
+"""The length limit of a summary. Reports truncate long texts, which would cut off the reference at its end."""
 
 
 class ErrorFilter:
@@ -30,7 +30,7 @@ class ErrorFilter:
 
     def __init__(self, setup: WorkerSetup) -> None:
         self._privacy_budgets = setup.privacy_budgets
-        self._simulated = setup.backend == "simulated"
+        self._simulated = setup.backend == "simulated"  # the job runs in the simulator, not on real nodes
         self._full_text_by_summary: dict[str, str] = {}
         self.sealed_envelope: SealedEnvelope | UnsetType = UNSET
         """The full texts of recent errors, encrypted for the coordinator. See WorkerState.error_details."""
@@ -39,6 +39,7 @@ class ErrorFilter:
         """Return the text that may travel unencrypted. `keys` are the node's keys if the job is sealed."""
         problem = as_problem(text)
         full_text = str(text)
+        # RUN_CHECK_HINT tells the user to run `fog-agent check` on the node for the details.
         if is_private(job, self._privacy_budgets):
             hint = f"{RUN_CHECK_HINT}, or simulate without privacy.dp" if self._simulated else RUN_CHECK_HINT
             return full_text if problem.public == full_text else f"{problem.public}; {hint}"

@@ -93,7 +93,10 @@ def measure_message_seconds(
 def _exchange_messages(
     bus: Bus, topic: str, inbox: _Inbox, executor: ThreadPoolExecutor, deadline: float
 ) -> Iterator[None]:
-    """Yield at the end of each op, until the time is up or the connection fails."""
+    """Yield at the end of each op, until the time is up or the connection fails.
+
+    No timer ever fires here, so the hosts are always given 0.0 as the current time.
+    """
     hosts = {name: _open_probe_host(name) for name in _PEER_OF}
     count = 0
     while (remaining_s := deadline - time.monotonic()) > 0:
@@ -125,6 +128,7 @@ def _exchange_messages(
 
 def _open_probe_host(node: str) -> Host:
     """Open a host that acts as the node "ping" or "pong" of a made-up job, and runs the task of the same name."""
+    # An address is a node, its site (local network), its tier, and the last level of the topic on which it receives.
     address = Address(node, _PROBE_NAME, "edge", f"{topics.BULK}~{_PROBE_NAME}")
     blobs = BlobTable()
     host = Host(
@@ -135,9 +139,10 @@ def _open_probe_host(node: str) -> Host:
         build=lambda peer: _EchoMachine(peer_task=_PEER_OF[peer.task]),
         refs=RefStore(_BytesCodec(), blobs, node),
         endpoint=Endpoint(address, _PROBE_NAME, _PROBE_NAME, 1, blobs),
-        shelf=CheckpointIndex(),
+        shelf=CheckpointIndex(),  # the stored checkpoints, of which there are none
     )
-    # The first placement of the job, with two running tasks that hold no training data.
+    # Version 1 of the job's placement, with "ping" as the root task. Both tasks have run `since` that version, and hold
+    # no training data (slot -1).
     peers = tuple(
         Peer(task=name, role=_PROBE_NAME, slot=-1, node=name, site=_PROBE_NAME, tier="edge", incarnation=1, since=1)
         for name in _PEER_OF

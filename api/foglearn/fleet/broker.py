@@ -194,9 +194,9 @@ def _broker_command(kind: BrokerKind, port: int, config: str, folder: Path, list
     if "log_timestamp_format" not in config:  # mosquitto refuses a second one
         lines.append("log_timestamp_format %Y-%m-%dT%H:%M:%S")
     if listener:
-        lines += [f"listener {port} {HOST}", QUOTAS]
+        lines += [f"listener {port} {HOST}", QUOTAS]  # QUOTAS has the lines that set limits, such as queue sizes
     if os.getuid() == 0:
-        lines.append("user root")
+        lines.append("user root")  # otherwise mosquitto switches to the user `mosquitto`
     if "allow_anonymous" not in config:
         lines.append("allow_anonymous true")
     path = folder / "mosquitto.conf"
@@ -257,7 +257,10 @@ def _parent_death_hook(parent: int) -> Callable[[], None] | None:
 
 
 def _wait_ready(process: subprocess.Popen[bytes], port: int, tls: bool = False) -> str | None:
-    """Wait until the broker is ready. Return the reason if it never is, and None otherwise."""
+    """Wait until the broker is ready. Return the reason if it never is, and None otherwise.
+
+    Callers recognise that the process has exited by the word "ended" in the reason.
+    """
     deadline = time.monotonic() + READY_TIMEOUT_S
     while time.monotonic() < deadline:
         if process.poll() is not None:
@@ -312,6 +315,7 @@ def _apparmor_hint(program: str, reason: str) -> str:
     rule = apparmor.temporary_rule(Path(tempfile.gettempdir()).resolve())
     if profile.has_rules([rule]):
         return ""
+    # `remedy` ends the sentence with the file that takes the rule, and the command that reloads the profile.
     return f"; AppArmor confines mosquitto: to let it read temporary files, add `{rule}` {profile.remedy}"
 
 

@@ -1,8 +1,8 @@
 """Finds configuration keys that grant access because they were left without a value.
 
-YAML reads a bare `operators:` as null, which allows everybody. Yet someone who comments out the last entry of a list
-means to allow nobody. A program still runs with such a file and logs a warning, but its `check` command refuses the
-file. An explicit `null` is accepted, because its intent is clear.
+For example, `operators` lists the permitted users. YAML reads a bare `operators:` as null, which allows everybody. Yet
+someone who comments out the last entry of a list means to allow nobody. A program still runs with such a file and logs
+a warning, but its `check` command refuses the file. An explicit `null` is accepted, because its intent is clear.
 """
 
 from __future__ import annotations

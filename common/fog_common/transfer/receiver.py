@@ -167,7 +167,10 @@ MAX_HASH_MISMATCHES: Final = 3
 """How often a blob may fail to match its digest before the messages that name it are refused."""
 MAX_REASON_LENGTH: Final = 128
 MAX_RESUMABLE_BYTES: Final = 64 << 20
-"""The memory for the small blobs of dropped messages, for all peers together (see `resumable_blobs`)."""
+"""The memory for small resumable blobs, for all peers together.
+
+These are what has arrived for messages that were dropped. They are kept so that a new offer can resume the transfer.
+"""
 
 
 class Receiver:
@@ -175,18 +178,18 @@ class Receiver:
 
     It keeps an `IncomingPeer` for each sender. A message goes through these phases:
 
-    1. Pending. Its offer has arrived, and it waits for its blobs. These come inline, in chunks, from the blob table,
-       from an earlier interrupted transfer, or from another peer that sends the same blob. A message that makes no
-       progress for `idle_s` is dropped.
+    1. Pending. Its offer has arrived, and it waits for its blobs. These come inline, in chunks (which an assembly
+       collects), from the blob table, from an earlier interrupted transfer, or from another peer that sends the same
+       blob. A message that makes no progress for `idle_s` is dropped.
     2. Parked. All its blobs are in the blob table, and `MessageArrived` is in `outputs`. This phase ends when the host
        calls `accept`, `refuse` or `postpone`.
     3. Accepted or refused. The decision is remembered, so that a repeated offer is only acknowledged again. A refused
        message may start over in a newer view. A postponed message is not remembered.
-    4. Forgotten. Messages are numbered (`seq`) within a stream. The sender has raised the stream's `base`, the lowest
-       number that it still cares about, above this message.
+    4. Forgotten. A stream is a named sequence of one sender's messages, numbered by `seq`. The sender has raised the
+       stream's `base`, the lowest number that it still cares about, above this message.
 
     A blob whose name is a hash is verified before it enters the blob table. The memory held for each peer is bounded,
-    and an offer beyond the bounds is answered with BUSY, or refused if it can never fit.
+    and an offer beyond the bounds is answered with BUSY (offer it again later), or refused if it can never fit.
 
     Nothing is stored on disk. After a crash, the senders see the new incarnation and offer their outstanding messages
     again. When a sender restarts, everything held for its old incarnation is dropped.
@@ -208,7 +211,7 @@ class Receiver:
 
         Args:
             incarnation: That of this endpoint.
-            blobs: The blob table, which is shared with the host.
+            blobs: The blob table, which holds complete blobs by their digest (name). It is shared with the host.
             limits: The sizes, windows and timeouts. `limits.sealed` says whether frames are encrypted.
             counters: The endpoint's counts of events.
             reject: Counts a dropped frame, given its sender and the reason.
@@ -230,6 +233,7 @@ class Receiver:
         self.acks = AckScheduler(incarnation)
         self._blob_index = IncomingBlobIndex()
         self._sweep_at = math.inf
+        """When to look for idle messages next. While any are pending, that happens eight times in each `idle_s`."""
         self._reconnect_notices: list[Address] = []
         self.outputs: list[EndpointOutput] = []
 
@@ -255,7 +259,7 @@ class Receiver:
             if address != source.address:
                 source.topic, source.plane = self._route_to(address)
                 source.address = address
-            if source.lost_messages:
+            if source.lost_messages:  # they were dropped while the node was not in the table
                 self.ack_now(node)
         self._limit_resumable_blobs()
 
@@ -281,6 +285,7 @@ class Receiver:
                 self.ack_now(node)
 
     def transfers(self) -> list[TransferProgress]:
+        """Return the progress for each peer from which chunks are expected, with `sending` set to False."""
         transfers = []
         for node, source in self._sources.items():
             if source.assemblies:
@@ -314,7 +319,7 @@ class Receiver:
                 raise WireError(f"{route.sender} has {MAX_STREAMS} streams", "full")
             stream_state = source.streams[offer.stream] = StreamState()
         self._raise_base(source, offer.stream, stream_state, offer.base)
-        if seq < stream_state.base:
+        if seq < stream_state.base:  # a later frame has overtaken this offer
             if source.frames_since_ack > 1:  # earlier frames wait for an Ack
                 self.acks.mark_changed(source)
             self._reject(route.sender, "overtaken")
@@ -338,7 +343,7 @@ class Receiver:
         if pending is not None and offer.view < pending.message.view:
             self._reject(route.sender, "overtaken")
             return
-        if pending is not None:  # the sender may have repacked the message with other blobs
+        if pending is not None:  # a repeated offer may list other blobs than the earlier one
             offered_digests = {entry.digest for entry in offer.manifest}
             for digest in [digest for digest in pending.missing_digests if digest not in offered_digests]:
                 source.release_blob(message_id, digest)
@@ -488,6 +493,7 @@ class Receiver:
         """Send an Ack to every peer that is due one."""
         while self._reconnect_notices:
             topic, plane = self._route_to(self._reconnect_notices.pop())
+            # Nothing has come from this peer yet, so the Ack only announces the reconnect, and its numbers are 0.
             notice = Ack(
                 self._incarnation, sender_incarnation=0, number=0, last_probe=0, granted_window=0, reconnected=True
             )
@@ -575,7 +581,8 @@ class Receiver:
     def _refusal_reason(self, source: IncomingPeer, offer: Offer, is_new: bool) -> str | None:
         """Apply `IncomingPeer.refusal_reason`, and check that there is space for the large blobs.
 
-        Large blobs that will be stored on disk do not count against `peer_bytes`, because the disk limits them.
+        `peer_bytes` limits the total size of one peer's unfinished messages. Large blobs that will be stored on disk do
+        not count against it, because the disk limits them.
         """
         large_blobs = [] if self._space is None else [entry for entry in offer.manifest if is_large(entry.size)]
         if self._space is None or not large_blobs:
@@ -603,7 +610,8 @@ class Receiver:
         return None if freed_any and self._space.has_capacity(needed_bytes, purpose) else "full"
 
     def _new_assembly(self, now: float, source: IncomingPeer, offer: Offer, entry: ManifestEntry) -> BlobAssembly:
-        # The size of the sender's previous blob lets one new blob allocate its buffer early.
+        # `credit_bytes` is the size of the sender's last complete blob. One new blob may allocate that much memory
+        # before its chunks have arrived.
         credit_bytes, source.credit_bytes = source.credit_bytes, 0
         if self._space is None or not is_large(entry.size):
             return BlobAssembly(entry, now, credit_bytes)

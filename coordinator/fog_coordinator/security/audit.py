@@ -1,8 +1,8 @@
 """The coordinator's audit log, which records who changed something and who was refused. It does no I/O.
 
-The last MAX_ENTRIES entries are kept, each as a row of the journal (the coordinator's database), which the caller
-writes from the queue of effects. An entry's `verb` is the request's command, and its subject is what the command acted
-on.
+The last MAX_ENTRIES entries are kept, each as a row of the journal (the coordinator's database). Writes go into the
+`EffectQueue`, and the caller carries them out. An entry's `verb` is the request's command, and its subject is what the
+command acted on.
 """
 
 from __future__ import annotations
@@ -89,4 +89,5 @@ class AuditTrail:
         self._write(entry)
 
     def _write(self, entry: AuditEntry) -> None:
+        # The row keys form a ring, so a new entry overwrites the oldest.
         self._effects.write(JournalRow("audit", (entry.number % MAX_ENTRIES,), msgspec.msgpack.encode(entry)))

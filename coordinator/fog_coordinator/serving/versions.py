@@ -22,7 +22,8 @@ from fog_learning.serving.inference.split_settings import CutKeys
 def restore_scales(serving: ServingJobState | None, models: ModelRegistry) -> None:
     """Add the per-node input scaling from the registry to versions that were recovered from the nodes.
 
-    That happens after the coordinator has lost its database. Such a version has the scaling of those nodes only.
+    A coordinator that has lost its database recovers versions from the nodes that serve them, and so learns the scaling
+    of those nodes only. The version's `card`, its description in the registry, has that of all nodes.
     """
     if serving is None:
         return
@@ -33,7 +34,7 @@ def restore_scales(serving: ServingJobState | None, models: ModelRegistry) -> No
 
 
 def new_split_state(file: JobFile) -> SplitState | None:
-    """Return the initial split-inference state of a new job, or None if it does not run the model block by block."""
+    """Return the initial split-inference state of a new job, or None if it has no cuts and no early exits."""
     _, plan = plan_of(file)
     if not isinstance(plan, CutKeys) or not plan.runs_by_blocks:
         return None
@@ -64,6 +65,7 @@ def served_version(
         exits = () if split_state is None else _choose_exits(export, split_state.plan)
         return ServedVersion(version.number, export, scales, exits=exits)
     except ConfigError as error:
+        # A message may suggest a command, with MODEL as the placeholder for the version.
         raise Refused(f"{version.ref}: {str(error).replace('MODEL', version.ref)}") from None
 
 
@@ -71,5 +73,6 @@ def _choose_exits(export: Export, plan: CutKeys) -> tuple[EarlyExit, ...]:
     if export.signature.text:
         raise ConfigError("a model that takes text runs whole on each node; leave out the cut and the exits")
     plan.segment_starts(export)  # raises if the model cannot be cut as planned
-    # `exit_loss` is the accuracy that early exits may cost, in percentage points.
+    # `exit_loss` is the accuracy that early exits may cost, in percentage points. `exit_blocks` names the parts of
+    # the model after which a request may exit. It is empty for none, and None for all.
     return () if plan.exit_blocks == () else choose_exits(export, plan.exit_blocks, plan.exit_loss / 100)

@@ -164,7 +164,7 @@ def rollout(
         )
     if policy and not has_version:
         raise ConfigError(f"name the version to roll out: {name or 'NAME'}:N or {name or 'NAME'}:latest")
-    with session.client(watching=True) as client:
+    with session.client(watching=True) as client:  # `watching` prints a note if the coordinator goes silent
         status = client.ask(ReadRollout(job, name))
         if has_version:
             if (serving := brief_status(client, status.job).serving) is not None:
@@ -206,6 +206,7 @@ def _with_gate(gate: str, policy: dict[str, Any], label_options: dict[str, Any])
         )
     if gate == "agreement":
         return policy
+    # By default all nodes are canaries. With "auto", a version that passes does not wait for --promote.
     return {"canary": 1.0, **policy, "labels": {**label_options, "promote": "auto"}}
 
 
@@ -230,6 +231,7 @@ def _follow_rollout(
     Raises TimedOut after `timeout_s` or, if that is None, as soon as the rollout stalls on something that may never
     happen. Raises JobFailed if another rollout has replaced it.
     """
+    # `status.line` says what the rollout waits for or how it ended, and `status.new` is the new version's number.
     initial_status = status
     last_printed = None
     try:

@@ -51,9 +51,12 @@ def _confusion_matrix_lines(metrics: ClassMetrics) -> list[str]:
     if not metrics.confusion:
         return []
     names = [class_info.name for class_info in metrics.classes]
-    labels = [str(class_info.label) for class_info in metrics.classes]
-    numbered_names = [label if label == name else f"{label} {name}" for label, name in zip(labels, names, strict=True)]
-    for column_titles, row_titles in ((names, names), (labels, numbered_names)):
+    class_numbers = [str(class_info.label) for class_info in metrics.classes]
+    numbered_names = [
+        label if label == name else f"{label} {name}" for label, name in zip(class_numbers, names, strict=True)
+    ]
+    for column_titles, row_titles in ((names, names), (class_numbers, numbered_names)):
+        # Zipping the titles with the rows of the matrix gives each column with its title.
         widths = [
             max(len(title), *(len(str(count)) for count in column))
             for title, *column in zip(column_titles, *metrics.confusion, strict=True)
@@ -63,6 +66,6 @@ def _confusion_matrix_lines(metrics: ClassMetrics) -> list[str]:
             for title, cells in (("", column_titles), *zip(row_titles, metrics.confusion, strict=True))
         ]
         lines = align_columns(table)
-        if len(lines[0]) + MARGIN <= screen_width():
+        if len(lines[0]) + MARGIN <= screen_width():  # a pipe has no width limit, hence the advice `| cat` below
             return ["", "confusion matrix (rows: true class, columns: predicted):", *lines]
     return ["", "confusion matrix: too wide for this screen; `| cat` or --json shows it"]

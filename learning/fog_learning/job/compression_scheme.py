@@ -1,8 +1,8 @@
 """`Scheme`, which names the codec with which model updates are compressed, for code that must not import numpy.
 
 `topk` keeps the largest values, and `ternary` only their signs and one magnitude. `tcs` is time-correlated
-sparsification (Ozfatura et al. 2021), `sign` is signSGD, and `union` sends back just the values that a round's sparse
-updates have changed.
+sparsification (Ozfatura et al. 2021), `sign` is signSGD, and with `union` the server sends the nodes just the values
+that their sparse updates have changed in a round.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class Scheme(Struct, frozen=True, array_like=True, omit_defaults=True):
         return self.codec in DENSE_CODECS
 
     def __str__(self) -> str:
-        """Return the text form, such as 'ternary 0.01', in which tensor code is given it. `parse` is the inverse."""
+        """Return a text such as 'ternary 0.01', for passing the scheme as a scalar param. `parse` is the inverse."""
         words: list[str] = [self.codec]
         if self.amount:
             words.append(f"{self.amount:.12g}")

@@ -27,8 +27,8 @@ class RegisteredModel(Struct, frozen=True, forbid_unknown_fields=True):
     precision: Precision = "float32"
     """With `registry`, which export of the version to use, by the type of its weights."""
     module: ShippedModule | None = None
-    """Do not set this beside `registry`. The coordinator records here the code of the version's model, if the job runs
-    it.
+    """Do not set this beside `registry`. If the version is a custom model and the job runs its code, the coordinator
+    records here the Python file that defines it.
     """
     source: StoredFile | None = None
     """Do not set this yourself. For a job that does not serve, the coordinator records here the version's file."""
@@ -36,8 +36,8 @@ class RegisteredModel(Struct, frozen=True, forbid_unknown_fields=True):
     """Do not set this yourself. For a job that does not serve, the coordinator records here the version's description.
     """
     learner: dict[str, Any] | None = None
-    """Do not set this yourself. `fogctl model export --project` records here the Learner that exports the version in
-    place of its own.
+    """Do not set this yourself. `fogctl model export --project` records here the Learner that exports the version, in
+    place of the one that trained it.
     """
 
     @property

@@ -62,7 +62,7 @@ def train(
         own: Tensors that `weights` lacks. Those that neither holds come from the initial weights.
         shared: Rows from other nodes, which are trained on together with the local ones.
         correction: Added to every gradient.
-        mechanism: If present, train with this DP-SGD mechanism.
+        mechanism: If present, train by DP-SGD, with the batch sampling and noise that this describes.
 
     Params:
         steps: The number of optimiser steps, unless the job sets `train.local_epochs`.
@@ -71,7 +71,7 @@ def train(
         lr: Overrides `train.lr`.
         prox_mu: Adds FedProx's term prox_mu/2 |w - weights|² to the loss.
         slot: The slot to train on, by default that of the task.
-        layers: `weights` holds only these blocks and `own` the others, in both the inputs and the outputs.
+        layers: Names of blocks. `weights` holds only these and `own` the others, in both the inputs and the outputs.
         without: These blocks go into the output `own` instead of `weights`.
         gain: Multiplies the update. The metric `norm` is the update's Euclidean norm before that.
         tracking: If 1, the output `weights` also holds the mean gradient `z/NAME` = (before - after) / (steps * lr).
@@ -82,15 +82,15 @@ def train(
         The outputs, and metrics with the slot's number of training rows, the mean loss and the number of steps.
     """
     slot = backend.slot_of(task, params)
-    source = SharedRows(backend, inputs["shared"]) if "shared" in inputs else None
-    steps = steps_of_round(backend, slot, int(params.get("round", 1)), int(params["steps"]), source)
+    rows_with_shared = SharedRows(backend, inputs["shared"]) if "shared" in inputs else None
+    steps = steps_of_round(backend, slot, int(params.get("round", 1)), int(params["steps"]), rows_with_shared)
     if "first_step" in params:
         steps = range(int(params["first_step"]), int(params["first_step"]) + int(params["steps"]))
-    layers = parse_block_names(params.get("layers"))
+    shared_block_names = parse_block_names(params.get("layers"))
     excluded_blocks = parse_block_names(params.get("without"))
     lr = float(params.get("lr", backend.job.train.lr))
     prox_mu = float(params.get("prox_mu", 0.0))
-    weight_overlays = (inputs.get("own"), inputs["weights"])
+    own_then_weights = (inputs.get("own"), inputs["weights"])
     if (mechanism := inputs.get("mechanism")) is not None:
         from fog_learning.training.private_loop import make_private_gradient_fn
 
@@ -102,18 +102,20 @@ def train(
     weights, loss = train_round(
         backend,
         slot,
-        weight_overlays,
+        own_then_weights,
         steps,
         lr=lr,
         prox_mu=prox_mu,
         correction=inputs.get("correction"),
-        source=source,
+        source=rows_with_shared,
         gradient_fn=gradient_fn,
         samples_own_batches=mechanism is not None,
         on_loaded=release_inputs,
-        packed=not (tracks_gradients or layers or excluded_blocks),
+        # `packed` allocates the result inside its serialised buffer, which pays only if it is sent as it is.
+        packed=not (tracks_gradients or shared_block_names or excluded_blocks),
         on_first_loss=partial(metrics.__setitem__, START_LOSS) if START_LOSS in params else None,
     )
+    # `backend.models` manages the job's torch module. These are the names of its trainable parameters.
     trainable = backend.models.tensors(backend.models.module()).trainable
     start_weights = inputs["weights"]
     if backend.models.omitted_names:  # frozen tensors are not sent, but training may have unfrozen some
@@ -127,9 +129,9 @@ def train(
             {TRACKING_PREFIX + name: (start_weights[name] - weights[name]) / (len(steps) * lr) for name in trainable}
         )
     outputs = {"weights": weights}
-    if layers or excluded_blocks:
-        selected_blocks = shared_blocks(layers, weights) if layers else excluded_blocks
-        share_selected = bool(layers)
+    if shared_block_names or excluded_blocks:
+        selected_blocks = shared_blocks(shared_block_names, weights) if shared_block_names else excluded_blocks
+        share_selected = bool(shared_block_names)
         outputs = {
             "weights": select_blocks(weights, selected_blocks, share_selected),
             "own": select_blocks(weights, selected_blocks, not share_selected),
@@ -185,7 +187,7 @@ def track(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arg
     old_correction = inputs.get("correction")
     weights = Weights(
         {name: tensor for name, tensor in consensus_weights.items() if not name.startswith(TRACKING_PREFIX)},
-        frozen=True,
+        frozen=True,  # read-only, because the tensors belong to the input
     )
     names = [name.removeprefix(TRACKING_PREFIX) for name in consensus_weights if name.startswith(TRACKING_PREFIX)]
     # The corrections of all nodes should add up to 0. In float64, rounding errors do not pile up over the rounds.

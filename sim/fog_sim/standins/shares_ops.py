@@ -86,7 +86,10 @@ def _pair(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
 
 
 def _mix(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
-    """Do one consensus iteration, in which neighbour i has sent from{i} and has the mixing weight w{i}."""
+    """Do one consensus iteration, in which neighbour i has sent from{i} and has the mixing weight w{i}.
+
+    The metric `change`, by which the real op says how far the value has moved, is always 0 here.
+    """
     value = list(inputs["value"])
     for i in range(sum(name.startswith("from") for name in inputs)):
         value = [
@@ -98,9 +101,9 @@ def _mix(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
 def _settle(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
     """Return the node's estimate of the mean, or slice number `part` if it is cut into `of` slices."""
     mean = [y / params["m"] for y in inputs["value"]]
-    part = int(params["part"])
-    part_count = int(params["of"])
-    return {"weights": mean[part * len(mean) // part_count : (part + 1) * len(mean) // part_count]}, {}
+    slice_index = int(params["part"])
+    slice_count = int(params["of"])
+    return {"weights": mean[slice_index * len(mean) // slice_count : (slice_index + 1) * len(mean) // slice_count]}, {}
 
 
 def _join(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
@@ -113,7 +116,8 @@ def _join(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
 def _spread(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
     """Return the largest distance of a node's estimate from the true mean of its connected component.
 
-    For node i, sketch{i} is its value, m{i} its mass and part{i} its component.
+    For node i, m{i} is its mass and part{i} the number of its component. The real op gets a random projection of each
+    node's value as sketch{i}, but here that is always the value itself, which `exact` = 1 says.
     """
     assert params["exact"] == 1
     values = [inputs[f"sketch{i}"] for i in range(len(inputs))]

@@ -19,7 +19,7 @@ MIN_BYTES: Final = 8 * 1024
 
 
 class RecentBlobs:
-    """The digests of each recent sender's last large message, which garbage collection must spare."""
+    """The digests of each recent sender's last message of MIN_BYTES or more, which garbage collection must spare."""
 
     def __init__(self) -> None:
         self._by_sender: dict[str, list[BlobMeta]] = {}
@@ -28,8 +28,8 @@ class RecentBlobs:
     def add(self, sender: str, blobs: tuple[BlobMeta, ...], link_is_slow: bool) -> None:
         """Remember these blobs in place of the sender's earlier ones.
 
-        The oldest senders are evicted until the total is small. On a slow link the newest message stays, whatever its
-        size.
+        The oldest senders are evicted until the total is within the limit of `is_large` (8 MiB). On a slow link the
+        newest message stays, whatever its size.
         """
         hashed_blobs = [blob for blob in blobs if is_hash(blob.digest)]
         if sum(blob.size for blob in hashed_blobs) < MIN_BYTES:

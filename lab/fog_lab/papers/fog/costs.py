@@ -42,7 +42,10 @@ class RoundCost(Struct, frozen=True, kw_only=True):
     """The energy that the devices draw at rest."""
 
     def totals(self, rounds: int) -> dict[str, float]:
-        """Return the bytes by kind of traffic and the joules by energy model, for `rounds` >= 1 rounds."""
+        """Return the bytes by kind of traffic and the joules by energy model, for `rounds` >= 1 rounds.
+
+        "energy_per_byte" is a total too: that of the model in which a radio uses energy only for the bytes it moves.
+        """
         with_radio_states_j = rounds * self.work_j + self.lone_tail_j + (rounds - 1) * self.next_tail_j
         return {
             "uplink": rounds * self.cloud_bytes,
@@ -79,7 +82,11 @@ class _RecordedTail(RadioTail):
 
 
 def build_fleet(workload: Workload, point: GridPoint, rounds: int, seed: int = 0) -> FixedFleet:
-    """Return the simulated fleet for the point's job. Edge nodes and cloud are wired."""
+    """Return the simulated nodes for the point's job. Edge nodes and cloud use Ethernet.
+
+    With the shape "edge on site", each edge node is in the local network (the site) of its devices. Otherwise the edge
+    nodes share a site of their own, and the devices reach them over LTE.
+    """
     wiring = point.wiring
     size = point.schedule.size
     spec = workload.spec(point.schedule, rounds, seed)
@@ -103,6 +110,7 @@ def simulate_round_cost(workload: Workload, point: GridPoint) -> RoundCost:
     """Simulate the first round of seed 0."""
     fixed_fleet = build_fleet(workload, point, 1)
     devices = [node for name, node in fixed_fleet.nodes.items() if name.startswith("trainer")]
+    # `port` is a node's network interface to other sites, and `port.local` the one inside its site, if any.
     tails = {
         interface: _RecordedTail(interface.radio)
         for node in devices
@@ -125,7 +133,7 @@ def simulate_round_cost(workload: Workload, point: GridPoint) -> RoundCost:
         work_j=sum(node.op_joules for node in devices) + sum(interface.transfer_j for interface in tails),
         lone_tail_j=one_round_j,
         next_tail_j=two_rounds_j - one_round_j,
-        idle_j=seconds * sum(node.board.idle_w for node in devices),
+        idle_j=seconds * sum(node.board.idle_w for node in devices),  # `board` describes the hardware
     )
 
 
@@ -138,7 +146,7 @@ def _traffic(point: GridPoint, run: FixedFleetResult) -> tuple[int, int, int]:
     if point.wiring.shape == "star":
         return all_bytes, all_bytes, all_bytes
     edges = [name for name in run.far if name.startswith("aggregator")]
-    # A frame between two edge nodes passes the interfaces of both.
+    # Where edge nodes share a site, a frame between two of them passes the interfaces of both, so count it on receipt.
     in_site_bytes = sum(
         run.near[name].total if point.wiring.shape == "edge on site" else run.near[name].received for name in edges
     )

@@ -70,7 +70,7 @@ class StepSizeSweepBackend(TorchBackend):
 
 
 class NonIidFleet(Struct, frozen=True, kw_only=True):
-    """The job's parameters.
+    """The parameters of a simulated job whose nodes have differently distributed data.
 
     `rows` counts the examples of all nodes, and `holdout` is the fraction of them that each node keeps for evaluation.
     `held_out` is the number of nodes that do not train.
@@ -87,7 +87,7 @@ class NonIidFleet(Struct, frozen=True, kw_only=True):
     batch: int = 32
 
     def spec(self, config: MethodConfig, seed: int) -> dict[str, Any]:
-        """The job file."""
+        """Return the job file. Nodes evaluate on their own examples, so the common test set is cut to 10."""
         return {
             "name": "personal",
             "method": {"local_steps": self.local_steps, **config.method},
@@ -106,9 +106,9 @@ class NonIidFleet(Struct, frozen=True, kw_only=True):
         fixed_fleet = FixedFleet(
             spec, star_tasks(spec, self.nodes), backend=partial(open_backend, kind=StepSizeSweepBackend), seed=seed
         )
-        metrics = fixed_fleet.run().history[-1].numbers
+        last_round_metrics = fixed_fleet.run().history[-1].numbers
         sweep_accuracies = fixed_fleet.backend.sweep_accuracies | {
-            (FIXED_STEP_SIZE, steps, slot): metrics[adapted_metric_name(steps, slot)]
+            (FIXED_STEP_SIZE, steps, slot): last_round_metrics[adapted_metric_name(steps, slot)]
             for steps in ADAPTATION_STEPS
             for slot in slots
         }

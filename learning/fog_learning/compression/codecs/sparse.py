@@ -41,7 +41,8 @@ def largest_positions(values: Array, count: int) -> Array:
 def _candidates(magnitudes: Array, count: int) -> Array:
     """Return a superset of the largest positions, using a sample to find a bound that most values fall below."""
     sample = magnitudes[::SAMPLE_STRIDE]
-    # The bound's rank in the sample has a margin of 25 % plus 16, so that it rarely lets too few values through.
+    # The sample should hold count / SAMPLE_STRIDE of the largest values. A margin of 25 % plus 16 is added to that, so
+    # that the bound rarely lets too few values through.
     rank = count * 5 // (4 * SAMPLE_STRIDE) + 16
     if rank < len(sample):
         bound = np.sort(sample)[-rank]
@@ -59,7 +60,7 @@ def scatter(positions: Array, values: Array, size: int) -> Array:
 
 
 def _read_sparse_positions(reader: FieldReader, size: int, max_count: int) -> Array:
-    """Read positions. Each needs a value of at least one bit, so short content cannot announce many of them."""
+    """Read positions. Each needs a value of at least one bit, so the unread bits of the payload limit their number."""
     return read_positions(reader, size, min(max_count, reader.bits_left))
 
 

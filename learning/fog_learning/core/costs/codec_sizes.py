@@ -38,7 +38,10 @@ def kept_value_count(fraction: float, size: int) -> int:
 
 
 def scales_per_bucket(bits: int) -> int:
-    """Return the number of scale factors that `quantize` sends for each bucket."""
+    """Return the number of scale factors that `quantize` sends for each bucket.
+
+    With 2 bits, a value is a sign and one of two magnitudes, and both of these are sent.
+    """
     return 2 if bits == 2 else 1
 
 
@@ -64,7 +67,8 @@ def payload_bytes(scheme: Scheme, shapes: Shapes, value_bytes: int = 4) -> int:
     size = total_values(shapes)
     amount = int(scheme.amount)
     count = kept_value_count(scheme.amount or 1.0, size)
-    # The constant that begins each sum is the size of the codec's header and other fixed fields.
+    # The constant that begins each sum is the size of the codec's header and other fixed fields. The factors of
+    # 2 are the bytes of a 16-bit float.
     match scheme.codec:
         case "none":
             return 2 + size * value_bytes
@@ -76,6 +80,7 @@ def payload_bytes(scheme: Scheme, shapes: Shapes, value_bytes: int = 4) -> int:
         case "sign":
             return 6 + ceil(size / 8)
         case "lowrank":
+            # A tensor is sent as two factors with rank * (rows + columns) values in all, or whole if that is no larger.
             matrices = [(shape, low_rank_matrix_shape(shape, amount)) for shape in shapes]
             return 2 + sum(
                 2 + 2 * amount * sum(matrix) if matrix else 1 + 2 * prod(shape) for shape, matrix in matrices

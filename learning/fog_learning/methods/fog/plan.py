@@ -26,8 +26,9 @@ class Plan(OptimizerSettings, frozen=True, forbid_unknown_fields=True, omit_defa
     round, using `objective` and `costs`. With `topology: auto` it means `vertical`, for which the tree is chosen.
     """
     local_steps: Count | Literal["auto"] = 10
-    """The number of optimiser steps that each node with data takes in a round. With `movement`, this is the number of
-    intervals in a round. With `auto`, the root chooses the number for each round.
+    """The number of optimiser steps that each trainer (a node with data) takes in a round. With `movement`, this is
+    the number of time intervals in a round, in each of which new examples arrive. With `auto`, the root chooses the
+    number for each round.
     """
     prox_mu: NonNegative = 0.0
     """The weight of FedProx's proximal term in the local loss. 0 turns it off."""
@@ -49,8 +50,8 @@ class Plan(OptimizerSettings, frozen=True, forbid_unknown_fields=True, omit_defa
     always take part.
     """
     period: Count | list[Count] = 1
-    """The number of rounds that a cluster head runs within its cluster for each round of its parent. Give one number
-    for all layers, or a list that starts with the lowest layer. Layers beyond the end of the list use 1.
+    """The number of sub-rounds, which are rounds within one cluster, that its head runs for each round of its parent.
+    Give one number for all layers, or a list that starts with the lowest layer. Layers beyond its end use 1.
     """
     deep: list[BlockName] = []  # noqa: RUF012 - msgspec copies it
     """Blocks that are averaged only every `deep_every` rounds of the root, and in the last round. In between, they stay
@@ -86,6 +87,7 @@ class Plan(OptimizerSettings, frozen=True, forbid_unknown_fields=True, omit_defa
     @property
     def uncompressed_layers(self) -> int:
         """The number of layers of inner nodes, counted from the lowest, whose clusters are not compressed."""
+        # MAX_NODES stands for all layers, since no tree is deeper than that.
         return {"all": 0, "upper": 1, "root": MAX_NODES}[self.compressed]
 
     @property

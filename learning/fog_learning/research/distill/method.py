@@ -141,10 +141,12 @@ def requirements(
         ops=2,
         to="server",
         bytes=message_bytes,
+        # A step's overhead grows with the model's blocks of layers, of which `facts()` has one entry each. It is
+        # counted in steps of the model that nodes use as their benchmark.
         steps=steps * (len(spec.facts()) + 1) / BENCHMARK_MODEL_BLOCKS,
         saves=1,
     )
-    held_updates = 0 if job.averaging.is_streaming else updates  # a robust rule needs all updates at once
+    held_updates = 0 if job.averaging.is_streaming else updates  # a median, say, needs all updates at once
     value_count = message_bytes // value_bytes(job)
     rule_flops = robust_rule_flops(value_count, held_updates, job.averaging.rule) if held_updates else 0.0
     aggregation_flops = UPDATE_FLOPS * value_count * updates + rule_flops
@@ -157,6 +159,7 @@ def requirements(
         cast=sample_size is None,
         saves=1,
     )
+    # `copies` counts the full models in memory. The server holds none, but only arrays of the size of a message.
     memory = {
         # A trainer also keeps its models of the last rounds, in case the server calls one of those rounds again.
         "trainer": role_memory_bytes(job, spec, copies=6 + MAX_UNDO_ROUNDS, trains=True),
@@ -167,8 +170,8 @@ def requirements(
             title="",
             cycle=(trainer_phase, server_phase),
             steps=steps,
-            chosen=sample_size,
-            waits_for=job.stragglers.quorum,
+            chosen=sample_size,  # None if all trainers take part
+            waits_for=job.stragglers.quorum,  # a fraction of those that take part
             memory=memory,
         ),
     )
@@ -177,7 +180,11 @@ def requirements(
 def traffic(
     job: JobFile, plan: DistillPlan, spec: ModelSpec, records: Sequence[RoundRecord], stored_value_bytes: int | None
 ) -> Traffic:
-    """Estimate the traffic of the recorded rounds. The papers count an update and a consensus for each node."""
+    """Estimate the traffic of the recorded rounds.
+
+    `formula_bytes` is what this implementation should send. `paper_bytes` follows the papers, which count an update and
+    a consensus for each node.
+    """
     message_bytes = outputs_bytes(job, plan, spec)
     updates = sum(record.updates for record in records)
     # Sampled nodes get the consensus one by one. Otherwise it is broadcast once in each round.
@@ -217,7 +224,7 @@ _OPS: Final = (
     ),
     # Here the nodes run `evaluate`, so it is marked as revealing evaluation results, which a node may withhold.
     replace(OPS["evaluate"], tells="rating"),
-    # With `grant`, the server asks its radio link which nodes may send in a round.
+    # If the nodes share a radio channel, the server runs `grant` to learn which of them may send in a round.
     *ops_named("evaluate_local", "grant"),
 )
 

@@ -1,7 +1,8 @@
 """Creates the reinforcement-learning environment that a job's settings describe, and wraps it in checks.
 
-The environment is built in (`uav`, `blocks`), or comes from Gymnasium, PettingZoo or a user's own module. A node
-imports such a module only if its configuration allows that.
+Two environments are built in: in `uav`, drones fly over users and serve their requests, and in `blocks`, wireless links
+compete for resource blocks. Others come from Gymnasium, PettingZoo or a user's own module. A node imports such a module
+only if its configuration allows that.
 """
 
 from __future__ import annotations
@@ -114,6 +115,7 @@ def _import_factory(name: str) -> Any:
 
 
 def _has_valid_sizes(spaces: Spaces) -> bool:
+    """Whether all sizes are positive ints. `state` is the length of the global state, and `steps` of an episode."""
     if not isinstance(spaces.observation, tuple) or not spaces.observation:
         return False
     sizes = (spaces.agents, *spaces.observation, spaces.actions, spaces.state, spaces.steps)

@@ -52,7 +52,10 @@ class SubproblemSolver(Trainer, kw_only=True):
     """The weights of the newest call, which hold this node's model."""
 
     def personalised_model(self, shared: Ref | None) -> RunOp | None:
-        """Return the op that builds this node's full model from the newest call, or None before the first call."""
+        """Return the op that builds this node's full model from the newest call, or None before the first call.
+
+        `shared`, the global model of other methods, is not needed.
+        """
         if self.latest_call_weights is None:
             return None
         return RunOp("called_model", {"weights": self.latest_call_weights}, ())
@@ -64,6 +67,7 @@ class SubproblemSolver(Trainer, kw_only=True):
             and event.tag[0] == "trained"
             and event.seconds > 0
         ):
+            # A training op has ended. `self.plan` holds the settings for the next one.
             affordable_steps = int(event.numbers["steps"] * self.work_s / event.seconds)
             self.plan = replace(self.plan, local_steps=max(1, min(self.max_steps, affordable_steps)))
         return super()._handle_event(event, now)
@@ -112,6 +116,7 @@ class MultiTaskServer(Server, kw_only=True):
 
     trainers: PersonalisedTrainerPool
     settings: MultiTaskPlan
+    """The `method` section of the job file."""
     clips_updates: bool = field(default=False, name="clips")
     dual_sums: Ref | None = field(default=None, name="sums")
     relation: Ref | None = None
@@ -141,7 +146,7 @@ class MultiTaskServer(Server, kw_only=True):
 
     def _handle_event(self, event: ServerEvent, now: float) -> list[Command]:
         match event:
-            case Started(roster):
+            case Started(roster):  # the roster lists the job's tasks
                 self._set_roster(roster)
                 self.waiting_since = now
                 if self.has_too_many_slots:
@@ -183,12 +188,16 @@ class MultiTaskServer(Server, kw_only=True):
         return RunOp(
             "vet_sum",
             {"add": update.weights, "like": self.weights},
-            ("added", self.round, index, update.slots.members[0]),
+            ("added", self.round, index, update.slots.members[0]),  # a trainer's update has only its own slot
             {"n": weight},
         )
 
     def _aggregation_ops(self) -> list[Command]:
-        """Return the op that stores each sum `add{slot}` over `n{slot}` examples, and with `relate` updates Ω."""
+        """Return the op that stores the new sums, and updates Ω if the param `relate` is 1.
+
+        The input `add{slot}` is a node's sum, and the param `n{slot}` its number of examples. Unlike a RunOp, a
+        RunOpOnMessage also takes a plain `argument` and returns a plain `result`, here the packed correlations.
+        """
         assert self.weights is not None
         refs = {"like": self.weights, **self._state_refs()}
         params = {**self._op_params(), "relate": int(self._should_update_relation)}
@@ -238,4 +247,5 @@ class MultiTaskServer(Server, kw_only=True):
         return {"sums": self.dual_sums, "relation": self.relation}
 
     def _op_params(self) -> OpParams:
+        # `coupling` weights the term tr(W Ω Wᵀ), which ties the nodes' models W together, and `ridge` the L2 penalty.
         return {"slots": self.slot_count, "coupling": self.settings.coupling, "ridge": self.settings.ridge}

@@ -25,7 +25,7 @@ from fog_learning.serving.inference.media import media_rows
 from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES, InferTensor
 
 Feed = dict[str, NDArray[Any]]
-"""Inputs by name."""
+"""The input arrays of a run, by name."""
 SELF_TEST_STRING: Final = "1"
 """The string input of the self-test. It also suits a model that parses it as a number."""
 
@@ -69,13 +69,13 @@ def scale_feed(release: Release) -> Feed:
 class ModelSession:
     """One loaded version of a model, which has passed a self-test on synthetic inputs.
 
-    It splits large requests into runs of at most `max_batch` rows. Batches are numbered, so that another thread can
-    interrupt a particular one.
+    A batch is the rows of one call of `run`, which passes them to the graph in chunks of at most `max_batch` rows.
+    Batches are numbered, so that another thread can interrupt a particular one.
     """
 
     tokenizer: TextTokenizer | None = None
     peak_rows = 0
-    """The largest number of rows in one run so far."""
+    """The largest number of rows in one chunk so far."""
 
     def __init__(self, graph: Runnable, release: Release, max_batch: int) -> None:
         """Run the self-test. Raises OpError or an error of the runtime if the version cannot run."""
@@ -94,7 +94,7 @@ class ModelSession:
 
     def make_feed(self, inputs: Sequence[InferTensor], options: Terminable | None = None) -> Feed:
         """Return the model's inputs for a validated request. Raises DataError for an unreadable file or text."""
-        if not is_media(inputs, self.signature):
+        if not is_media(inputs, self.signature):  # media are files or texts, which the node must decode
             return feed_of(inputs)
         rows = media_rows(
             inputs[0], self.signature, self.tokenizer, is_cancelled=lambda: bool(options and options.terminate)
@@ -102,7 +102,7 @@ class ModelSession:
         return {self.signature.inputs[0].name: rows}
 
     def set_max_batch(self, rows: int) -> None:
-        """Set the maximum number of rows in one run."""
+        """Set the maximum number of rows in one chunk."""
         self._max_batch = rows
 
     def begin_batch(self, batch: int) -> Terminable:
@@ -174,7 +174,7 @@ class ModelSession:
         feed = {}
         input_bytes = 0
         for spec in self.signature.inputs:
-            shape = spec.concrete_shape(1, self.signature.trial_length)
+            shape = spec.concrete_shape(1, self.signature.trial_length)  # with one row
             input_bytes += prod(shape) * ITEM_BYTES[spec.datatype]
             if input_bytes > MAX_TENSOR_BYTES:
                 raise OpError(f"its smallest request has more than {MAX_TENSOR_BYTES >> 20} MB")

@@ -1,7 +1,7 @@
 """Feature extraction for jobs with `train: head`, which train only the last layers on a frozen pretrained base network.
 
-Such a job trains on the base's outputs in place of the raw examples. A node computes them when a batch first needs
-them, and caches them in memory and on disk.
+Such a job trains on the outputs of the base (the backbone) in place of the raw examples. A node computes them when a
+batch first needs them, and caches them in memory and on disk.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from fog_learning.training.backends.model_outline import ReadDataset
 log = logging.getLogger(__name__)
 Array = np.ndarray[Any, Any]
 MAX_CACHED_ROWS: Final = 50_000
-"""The maximum number of rows in a node's cache. The oldest are evicted first."""
+"""The maximum number of examples (rows) whose features a node's cache holds. The oldest are evicted first."""
 CHUNK_ROWS: Final = 32
 """The number of examples that are decoded, and whose features are stored, at a time."""
 
@@ -55,6 +55,7 @@ class FeatureCache:
             return []
         try:
             self._file.touch(0o600)
+            # The connection is entered a second time to commit the transaction.
             with closing(sqlite3.connect(self._file)) as database, database:
                 database.execute("CREATE TABLE IF NOT EXISTS features (key BLOB PRIMARY KEY, value BLOB)")
                 return [row for text, *values in statements for row in database.execute(text, values)]
@@ -121,7 +122,7 @@ class FeatureExtractor:
         return repr(
             (
                 self._section.pinned.file.digest,
-                self._section.raw_shape,
+                self._section.raw_shape,  # of an example's pixels or token ids
                 software,
                 self._device.torch_device,
                 torch.get_num_threads(),
@@ -142,6 +143,7 @@ class _FeatureReader:
         self._extractor = extractor
         self.row_shape: tuple[int, ...] = (width,)
         self.augments = isinstance(x, LazyRows) and x.reader.augments
+        """Whether the examples are changed at random on each read, so that their features cannot be cached."""
         self._features_by_row: dict[int, Array] = {}
 
     def read(self, rows: Array, seeds: Array | None = None) -> Array:

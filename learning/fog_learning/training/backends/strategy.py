@@ -168,9 +168,10 @@ class _BackendWithStrategy:
         self._inner = inner
         self._job = job
         self._roster_size = roster_size
-        self._method, plan = plan_of(job)
-        # In the hierarchical method `fog`, clusters may run rounds of their own between two global ones.
-        self._has_cluster_rounds: bool = getattr(plan, "has_blocks", False)
+        self._method, method_settings = plan_of(job)
+        # In the hierarchical method `fog`, clusters may run rounds of their own between two global ones. The
+        # root's ops get this flag as the param `repeated`.
+        self._has_cluster_rounds: bool = getattr(method_settings, "has_blocks", False)
         self._strategy = strategy
         self._dry_run = dry_run
         self._on_unfit = on_unfit
@@ -193,6 +194,7 @@ class _BackendWithStrategy:
                 self._dry_run_aggregation(self._strategy)
         except FogError as error:
             self._strategy.close()
+            # A Strategy sees no training examples, so the error's text may leave the node unredacted.
             return [problem_of(error, reads_rows=False)]
         return []
 
@@ -201,6 +203,7 @@ class _BackendWithStrategy:
         self._inner.assign(slots, roster_size, inputs)
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
+        # The op says whether it needs the Strategy. An empty `task` stands for a caller that is no task of the job.
         if self._method.op(op).strategy and task in (self._method.root, ""):
             if self._strategy is None:
                 self._on_unfit()
@@ -232,14 +235,17 @@ class _BackendWithStrategy:
         if not self._inner.layout:
             strategy.configure(1, {})
         else:
-            untrained = self._inner.untrained_tensors
+            buffers_and_frozen = self._inner.untrained_tensors
             rng = np.random.default_rng(0)
-            frozen_names = untrained if self._job.learner is UNSET and self._inner.frozen else ()
+            # If the model has a frozen part and there is no Learner, the untrained tensors are not sent.
+            omitted_names = buffers_and_frozen if self._job.learner is UNSET and self._inner.frozen else ()
             sent_weights = BackendArrays(
-                {name: array for name, array in self._inner.initial_arrays().items() if name not in frozen_names}
+                {name: array for name, array in self._inner.initial_arrays().items() if name not in omitted_names}
             )
             trainable_names = [
-                name for name, array in sent_weights.items() if name not in untrained and array.dtype.kind == "f"
+                name
+                for name, array in sent_weights.items()
+                if name not in buffers_and_frozen and array.dtype.kind == "f"
             ]
             if self._job.learner is not UNSET:
                 # The sidecar consists of additional tensors that carry the Strategy's config and extras to the nodes.
@@ -290,6 +296,7 @@ def with_strategy(
         roster_size: The number of data slots in the whole job.
         strategy: The Strategy's process, or None on a node that does not run the root.
         dry_run: Whether the preflight tries the Strategy once. A job that has already started does not need that.
-        on_unfit: Called if the root has moved to a node without the Strategy, before its op fails.
+        on_unfit: Called if this worker cannot run an op, because the root has moved here and `strategy` is None. The op
+            then fails.
     """
     return cast(Backend, _BackendWithStrategy(backend, job, roster_size, strategy, dry_run, on_unfit))

@@ -59,7 +59,7 @@ MAX_ITEMS: Final = 64
 def reachable_objects(*roots: object) -> list[Any]:
     """Return these objects and everything reachable from them, breadth first.
 
-    This finds the strategies and workflows inside wrappers of any kind.
+    This finds the strategies and workflows (such as Flower's secure aggregation) inside wrappers of any kind.
     """
     found: dict[int, Any] = {}
     level = list(roots)
@@ -79,7 +79,7 @@ def _children(holder: Any) -> Iterator[object]:
         yield holder.__self__
     elif not (ismodule(holder) or isclass(holder) or isfunction(holder)):
         package = type(holder).__module__.partition(".")[0]
-        if package in ("logging", "torch"):
+        if package in ("logging", "torch"):  # loggers and models lead to many objects, but not to a strategy
             return
         yield from getattr(holder, "__dict__", {}).values()
 
@@ -93,7 +93,10 @@ def find_settings_strategy(strategy: Any) -> Any:
 
 
 def proximal_config(settings: Any) -> dict[str, float]:
-    """Return what FedProx (Li et al. 2020) adds to the training config: mu, the weight of its proximal term."""
+    """Return what FedProx (Li et al. 2020) adds to the training config: mu, the weight of its proximal term.
+
+    `settings` is the strategy that `find_settings_strategy` returns.
+    """
     if not any(base.__name__ == "FedProx" and is_defined_by_flower(base) for base in type(settings).__mro__):
         return {}
     key = "proximal_mu" if isinstance(settings, LegacyStrategy) else "proximal-mu"
@@ -108,11 +111,12 @@ def describe_strategy(strategy: Any, node_count: int) -> dict[str, Any]:
     the server evaluates the model itself.
     """
     ignored: list[str] = []
-    while describe_privacy_part(strategy):  # unwrap it, since the job's section `privacy` replaces the wrapper
+    # Remove Flower's wrappers for differential privacy, since the job's section `privacy` replaces them.
+    while describe_privacy_part(strategy):
         ignored += _overridden_methods(strategy, _AGGREGATING_METHODS + _OTHER_METHODS)
         strategy = strategy.strategy
     built_in = _built_in_equivalent(strategy)
-    settings = find_settings_strategy(strategy)
+    settings_strategy = find_settings_strategy(strategy)
     custom = None
     if built_in is None:
         custom = f"strategy {type(strategy).__name__}"
@@ -120,20 +124,20 @@ def describe_strategy(strategy: Any, node_count: int) -> dict[str, Any]:
         custom = f"aggregation in {methods[0]}"
     if built_in is not None:
         ignored += _overridden_methods(strategy, _OTHER_METHODS)
-    functions = {name: getattr(settings, name, None) for name in _METRIC_FUNCTIONS}
+    functions = {name: getattr(settings_strategy, name, None) for name in _METRIC_FUNCTIONS}
     ignored += [
         name
         for name, function in functions.items()
         if function and getattr(function, "__name__", "") not in _WEIGHTED_MEAN_FUNCTIONS
     ]
-    if not getattr(settings, "accept_failures", True):
+    if not getattr(settings_strategy, "accept_failures", True):
         ignored.append("accept_failures")
-    evaluates = getattr(settings, "evaluate_fn", None) is not None
+    evaluates = getattr(settings_strategy, "evaluate_fn", None) is not None
     return {
         "strategy": built_in,
         "custom": custom,
         "ignored": ignored,
-        "sampled": _sampled_fraction(settings, node_count),
+        "sampled": _sampled_fraction(settings_strategy, node_count),
         "evaluates": evaluates,
     }
 
@@ -142,6 +146,7 @@ def _built_in_equivalent(strategy: Any) -> dict[str, Any] | None:
     """Return the name and arguments of the strategy's nearest Flower base class, or None if foglearn lacks it."""
     name = next((base.__name__ for base in type(strategy).__mro__ if is_defined_by_flower(base)), "")
     values = dict(getattr(strategy, "__dict__", {}))
+    # FedAvgM's `server_opt` is false if it has no momentum and a server learning rate of 1.
     if name in _FEDAVG_EQUIVALENTS or (name == "FedAvgM" and not values.get("server_opt")):
         name = "FedAvg"
     if "num_malicious_clients" in values:  # the older API
@@ -157,7 +162,7 @@ def _built_in_equivalent(strategy: Any) -> dict[str, Any] | None:
         selection_rule = values.get("selection_rule") or values.get("first_aggregation_rule")
         if not is_defined_by_flower(selection_rule):
             return None
-        if isinstance(strategy, LegacyStrategy):
+        if isinstance(strategy, LegacyStrategy):  # that version ranks the remaining updates again after each choice
             name = "IterativeBulyan"
     return {"name": name, "arguments": arguments}
 

@@ -1,8 +1,8 @@
 """Tries before training whether the model of a Learner (a user's training code) can be exported to ONNX (ADR 78).
 
-A worker calls this during its checks before a job starts, so that the user is warned early. The export runs in separate
-processes (serving/export/dry_run.py), so that it cannot affect the Learner that trains and its libraries do not stay in
-memory. `public(...)` marks a warning that reveals no private data.
+The job's worker process on a node calls this during its checks before the job starts, so that the user is warned early.
+The export runs in separate processes (serving/export/dry_run.py), so that it cannot affect the Learner that trains and
+its libraries do not stay in memory. `public(...)` marks a warning that reveals no private data.
 """
 
 from __future__ import annotations
@@ -78,8 +78,9 @@ def export_warnings(
 
 def _run_subprocess(folder: str, memory_bytes: int) -> str | None:
     """Run the export, and return the reason if it failed or was stopped. Return None if it finished."""
-    # The agent kills a worker that, with its direct children, exceeds the job's memory limit. The shell makes the
-    # export a grandchild, which does not count. If memory runs low, the loop below stops only the export.
+    # The node's agent, which supervises workers, kills one that exceeds the job's memory limit together with its direct
+    # children. The shell makes the export a grandchild, which does not count. If memory runs low, the loop below stops
+    # only the export.
     command = command_tied_to_parent("/bin/sh", "-c", '"$@"; exit $?', "sh", *COMMAND, folder)
     env = child_environment(TMPDIR=folder, PYTHONBREAKPOINT="0")
     devnull = subprocess.DEVNULL

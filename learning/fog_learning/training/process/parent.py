@@ -1,8 +1,9 @@
 """Starts and calls the child process in which a worker runs a user's code (ADR 52). The other end is child.py.
 
-That code is a Learner, which trains and evaluates, or a Strategy, which aggregates. A fault in it becomes an OpError
-with a text for the user. Such a text may quote private data, so a `Problem` also carries redacted forms that may leave
-the node, and `public(...)` marks a text that is safe as it is.
+The worker is this process, which runs one job on a node. The user's code is a Learner, which trains and evaluates, or a
+Strategy, which aggregates. A fault in it becomes an OpError with a text for the user. Such a text may quote private
+data, so a `Problem` also carries redacted forms that may leave the node, and `public(...)` marks a text that is safe as
+it is.
 """
 
 from __future__ import annotations
@@ -165,7 +166,7 @@ class UserCodeProcess:
             pipe.send(child.socket, {"call": name, **values}, groups or {})
             reply, arrays = self._receive(child, name, values)
         except TimeoutError:
-            child.process.send_signal(signal.SIGUSR1)
+            child.process.send_signal(signal.SIGUSR1)  # makes the child dump its stack
             location = self._user_code_location(child.read_stack_dump(wait_s=1.0))
             self.close()
             subject = name if name in _USER_METHOD_REQUESTS else self._title
@@ -186,6 +187,7 @@ class UserCodeProcess:
         self._folder = reply["folder"]
         self.warnings = [Problem(*texts) for texts in reply["warnings"]]
         if reply["libraries"].keys() - self.libraries.keys():
+            # `valid_libraries` drops malformed names and versions, and limits their number.
             self.libraries = valid_libraries({"foglearn": version(), **reply["libraries"], **self.libraries})
         if "error" in reply:
             raise OpError(Problem(*reply["error"]))
@@ -195,7 +197,8 @@ class UserCodeProcess:
                 f"{self._section}: this code may add privacy noise, "
                 "so it gets secret seeds and its results are not repeatable\n"
             )
-        if "seed_was_public" in reply:  # anyone could subtract its noise, so discard the result and the process
+        # The code drew noise from the job's seed, so anyone could subtract it. Discard the result and the process.
+        if "seed_was_public" in reply:
             self.close()
             return self.request(name, groups, **values)
         return reply, arrays
@@ -368,8 +371,11 @@ class _Child:
     """One running child process, with its socket, its output pipes and a watchdog that kills it if the worker dies."""
 
     def __init__(self, python: str, threads: int, timeout_s: float, label: str) -> None:
+        # The child imports these packages from this installation, so its interpreter need not have them.
         specs = (find_spec(name) for name in ("fog_common", "fog_learning", "foglearn"))
-        packages = {spec.name: str(Path(spec.origin).parents[1]) for spec in specs if spec is not None and spec.origin}
+        package_folders = {
+            spec.name: str(Path(spec.origin).parents[1]) for spec in specs if spec is not None and spec.origin
+        }
         env = {
             **_NO_TELEMETRY_ENV,
             **children.child_environment(
@@ -383,7 +389,7 @@ class _Child:
         self.output = OutputForwarder(output_read_fd, label)
         self.cpu_s = 0.0
         fds = (child_socket.fileno(), stack_write_fd)
-        command = [python, launch.__file__, json.dumps(packages), *map(str, (os.getpid(), *fds))]
+        command = [python, launch.__file__, json.dumps(package_folders), *map(str, (os.getpid(), *fds))]
         try:
             self.process = subprocess.Popen(
                 command,
@@ -415,7 +421,7 @@ class _Child:
         )
 
     def wait_for_answer(self, timeout_s: float) -> None:
-        """Wait until the reply can be read. If the node is slowing training down, suspend the child at intervals.
+        """Wait until the reply can be read. If the node throttles training, suspend the child part of the time.
 
         Raises:
             TimeoutError: The reply did not arrive in time.

@@ -6,16 +6,16 @@ children, the *members* of its cluster, as one client. A member is a trainer, or
 computations). A `Peer` describes one task, and `Plan` is the job file's `method` section.
 
 A *local round* is the work that a member does for one update. For a head, it is one round of synchronous fog learning
-below it, with the usual sub-rounds, quorum and device-to-device averaging. The local round that starts from version v
-of the model is round v + 1 in the cluster. The head answers with the change of the model and the slots (the trainers'
-numbered parts of the data) that contributed to it.
+below it, in which clusters may still average several times, close at a quorum, and average device to device. The local
+round that starts from version v of the model is round v + 1 in the cluster. The head answers with the change of the
+model and the slots (the trainers' numbered parts of the data) that contributed to it.
 
 The root adds server_lr · Σ n (1 + s)^-½ change / Σ n over the clusters, where n is the example count of a cluster's
 slots and s is the staleness. Its aggregation rules, strategies and compression are those of `protocols/buffered`.
 
-One training is identified by (slot, version). The root refuses an update that may repeat a training, which happens only
-when a trainer has changed its cluster. For a federated evaluation, the model travels down the tree independently of the
-rounds, and the trainers answer the root directly.
+A slot's training on one version must count only once. The root refuses an update that may contain it a second time,
+which happens only when a trainer has changed its cluster. For a federated evaluation, the model travels down the tree
+independently of the rounds, and the trainers answer the root directly.
 """
 
 from __future__ import annotations
@@ -111,11 +111,14 @@ def check(synchronous: Method, job: JobFile, plan: Plan) -> None:
             "common round; remove the section, or let each cluster close its rounds early with stragglers.quorum"
         )
     if job.compression is not None:
+        # `compressed` says which clusters use compression. With `layers: []` the tree is a star, so the root's cluster
+        # is the only one. None would mean that the layers are derived from the nodes.
         if plan.compressed != "root" and job.given_topology.layers != []:
             raise ConfigError(
                 "method.compressed: links inside a cluster carry changes of one model that all clusters share, "
                 f"and {ASYNC_MODE_PHRASE} each has another; set compressed: root"
             )
+        # Reset the key to its default, or the check of the clusters' job, which has no compression, would refuse it.
         plan = replace(plan, compressed="all")
     check_buffer(job, plan)
     synchronous.check(_synchronous_cluster_job(job), plan)

@@ -43,7 +43,7 @@ class MovementProblem:
     carried: Integers
     """The points sent to each node before interval 0, [n]. It processes them in interval 0 whatever its capacity."""
     compute_cost: Floats
-    """The cost of processing a point, [T+1, n]. It is inf where the node is away, and its capacity is then 0."""
+    """The cost of processing a point, [T+1, n]. It is inf where the node is away (unavailable), with a capacity of 0."""
     compute_capacity: Integers
     """The points that a node can process, [T+1, n]."""
     senders: Integers
@@ -61,6 +61,7 @@ class MovementProblem:
     each interval.
     """
     error: ErrorCost = "linear"
+    """The formula of the error cost."""
 
     @property
     def intervals(self) -> int:
@@ -227,7 +228,7 @@ def _non_negative_floats(name: str, values: ArrayLike) -> Floats:
         floats = np.asarray(values, dtype=np.float64)
     except (TypeError, ValueError):
         raise ConfigError(f"{name}: expected numbers") from None
-    if not (floats >= 0).all():
+    if not (floats >= 0).all():  # unlike `< 0`, this also catches NaN
         raise ConfigError(f"{name}: expected numbers of 0 or more, got {floats[~(floats >= 0)].flat[0]:g}")
     return floats
 

@@ -33,8 +33,8 @@ DISAGREEMENT_KEY: Final = "pull"
 def public_pair(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Start a consensus: make `value`, and encode its difference from the public copy as `sent`.
 
-    `value` is before + gain·(weights - before), from the models before and after local training. Without the input
-    `public`, the public copy starts at zero.
+    `value` is before + gain·(weights - before), from the models before and after local training, so the param
+    `gain` scales the change. Without the input `public`, the public copy starts at zero.
     """
     weights = inputs["weights"]
     before = inputs["before"]
@@ -76,7 +76,7 @@ def public_mix(backend: ArrayBackend, task: str, inputs: dict[str, Any], params:
             buffer_steps[name] += weight * np.where(
                 buffers[name] == own_buffers[name], 0.0, to_float64(buffers[name]) - to_float64(own_buffers[name])
             )
-    value = inputs["value"].own()  # `own` copies the arrays unless they are writable
+    value = inputs["value"].own()  # the method `own` returns writable arrays, copying them if necessary
     trained_layout = VectorLayout({name: value[name] for name in layout.trained_names}, ())
     weight_steps = trained_layout.unflatten(float(params["step"]) * disagreement, {})
     for name, tensor in {**weight_steps, **buffer_steps}.items():
@@ -88,6 +88,7 @@ def public_mix(backend: ArrayBackend, task: str, inputs: dict[str, Any], params:
         "pull": Arrays({DISAGREEMENT_KEY: disagreement.astype(layout.dtype)}),
     }
     if scheme := str(params["next"]):
+        # `layout.template` is the model from which the layout was built, here the public copy.
         outputs |= _encode_public_change(
             layout, value, layout.flatten(layout.template), buffer_steps, scheme, int(params["seed"])
         )
