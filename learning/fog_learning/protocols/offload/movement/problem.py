@@ -43,7 +43,7 @@ class MovementProblem:
     carried: Integers
     """The points sent to each node before interval 0, [n]. It processes them in interval 0 whatever its capacity."""
     compute_cost: Floats
-    """The cost of processing a point, [T+1, n]. It is inf where the node is away (unavailable), with a capacity of 0."""
+    """The cost of processing a point, [T+1, n]. It is inf, and the capacity 0, while the node is away (absent)."""
     compute_capacity: Integers
     """The points that a node can process, [T+1, n]."""
     senders: Integers
