@@ -59,6 +59,7 @@ class CoordinatorWorld(Protocol):
     kernel: Kernel
     broker: SimBroker
     fleet: str
+    """The name of the deployment, which is part of its MQTT topics."""
 
     def trace(self, kind: str, node: str, text: str) -> None: ...
 
@@ -128,7 +129,8 @@ class SimCoordinator:
     ) -> ModelVersion:
         """Put a version into the model registry without checking it, with `content` as its float32 ONNX export.
 
-        The default content is a marker that stands in for a real model. `fields` sets further fields of the version.
+        The default content is a marker that stands in for a real model. `signature` describes the model's inputs and
+        outputs, and `fields` sets further fields of the version.
         """
         assert self.core is not None
         file = self.files.put(content)
@@ -145,6 +147,7 @@ class SimCoordinator:
         return self.add_model(name, full_model, exports={"float32": export}, **fields)
 
     def _run_check(self, boots: int, check: CheckModel) -> None:
+        """Export or verify a model file, and report the outcome to the registrar, which adds the model versions."""
         # A real check runs in a child process, so it does not survive a restart of the coordinator.
         if self.alive and self.core is not None and boots == self._boots:
             self.core.registrar.on_checked(self.world.kernel.now, run_check(check, self.files))

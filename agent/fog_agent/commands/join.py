@@ -55,7 +55,7 @@ def join(token: EnrolmentToken, path: Path, keep_broker: bool = False, prefix: P
         Refused: The token was rejected, or this user may not write the files.
         Unreachable: The broker or the coordinator does not answer.
     """
-    logging.getLogger().addHandler(logging.NullHandler())  # bus errors are raised, so do not log them too
+    logging.getLogger().addHandler(logging.NullHandler())  # MQTT errors are raised, so do not log them too
     # A token without a port for its one-time login works only with a broker user that the node already has.
     keep_broker = keep_broker or not token.password_port
     text = _read_existing_text(path)
@@ -74,6 +74,7 @@ def join(token: EnrolmentToken, path: Path, keep_broker: bool = False, prefix: P
             user = token.key.user
             # The node has no site (group of nodes on one local network) yet, so it uses the coordinator's.
             site = CLOUD_SITE
+        # The name ends in the token's login name, which begins with "enrol_", so each token has its own pending key.
         pending_key_path = path.absolute().with_name(f"{path.stem}.key.{token.key.user}")
         is_new_key = not os.path.exists(pending_key_path)
         key = _load_or_create_key(pending_key_path)
@@ -158,7 +159,7 @@ def _enrolled_settings(
         broker = {**broker, "insecure": True}
     return {
         "node": token.node,
-        "tier": answer.tier,
+        "tier": answer.tier,  # the node's level in the network: thing (a small device), edge, fog or cloud
         "site": answer.site,
         "fleet": token.fleet,
         "broker": broker,
@@ -173,6 +174,7 @@ def _write_enrolment_files(path: Path, key: PrivateKey, answer: EnrolAnswer, tex
         write_text_atomically(path.with_name(names["certificate"]), certificate_pem(answer.certificate), secret=False)
         write_text_atomically(path.with_name(names["key"]), private_key_pem(key), secret=True)
         write_text_atomically(path, text, secret=True)
+        # Delete the pending keys of this attempt and of earlier ones.
         for pending_key_path in path.parent.glob(f"{glob.escape(names['key'])}.enrol_*"):
             pending_key_path.unlink()
 

@@ -39,7 +39,10 @@ class UnknownSender:
         self.size_bytes += len(payload) + FRAME_OVERHEAD_BYTES
 
     def drop_frame(self) -> int:
-        """Drop one frame, and return the number of bytes freed."""
+        """Drop one frame, and return the number of bytes freed.
+
+        Older chunks go first, then the offers and probes, and the newest chunk last.
+        """
         queue = self.chunks if len(self.chunks) > 1 or not self.messages else self.messages
         _, payload = queue.popleft()
         self.size_bytes -= len(payload) + FRAME_OVERHEAD_BYTES
@@ -60,6 +63,7 @@ class UnknownSenderBuffer:
     def keep(self, route: Route, payload: Payload, view: int | None, max_bytes: int) -> bool:
         """Buffer a frame. `view` is that of an offer or a probe, and None for a chunk.
 
+        `route` is the parsed MQTT topic on which the frame arrived.
         Return False if the frame is too large, or if it is a chunk from a node that has offered nothing.
         """
         sender = self._nodes.get(route.sender)

@@ -3,8 +3,9 @@
 A table has one row (a `Peer`) for each task of the job, which says where the task runs. A task with data has a `slot`,
 the number of its part of the data; other tasks have a negative one. `TableVisibility` sorts the rows into groups, and
 says which groups each node needs. A table's *view* is its version. A node whose rows are unchanged in a new view keeps
-its excerpt, and with it the older view. Each excerpt lists the views of the other nodes in it (`Placement.views`) that
-are newer than `base_view`, the last view sent to all. So two nodes know whether they agree on the rows that both have.
+its excerpt, and with it the older view. To know whether they agree on the rows that both have, two nodes therefore need
+each other's views. An excerpt gives `base_view`, the last view that was sent to all nodes, and lists in `views` those
+of its nodes that have a newer one.
 
 In a `Placement`, `buddies` maps a task to the node that holds the replica of its checkpoints, and `fetch` maps it to
 the node from which it must fetch its checkpoint. `ingress` names the clients that may send requests, and `places` has
@@ -24,7 +25,9 @@ from fog_common.wire.facts import NodeLink
 from fog_coordinator.fleet.table_visibility import FULL_TABLE, PUBLIC, TableVisibility, TaskGroup
 
 NO_LINK: Final = NodeLink()
+"""The measurements of a node's network link, all left empty."""
 TASKLESS_NODE_GROUPS: Final = frozenset({PUBLIC})
+"""A node without a task gets only the rows that every node of the job knows."""
 SLOW_LINK_BYTES_S: Final = 1e6
 
 
@@ -36,7 +39,7 @@ class TableExcerpt:
     def __init__(self, placement: Placement) -> None:
         self.placement = placement
         self.mac = ""
-        """The table's MAC. It is empty until the table is first sent."""
+        """The table's message authentication code. It is empty until the table is first sent."""
         self.digest = b""
         """The digest of the table's signed fields, once it has been sent in a sealed (end-to-end encrypted) job."""
         self._deltas: dict[str, bytes] = {}

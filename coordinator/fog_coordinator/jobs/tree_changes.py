@@ -30,10 +30,11 @@ There is at most one search a second.
 def change_tree_if_cheaper(now: float, entry: JobEntry, fleet_state: FleetState) -> None:
     """Change the tree if another one has been clearly cheaper for long enough.
 
-    A change costs one repeated round, which the remaining rounds must repay. The caller then brings the job's placement
-    table up to date.
+    The cost is the job's `placement.objective`, such as time or energy. A change makes the job repeat one round, so it
+    must save at least the fraction 1 / rounds_left. The caller then brings the job's placement table up to date.
     """
     job, node_table = entry.job, fleet_state.node_table
+    # `tree_view` is the view in which the current tree was formed. Only a job with `topology: auto` has one.
     if job.tree_view is UNSET or job.state != RUNNING or job.stop_reason or now < entry.next_tree_search_at:
         return
     rounds_left = job.rounds - entry.history.newest_round
@@ -54,10 +55,11 @@ def change_tree_if_cheaper(now: float, entry: JobEntry, fleet_state: FleetState)
     assign_tree(job, parents, node_table)
     root = job.assignment_index.by_task[job.root]
     root_node = next(iter(parents))  # the tree maps each node to its parent, and begins with the root
-    root.preferred_node = "" if root_node == root.node else root_node
+    root.preferred_node = "" if root_node == root.node else root_node  # setting it starts a move to that node
     job.view += 1
     job.tree_view = job.view
     entry.invalidate_index()
+    # The heads are the tasks that are bound to a position in the tree.
     heads = sorted(assignment.node for assignment in job.assignments if assignment.binding == "tree")
     shape = f"heads on {format_list(heads, 8)}" if heads else "a star"
     gain = f", {100 * (1 - best_cost / current_cost):.0f} % cheaper by {placement.objective}" if current_cost else ""

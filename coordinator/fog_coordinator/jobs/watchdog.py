@@ -1,9 +1,9 @@
 """Runs the coordinator's periodic checks for what no event announces, such as silent nodes and overdue tasks.
 
-One pass of these checks is a *sweep*. It also enforces budgets, and hands out free *slots*, the numbered parts of a
-job's training data, whose nodes `job.roster` lists. To *reconcile* a job is to bring its placement table up to date,
-that is, the assignments of its tasks to nodes; the table's version is the job's *view*. An `entry` holds a job with its
-job file and this process's bookkeeping. This module does no I/O.
+One pass of these checks is a *sweep*. It also hands out free *slots*, the numbered parts of a job's training data,
+whose nodes `job.roster` lists. To *reconcile* a job is to bring its placement table up to date, that is, the
+assignments of its tasks to nodes; the table's version is the job's *view*. An `entry` holds a job with its job file and
+this process's bookkeeping. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_learning.core.registry import personalised_model_policy
 
 SWEEPS_PER_FULL_CHECK: Final = 10
-"""After this many sweeps every placed job is reconciled in full, even if nothing has changed."""
+"""After this many sweeps every job that has tasks on nodes is reconciled in full, even without a change."""
 NODES_PER_SWEEP: Final = 100
 """A routine pass over the whole fleet waits one sweep per this many nodes, which bounds a sweep's mean cost."""
 CANCELLED_BY_USER: Final = "cancelled by its user"
@@ -43,13 +43,17 @@ class Watchdog:
         self._fleet_state = fleet_state
         self.rollout_controller = RolloutController(fleet_state)
         self._split_controller = SplitController(fleet_state)
+        """Reviews where serving jobs cut their models to spread the layers over several nodes."""
         self.connected = True
         self.next_sweep_at: float | None = None
         """The time of the next sweep, or None before the first event."""
         self._sweeps = 0
 
     def sweep(self, now: float) -> None:
-        """Check for silent nodes, overdue tasks, budgets, free slots, and unconfirmed desired states of nodes."""
+        """Check for silent nodes, overdue tasks, free slots, and jobs that have used up a budget of their job file.
+
+        A node that has not confirmed its desired state, the list of what it should run, is sent it again.
+        """
         fleet_state, rules = self._fleet_state, self._fleet_state.rules
         self.next_sweep_at = now + rules.sweep_s
         if self.connected:
@@ -69,6 +73,7 @@ class Watchdog:
                 # None examines all assignments, and '' only those with a move or a timeout pending.
                 fleet_state.schedule_reconcile(now, job, None if is_full_check else "")
             enforce_budgets(now, entry, fleet_state)
+            # `cancel_by` is the time by which the root task of a cancelled job must have stopped.
             if (
                 job.state == RUNNING
                 and job.cancel_by is not None
@@ -95,7 +100,10 @@ class Watchdog:
             fleet_state.schedule_admission(now)
 
     def on_node_changed(self, now: float, node: Node) -> None:
-        """Schedule reconciliation and admission after a node has come, gone, begun to drain or changed its profile."""
+        """Handle a node that has come, gone, begun to drain or changed its profile (what it reports about itself).
+
+        This schedules reconciliation, and admission, which is the attempt to start waiting jobs.
+        """
         for job in self._fleet_state.job_table.jobs:
             if job.state in PLACED_STATES:
                 self._fleet_state.schedule_reconcile(now, job, node.node)
@@ -143,10 +151,10 @@ class Watchdog:
             not (nodes or job.serves)
             or job.state not in PLACED_STATES
             or not job.view
-            or fleet_state.desired_state.may_have_newer_table(job)
+            or fleet_state.desired_state.may_have_newer_table(job)  # some node may be ahead of the coordinator
         ):
             return set()
-        if job.serves:
+        if job.serves:  # a serving job adds the nodes that may join, and removes those that it may no longer use
             update_members(now, entry, nodes, fleet_state)
             return set()
         claimed_by_waiting_jobs = {
@@ -199,9 +207,11 @@ def needs_reconcile(entry: JobEntry, node_table: NodeTable) -> bool:
     A task or a replica may then have to move, or a round may have to continue without a task.
     """
     job, assignments = entry.job, entry.watched_assignments
+    # A task with data has lost its worker (`gone_since`), or is finishing a round on a draining node (`drain_round`).
     if any(assignment.gone_since is not None or assignment.drain_round is not None for assignment in assignments):
         return True
-    # A movable task has no data. An inheritable one has data that a neighbouring node can take over.
+    # A movable task has no data. An inheritable one has data that a neighbouring node can take over. Either needs
+    # attention while its node is away, a `successor` node is being prepared for it, or it is fetching its checkpoint.
     if any(
         (assignment.movable or assignment.inheritable)
         and (

@@ -130,6 +130,7 @@ class Exchange:
         """Create the exchange for a core.
 
         Args:
+            fleet: The name of the deployment, which is part of its MQTT topics.
             incarnation: A number that grows with every start of the coordinator.
             publish: Sends a frame of a chunked transfer, given as topic and payload, with QoS 0.
             space: Where large incoming blobs are kept.
@@ -176,6 +177,7 @@ class Exchange:
         A reply that is too large is replaced by an error. A message to a node that is too large is dropped, and the
         core is informed.
         """
+        # The codec's `on_connected` only sets its payload limit, which depends on the receiver and so is set each time.
         if isinstance(effect, SendReply):
             self._codec.on_connected(self._payload_limit)
             topic = topics.CROSS_SITE.format(
@@ -233,17 +235,20 @@ class Exchange:
                 self._core.on_disconnected(now)
                 self._core.broker_users.on_disconnected()
                 self._result_intake.on_disconnected(now)
-            case Received(user_directories.RESPONSE_TOPIC, payload):
+            case Received(user_directories.RESPONSE_TOPIC, payload):  # the broker answers a command about its users
                 self._core.on_broker_users(now, payload)
             case Received(topic, payload):
                 route = topics.parse(topic)
                 if route.sender in self._core.revocations:
+                    # Tell the node, though not too often. A topic names the site (local network) of its receiver, so
+                    # if that is unknown, all sites are tried.
                     for site in self._notified_revoked.sites_to_ask(now, route.sender, self._core.node_table):
                         self._effects.append(SendToNode(route.sender, site, REVOKED_DESIRED))
                     raise WireError(f"{route.sender!r} is revoked", "revoked")
                 try:
                     self._receive(now, route, payload)
                 except WireError as error:
+                    # An honest node may ask for a file that it is not allowed while its new Desired is on its way.
                     if error.reason != FILE_NOT_NAMED:
                         self._core.refused_senders.record_refusal(route.sender, error.reason)
                     raise
@@ -252,7 +257,7 @@ class Exchange:
         self._core.broker_users.on_timer(now)
         due_at = self._core.next_timer()
         if due_at is not None and due_at <= now:
-            if self._core.files.uploads.active_digests():
+            if self._core.files.uploads.active_digests():  # an operator is uploading a file
                 self._core.files.uploads.payload_bytes = self._payload_limit
             step_loops(self._core, now)  # the loops that retrain served models
             self._core.on_timer(now)
@@ -274,7 +279,7 @@ class Exchange:
             reason = self._core.result_refusal(result.job, result.task, node)
         if reason is None and (problem := self._validate_result(now, received)):
             self._effects.append(ResultRefused(result.job, node, problem))
-            self._queue_acknowledgement(received, "unfit")
+            self._queue_acknowledgement(received, "unfit")  # the refusal's code for an invalid result
         elif reason is None:
             contents = received.contents
             self._effects.append(
@@ -289,6 +294,7 @@ class Exchange:
     def on_stored(self, now: float, received: ReceivedResult) -> None:
         """Report a result to the core, now that it is durable."""
         result = received.result
+        # `kept_models` are the models of earlier rounds that the job was asked to keep.
         kept_digests = {round_number: blob.digest for round_number, blob in received.kept_models.items()}
         self._core.on_result(
             now,
@@ -320,7 +326,7 @@ class Exchange:
         for effect in self._core.take_effects():
             if isinstance(effect, EraseResult):
                 self._result_intake.forget(effect.job)
-            if isinstance(effect, SendReply):
+            if isinstance(effect, SendReply):  # the reply to a signed request is sealed (encrypted) for its operator
                 self._effects.append(
                     replace(effect, reply=self._core.callers.seal_reply(effect.user, effect.session, effect.reply))
                 )
@@ -372,7 +378,9 @@ class Exchange:
         core = self._core
         if core.refused_senders.is_quarantined(now, route.sender):
             raise WireError(f"{route.sender!r} is in quarantine: its messages caused internal errors", "quarantined")
-        # A route is a parsed topic. Its `kind` is the last level, with a job or an operator's session after a '~'.
+        # A route is a parsed topic. Its `plane` is the topic's family, such as "ctl" for requests or "node" for
+        # presence. Its `kind` is the last level, followed after a '~' by a job, or by the session that identifies one
+        # of an operator's clients.
         if route.kind.startswith(f"{topics.BULK}~"):
             self._on_result_frame(now, route, payload)
             return
@@ -441,8 +449,9 @@ class Exchange:
             and message.term
             and not core.node_table.records.exclusion_reason(message.node)
         ):
-            # As in Raft, the term rises with each start or takeover of a coordinator. A heartbeat of an earlier term
-            # confirms a Desired that this process has not sent.
+            # As in Raft, the term rises with each start or takeover of a coordinator. If the node reports a higher
+            # one, `on_claim` moves past it. A heartbeat of an earlier term confirms a Desired that this process has not
+            # sent, so that confirmation is removed.
             core.term.on_claim(now, message.node, message.term)
             if message.term < core.term.term_for(message.node):
                 message = replace(message, desired_number=0)

@@ -4,7 +4,8 @@ A loop watches one served model, whose nodes capture (store) requests so that th
 describes it in a loop file. A cycle is one attempt to improve that model. The controller drives it with the same
 commands on `Core`, the coordinator's state, that an operator would use, in the name of the user who started the loop.
 
-Between cycles the loop waits until its triggers fire (see `labels.py`). A cycle then passes through these phases:
+Between cycles the loop waits until its triggers fire, for example when enough new labels have arrived (see
+`labels.py`). A cycle then passes through these phases:
 
 - "training": a job trains from the served version. The phase ends when that job has finished.
 - "exporting": the new version is converted to ONNX in the precision that is being served, by a job if necessary. The
@@ -58,7 +59,7 @@ STEP_INTERVAL_S: Final = 0.5
 
 
 def step_loops(core: Core, now: float) -> None:
-    """Advance every loop that is not stopped, if a step is due. Large fleets are stepped less often."""
+    """Advance every loop that is not stopped, every STEP_INTERVAL_S seconds, or less often in a large fleet."""
     table = core.loops
     if now < table.next_step_at or core.started_at is None or not core.disk_status.writable:
         return
@@ -116,8 +117,8 @@ def _start_cycle_if_due(core: Core, now: float, loop: Loop) -> str:
     if serving_job is None or serving_job.serving is None or serving_job.state != RUNNING:
         return f"waits for a running job that serves {file.model}"
     if reason := core.operators.refusal(loop.user, SubmitJob.command, "submit"):
-        return reason
-    check_label_gate(serving_job.serving)
+        return reason  # the loop's user may not submit jobs
+    check_label_gate(serving_job.serving)  # raises if the nodes cannot compare two versions on labelled requests
     labels = FleetLabels.from_reports(serving_job, core.node_table)
     # A label total that has gone down means that the node's store of captured requests was created anew.
     reset_nodes = [
@@ -196,6 +197,7 @@ def _advance_cycle(core: Core, now: float, loop: Loop, cycle: Cycle) -> str:
     check_owner(core, loop.user, serving_job.id, serving_job.user)
     _update_cycle(core, loop, phase="gating")
     # Every node is a canary: it compares both versions on its own labels before the switch.
+    # `file.gate` says what the new version must achieve in that comparison.
     policy = {"canary": 1.0, "labels": msgspec.to_builtins(file.gate)}
     reply = start_rollout(core, now, loop.user, loop.token("gate"), StartRollout(serving_job.id, version.ref, policy))
     return reply.line
@@ -210,7 +212,7 @@ def _advance_training(core: Core, now: float, loop: Loop, cycle: Cycle, file: Lo
     if job.state == CANCELLED:
         return end_cycle(core, now, loop, "rejected", f"job {job.id} was cancelled")
     status_line = _job_line(core, now, job)
-    if job.state == FINISHED:
+    if job.state == FINISHED:  # its result is now the version `registered_as` in the model registry
         _update_cycle(core, loop, phase="exporting", version=job.registered_as)
     return status_line
 
@@ -227,7 +229,7 @@ def _advance_export(core: Core, now: float, loop: Loop, version: ModelVersion, p
     spec = export_job_spec(version, precision)
     spec["nodes"]["select"] = (loop.cycle_file or loop.file).job["nodes"]["select"]
     job = _find_or_submit_job(core, now, loop, "export", spec)
-    if job.state == FINISHED:
+    if job.state == FINISHED:  # and yet the export is still missing
         raise JobFailed(export.reason)
     return _job_line(core, now, job)
 

@@ -22,7 +22,10 @@ class Rules(Struct, frozen=True):
     coalesce_s: float = 0.15
     """Changes within this time are gathered into one new view, that is, one version of a job's placement table."""
     pace_s: float = 0.0002
-    """The pause per node between two passes over all nodes, so that a larger fleet does not take more of the CPU."""
+    """The delay per node before work that visits every node, such as updating a job's placement table.
+
+    A larger fleet thus does such work less often, and does not take more of the CPU.
+    """
     resend_s: float = 1.0
     """The shortest time before a node is again sent the same desired state, the list of what it should run."""
     sweep_s: float = 1.0
@@ -37,12 +40,12 @@ class Rules(Struct, frozen=True):
     A job that does not need all of its nodes (a quorum below 1) then begins without it.
     """
     return_s: float = 10.0
-    """The least time for which a task with data still counts as live while its node or worker is absent. After that,
-    rounds continue without it. See `live_workers.grace_deadline`.
+    """The least time for which a task with data still counts as running while its node or worker is absent. After
+    that, rounds continue without it. See `live_workers.grace_deadline`.
     """
     finish_s: float = 15.0
-    """How long a task with data on a draining node may take to finish its round. An agent waits for `drain_s`, 20 s,
-    after SIGTERM.
+    """How long a task with data may take to finish its round while its node is drained (emptied of tasks). This fits
+    within the 20 s that an agent waits by default after SIGTERM (its setting `drain_s`).
     """
     cancel_s: float = 60.0
     """How long a cancelled job waits for its root task to stop. The transfer of the model has no limit."""
@@ -76,9 +79,12 @@ class Rules(Struct, frozen=True):
         return 3 * self.slow_heartbeat_s + self.grace_s
 
     def coalesce_delay_s(self, nodes: int) -> float:
-        """Return how long to gather changes before a pass over this many nodes."""
+        """Return how long to gather changes before work that visits this many nodes."""
         return max(self.coalesce_s, nodes * self.pace_s)
 
     def final_report_wait_s(self, nodes: int) -> float:
-        """Return how long an ended job with this many nodes waits for its workers' last metrics."""
+        """Return how long an ended job with this many nodes waits for its workers' last metrics.
+
+        The wait grows with the job, by 4 s for each 1000 nodes at the default `pace_s`.
+        """
         return max(self.close_s, 20 * nodes * self.pace_s)

@@ -60,7 +60,7 @@ def history(
             f"--follow needs --tensorboard or --mlflow; `fogctl job watch {job}` shows the rounds as they complete"
         )
     with session.client() as client:
-        status = training_status(client, job)
+        status = training_status(client, job)  # has all rounds, and refuses a serving job
     if csv:
         for line in csv_lines(status):
             write_line(line)
@@ -141,7 +141,7 @@ def contributions(
     if csv and session.out.json:
         raise ConfigError("--csv cannot be combined with --json; use a command for each")
     with session.client() as client:
-        report = brief_status(client, job).contributions
+        report = brief_status(client, job).contributions  # a brief status has no rounds
     if not report:
         raise Refused(f"{job} does not value its nodes; submit it with `contributions: shapley`")
     if csv:

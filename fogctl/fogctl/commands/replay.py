@@ -34,6 +34,7 @@ def replay(
         int,
         typer.Option("--episodes", min=1, max=1024, metavar="K", help="Number of episodes. Each uses the next seed."),
     ] = 100,
+    # The limit keeps the seeds of up to 1024 episodes below 2**31.
     seed: Annotated[int, typer.Option("--seed", min=0, max=2**31 - 1025, help="Seed of the first episode.")] = 0,
     allow_model: AllowModelOption = None,
 ) -> None:
@@ -44,5 +45,6 @@ def replay(
 
     seeds = range(seed, seed + episodes)
     animation_file = out.expanduser() if out is not None else None
+    # `allow_model` names the Python modules that the job may import here, as its model or environment.
     data, lines = replay_episodes(result.expanduser(), seeds, animation_file, allow_model or ())
     session.out.result(data, lines)

@@ -65,6 +65,7 @@ class RoundLogger(ABC):
         started_at = status.started_at or status.submitted_at
         scalars = []
         for round_info in new_rounds:
+            # `wall_s` is the time from the job's start to this round. The result must not lie in the future.
             timestamp = min(started_at + round_info.wall_s, status.now)
             for name, value in round_metrics(round_info).items():
                 if value is not None:

@@ -8,8 +8,8 @@ test oracles (see `fog_lab.campaigns.oracles.links`) check that:
 - the job ends by a deadline that follows from the bytes it needs, the link's rates and the link's uptime;
 - no bytes cross a link twice, apart from one chunk for each broken connection;
 - every value that a node reads was written by some node, however its chunks were reassembled;
-- each round closes once, no backlog builds up, and the invariants hold of the coordinator and of the hosts, the
-  runtimes that execute a job's state machines on each node (see `fog_lab.campaigns.inspector`).
+- each round closes once, no backlog builds up, and the coordinator and the hosts keep their invariants (see
+  `fog_lab.campaigns.inspector`). A host is the runtime that executes a job's tasks on one node.
 
 The traffic includes replicas, the copies of a task's checkpoint that go to another node. The root is the server at the
 top of a star or tree, and a head is the aggregator of one cluster in a tree.
@@ -41,6 +41,7 @@ from fog_sim.shape import Group, NodeSpec, flat_fleet, nodes_of_groups
 from fog_sim.world import Simulation
 
 HEALTHY_FLEET: Final = Fleet(link=LinkModel(up_bytes_s=5e6, down_bytes_s=5e6, latency_s=0.005))
+"""The simulated links and hardware of the nodes, before some are given a bad link."""
 CYCLES_PER_LINK: Final = 48
 """How many on/off cycles are drawn for each link. After that they repeat."""
 MAX_HOST_MODELS: Final = 30
@@ -100,6 +101,7 @@ STAR_JOB: Final = {
     "model": {"name": "mlp"},
     "train": {"rounds": 2},
 }
+# "fog" is hierarchical averaging. In its "vertical" mode, the members of a cluster send their models to its head.
 TREE_JOB: Final = STAR_JOB | {
     "method": {"name": "fog", "mode": "vertical", "local_steps": 1},
     "nodes": {"select": {"tier": ["thing"]}},
@@ -113,6 +115,7 @@ GATEWAY_ROOT_JOB: Final = STAR_JOB | {
     "placement": {"roles": {"server": {"names": ["gateway"]}}},
 }
 MOMENTUM_JOB: Final = STAR_JOB | {"method": {"name": "fedavg", "local_steps": 1, "server_optimizer": "momentum"}}
+# A round may close with half of the updates, and a late update counts in a later round.
 QUORUM_JOB: Final = STAR_JOB | {"train": {"rounds": 5}, "stragglers": {"quorum": 0.5, "late": "accept"}}
 ONE_NODE, TWO_NODES, THREE_NODES = (tuple(flat_fleet(count)) for count in (1, 2, 3))
 # A site is a local network, here of two small devices (the tier "thing") and one edge server.
@@ -156,7 +159,10 @@ SCENARIOS: Final = {
 
 
 class SizedBackend(VectorOracle):
-    """Does a job's tensor computations in NumPy on a model of any size, and checks that each value arrives intact."""
+    """Does a job's tensor computations in NumPy on a model of any size, and checks that each value arrives intact.
+
+    `slots` maps the tasks with data to the numbers of their parts of it, and `roster_size` is the number of parts.
+    """
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int, model_bytes: int) -> None:
         self._parameter_count = model_bytes // np.dtype(job.train.dtype).itemsize
@@ -165,6 +171,7 @@ class SizedBackend(VectorOracle):
 
     def initial_arrays(self) -> Arrays:
         weights = np.random.default_rng(0).normal(0, 0.1, self._parameter_count)
+        # BUFFER_NAME is a tensor that is not trained, like the running mean of a batch norm.
         return Arrays({"a.weight": weights.astype(self.dtype), BUFFER_NAME: np.zeros(2, self.dtype)}, frozen=True)
 
     def encode(self, value: Any) -> bytes:
@@ -247,6 +254,7 @@ def run_scenario(
         backends.append(SizedBackend(job_file, slots, roster_size, model_bytes))
         train_flops = {"train": conditions.train_s * HEALTHY_FLEET.node.flops}
         float32_count = model_bytes // 4
+        # The FLOPs of "train" are per example, so the data is given a single one (`rows`).
         costs = replace(nominal_costs(job_file, float32_count), measured_flops=train_flops, rows={0: 1})
         return backends[-1], costs
 
@@ -279,6 +287,7 @@ def run_scenario(
     violations += [text for oracle in repeat_oracles for text in oracle.violations()]
     violations += [text for backend in backends for text in backend.violations]
     violations += [*inspector.host_violations.values(), *inspector.coordinator_violations.values()]
+    # A black hole is a dead link that neither end notices.
     outages = tuple(
         Fault(start - started_at, "black_hole", node, end - start)
         for node, link in links.items()
@@ -295,7 +304,7 @@ def run_scenario(
         scenario.name,
         outages,
         status["state"],
-        status["line"],
+        status["line"],  # the one-line summary of the job
         world.kernel.now - started_at,
         all_counted,
         tuple(violations),
@@ -307,7 +316,7 @@ def _install_bad_link(world: Simulation, name: str, schedule: LinkSchedule) -> B
     """Put a node behind a bad link, before it boots."""
     node = world.nodes[name]
     link = BadLink(world.broker, schedule)
-    world.broker.carriers[node.port] = link
+    world.broker.carriers[node.port] = link  # replaces the usual link model of the node's network interface
     node.port.link = node.port.normal_link = schedule.link
-    node.profile = replace(node.profile, **asdict(schedule.link.facts()))
+    node.profile = replace(node.profile, **asdict(schedule.link.facts()))  # as if the node had measured the link
     return link

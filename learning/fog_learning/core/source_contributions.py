@@ -11,13 +11,16 @@ from typing import Final
 from fog_common.runtime.machine import Metrics
 
 ADDED_VALUE_PREFIX: Final = "adds/"
-"""By how much the most important metric is better with the source than with its features at 0, in the metric's unit."""
+"""By how much the job's primary metric, such as accuracy, gets worse if the source's features are set to 0."""
 SHARE_PREFIX: Final = "share/"
 """The source's fraction, from 0 to 1, of the norms of the junction layer's weight columns."""
 GAIN_PREFIX: Final = "gain/"
 """If the job sets `contributions`, the slot's part of the round's improvement of the chosen metric. More is better."""
 POOLED_PREFIX: Final = "pooled/"
-"""Present if only the gain of the slot's cluster of nodes is known, which is then divided by numbers of examples."""
+"""It is 1 if the slot's gain is only an estimate, because its update arrived averaged with others of its cluster.
+
+The gain of that average is then divided among the slots in proportion to their numbers of examples.
+"""
 MAX_REPORTED_SLOTS: Final = 400
 """The most slots that a round reports on, because its record holds only `fog_common.wire.types.MAX_ITEMS` metrics."""
 

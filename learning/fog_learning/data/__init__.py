@@ -26,4 +26,4 @@ def dataset_search_paths(name: str, paths: Mapping[str, str], env: Mapping[str, 
     return [Path(env["FOGLEARN_DATA"]).expanduser() / name] if env.get("FOGLEARN_DATA") else []
 
 
-keep_old_names(__name__)
+keep_old_names(__name__)  # names that have been renamed or moved out of this package can still be imported from it

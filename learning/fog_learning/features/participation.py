@@ -2,8 +2,8 @@
 
 With `participation.grants`, the server also asks the scheduler of its radio link which of the sampled nodes may send.
 `job.training_slots` is the number of nodes that can train, or 0 if the job file leaves it open, and `job.averaging` is
-the aggregation rule. Each `Conflict` gives a setting that cannot be combined with it, the reason that the user is
-shown, and optionally the test that detects it.
+the aggregation rule. A `Feature` lists the validation rules of an optional setting. Each `Conflict` among them gives
+another setting that cannot be combined with it, the reason that the user is shown, and optionally a test to detect it.
 """
 
 from __future__ import annotations
@@ -41,6 +41,7 @@ def _check_enough_for_rule(job: JobFile) -> None:
     assert job.participation is not None
     aggregation = job.averaging
     sample_size = job.participation.count or job.participation.sample_size(job.training_slots)
+    # The section `rounds` makes rounds asynchronous. Its `buffer`, which is checked elsewhere, then sets their size.
     if job.rounds is None and 0 < sample_size < aggregation.min_updates:
         raise ConfigError(
             f"participation: {aggregation.rule} with byzantine: "
@@ -49,6 +50,7 @@ def _check_enough_for_rule(job: JobFile) -> None:
 
 
 def _ineffective_keys(job: JobFile) -> Iterator[IneffectiveKeys]:
+    """Report that `by`, the rule for choosing nodes, has no effect if all nodes are chosen."""
     participation = job.participation
     if (
         participation is not None
@@ -72,6 +74,7 @@ FEATURE: Final = Feature(
         Conflict(
             "aggregation",
             "importance scales updates, which $rule compares; choose another rule, or aggregation: mean",
+            # Only the plain mean is streaming. The other rules compare the updates with each other.
             lambda job: uses_importance_sampling(job) and not job.averaging.is_streaming,
         ),
         _check_enough_for_rule,
@@ -88,7 +91,7 @@ def _check_supports_link_grants(job: JobFile) -> None:
 LINK_GRANTS: Final = Feature(
     "participation.grants",
     FEATURE.title,
-    error_template=BLAME_SETTING,
+    error_template=BLAME_SETTING,  # an error begins with the key of the other, conflicting setting
     rules=(
         _check_supports_link_grants,
         Conflict(

@@ -98,7 +98,7 @@ def _read_tail(files: dict[int, BinaryIO], line_count: int) -> tuple[bytes, LogC
         text = text + data
         end = LogCursor(checksum, start_offset + len(data))
     if len(text) > MAX_LOG_CHUNK_BYTES:
-        text = text[-MAX_LOG_CHUNK_BYTES:].partition(b"\n")[2]
+        text = text[-MAX_LOG_CHUNK_BYTES:].partition(b"\n")[2]  # drop the first line, which may be cut off
     return b"".join(text.splitlines(keepends=True)[-line_count:]), end
 
 

@@ -50,7 +50,10 @@ class DriftMonitor:
         self._file = file
         self._rng = Random()
         self.requests_per_tick = math.ceil(1 / max(settings.every_s, 1 / MAX_SAMPLED_REQUESTS))
-        """How many requests the caller should sample in each tick, that is, for each of its calls once a second."""
+        """How many requests the caller should sample in each tick (second).
+
+        It is one every `every_s` seconds, but at most MAX_SAMPLED_REQUESTS.
+        """
         self._token_bucket: TokenBucket | None = None
         self._detectors: dict[int, DriftDetector] = {}
         try:
@@ -68,7 +71,10 @@ class DriftMonitor:
         return detector.record.drift_state if detector else DriftState()
 
     def add(self, now: float, version: int, rows: AnsweredRows) -> None:
-        """Feed a random sample of the rows to the version's detector, and save all detectors if a window is full."""
+        """Feed a random sample of the rows to the version's detector, and save all detectors if a window is full.
+
+        The detector watches features of the model's inputs and of its first output, such as the predicted class.
+        """
         count = self._take_row_quota(now, rows)
         if not count:
             return

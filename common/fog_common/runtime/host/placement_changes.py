@@ -45,7 +45,11 @@ from fog_common.wire.control.messages import DesiredJob
 
 
 class PlacementHandler:
-    """Starts and stops the task instances of a host, for a new table, a finished fetch or a rollback."""
+    """Starts and stops the task instances of a host, for a new table, a finished fetch or a rollback.
+
+    `barrier` performs a task's commands, writes and replicates its checkpoints, and holds back its messages until the
+    checkpoint before them is durable. `host_state.endpoint` transfers messages to and from other nodes.
+    """
 
     def __init__(self, host_state: HostState, outbound: OutboundRouter, barrier: CheckpointBarrier) -> None:
         self._host_state = host_state
@@ -61,8 +65,8 @@ class PlacementHandler:
         host_state.table = PlacementTable(host_state.me, host_state.incarnation, placement)
         host_state.outbox.on_new_table()
         peers = host_state.table.peers
-        host_state.clock_anchor = (now, desired.age_s)
-        host_state.acknowledge_rounds(desired.stored_rounds)
+        host_state.clock_anchor = (now, desired.age_s)  # the same moment on the host's clock and on the job's
+        host_state.acknowledge_rounds(desired.stored_rounds)  # the root may forget those the coordinator has stored
 
         # 1. Compare the tables.
         departed = [
@@ -72,9 +76,10 @@ class PlacementHandler:
             peer for peer in placement.tasks if peer.live and not _same_instance(peer, old_table.peers.get(peer.task))
         ]
         root_restarted = any(peer.task == placement.root for peer in joined)
-        if old_table.root_since != host_state.table.root_since:
+        if old_table.root_since != host_state.table.root_since:  # the root has been placed anew
             host_state.rollbacks = 0
             host_state.acked_round_at_rollback = None
+        # The upstream nodes, those of the root and of the local tasks' parents, announce which checkpoint is safe.
         if root_restarted or (
             old_table.upstream_nodes != host_state.table.upstream_nodes
             and not host_state.table.is_local(placement.root)
@@ -93,7 +98,7 @@ class PlacementHandler:
         for name, task in list(host_state.tasks.items()):
             if not host_state.table.keeps_running(task.peer):
                 if task.deferred_checkpoint is not None:
-                    self._barrier.flush(now)
+                    self._barrier.flush(now)  # writes the checkpoint that was waiting for its turn
                 host_state.drop_task(name)
         host_state.fetches.forget_moved_tasks(host_state.table)
         self._outbound.cancel_forbidden_rows(now)
@@ -143,12 +148,12 @@ class PlacementHandler:
             host_state.endpoint.forget_peer(node)
 
     def _close_removed_ingress(self, old_table: PlacementTable) -> None:
-        """Forget the replies to ingress peers that the table no longer lists."""
+        """End the sessions of ingress peers that the table no longer lists, and forget the replies to them."""
         host_state = self._host_state
         host_state.sessions.close_unlisted(host_state.table)
         for name in [name for name in old_table.placement.ingress if not host_state.table.is_ingress(name)]:
             host_state.outbox.abandon_messages_to(node=name, task=name, role="")
-            if not host_state.table.incarnation(name):
+            if not host_state.table.incarnation(name):  # no live worker of the job runs on a node of that name
                 host_state.endpoint.forget_peer(name)
 
     def _post_membership_events(self, running: list[str], departed: list[Peer], joined: list[Peer]) -> None:
@@ -177,7 +182,7 @@ class PlacementHandler:
             unconfirmed = may_be_lost or (root_restarted and name == host_state.table.root)
             holder_changed = old_table.view > 0 and old_table.replica_holder(name) != holder
             if holder_changed:
-                host_state.problems.pop(name, None)  # it concerned the previous holder
+                host_state.problems.pop(name, None)  # the reported problem concerned the previous holder
             if (unconfirmed or holder_changed) and (newest := host_state.checkpoint_index.newest(name)) is not None:
                 self._barrier.replicate(now, newest, resend=True)
 
@@ -205,6 +210,7 @@ class PlacementHandler:
         root = host_state.table.root
         reason = host_state.table.placement.stop
         task = host_state.tasks.get(root) if reason else None
+        # A root with a `collector` has finished training, and is collecting the nodes' personalised models.
         if task is None or task.stopping or task.finished or task.collector is not None:
             return
         self._barrier.flush(now)
@@ -316,6 +322,8 @@ class PlacementHandler:
         if name == host_state.table.root:
             host_state.root_safe_label = -1
             host_state.rollbacks += 1
+            # `acked_round` is the last round that the coordinator has stored. If the root goes back before it, that
+            # number says nothing about the rounds that are then closed again.
             undoes_acked_rounds = record is None or record.label < host_state.acked_round
             host_state.acked_round_at_rollback = host_state.acked_round if undoes_acked_rounds else None
             host_state.update_endpoint_header(now)
@@ -365,7 +373,7 @@ class PlacementHandler:
         if record is None or not has_state:
             host_state.post(name, Started(host_state.table.live_peers()))
             self._post_tree_changed(name)
-            host_state.post_early_events(name)
+            host_state.post_early_events(name)  # what other local tasks sent before this one had started
             return
         # Send the spooled messages again. The older ones are stored in pages, which are blobs beside the record.
         pages = [host_state.refs.blobs.get(page.digest) for page in record.spool_pages]

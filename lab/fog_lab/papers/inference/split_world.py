@@ -35,12 +35,14 @@ from fog_sim.world import Simulation
 class SimTestbed:
     """Implements `Testbed` in the simulator, whose `kernel` is the event loop and whose `port`s are network interfaces.
 
-    Of the experiment's two devices it has only `entry`, the one that receives the requests. PRIVATE_DEVICE may send
-    activations, but no raw inputs ("rows"). The device keeps the radio energy model of its first link.
+    It simulates an edge node, a cloud node and the device `entry`, which receives the requests. That is either DEVICE
+    or PRIVATE_DEVICE, which may send activations but no raw inputs ("rows"). `link` names the device's connection in
+    LINKS. After `set_link`, the device keeps the radio energy model of its first link.
     """
 
     def __init__(self, model: str, link: str, entry: str = DEVICE) -> None:
         edge = TierModel(link=WIRED, node=NODE_MODELS["edge"])
+        # The simulated links and hardware. "thing" is the tier of small devices.
         fleet = Fleet(
             link=LINKS[link],
             node=NODE_MODELS["thing"],
@@ -48,10 +50,11 @@ class SimTestbed:
             cloud=NODE_MODELS["cloud"],
             cloud_link=WAN,
         )
+        # The device and the edge node share a site (local network), which is called "home".
         self._world = Simulation(
             [NodeSpec(node, TIER_OF[node], "home") for node in (entry, EDGE)], fleet, torch_backend
         )
-        self._files = export_of(model)
+        self._files = export_of(model)  # its ONNX files, both whole and in groups of layers
         self._device = self._world.nodes[entry]
         self._job_count = 0
         if entry == PRIVATE_DEVICE:
@@ -104,7 +107,8 @@ class SimTestbed:
 def entry_cut(serving: ServingInfo | None) -> ModelSplitInfo | None:
     """Return how the node that receives a job's requests splits the model, or None while no node answers.
 
-    A job that does not split its model counts as having settled on its cut point.
+    A split is `settled` once requests take the path that the coordinator has chosen from complete measurements. A job
+    that does not split its model counts as settled.
     """
     servers = serving.nodes if serving is not None else ()
     answering = [server for server in servers if server.state == "answering"]

@@ -29,25 +29,28 @@ def optimal_served_fraction(settings: UavSettings, agents: int) -> float | None:
     side = settings.side
     is_plain = (
         settings.space == "grid"
-        and settings.coverage == "distance"
-        and settings.base is None
+        and settings.coverage == "distance"  # a UAV serves all users within a radius, without fading
+        and settings.base is None  # there is no common cell at which the UAVs start and recharge
         and settings.battery is None
     )
     if side ** (2 * agents) > MAX_JOINT_POSITIONS or not is_plain:
         return None
-    field = UavField(settings, agents)
+    environment = UavField(settings, agents)
     cells = np.array(list(product(range(side), repeat=2)))
-    # The index of the cell that each of the grid's five moves leads to, with shape [move, cell].
+    # The index of the cell that each of the grid's five moves leads to, with shape [move, cell]. The product with
+    # (side, 1) turns the coordinates (x, y) into the index x * side + y.
     next_cells = np.clip(cells + MOVES[:5, None], 0, side - 1).astype(int) @ (side, 1)
     # The number of covered users, indexed by [cluster, cell of the first UAV, cell of the second, ...].
     served = np.zeros((len(settings.clusters), *[len(cells)] * agents), np.uint8)
-    for cluster, cells_covering_user in zip(field.cluster_of, field.covered_users(cells[None])[0].T, strict=True):
+    for cluster, cells_covering_user in zip(
+        environment.cluster_of, environment.covered_users(cells[None])[0].T, strict=True
+    ):
         served[cluster] += reduce(np.logical_or.outer, [cells_covering_user] * agents)
     best_future_served = np.zeros(served.shape[1:], np.float32)
-    for busy_clusters in field.busy[::-1]:
+    for busy_clusters in environment.busy[::-1]:
         best_future_served += served[busy_clusters].sum(0)
         # The maximum over joint moves can be taken one UAV (one axis) at a time.
         for agent in range(agents):
             best_future_served = reduce(np.maximum, (best_future_served.take(targets, agent) for targets in next_cells))
-    busy_user_steps = field.busy[:, field.cluster_of].sum()
+    busy_user_steps = environment.busy[:, environment.cluster_of].sum()
     return float(best_future_served.mean(dtype=np.float64) / busy_user_steps)

@@ -54,7 +54,11 @@ _Runs = Mapping[str, Sequence[TeamResult]]
 
 
 def run(settings: ExperimentSettings, team: UavTeam | None = None) -> ExperimentOutcome:
-    """Run the experiment. Tests override `team`."""
+    """Run the experiment. `team` holds the number of drones and their training settings, and tests override it.
+
+    Of the mixes, those with independent agents differ in what each learns from: the requests that it would serve alone
+    (INDIVIDUAL_REWARD), its part of the joint reward (SPLIT_REWARD), or all of that reward (TEAM_REWARD).
+    """
     team = team or UavTeam(rounds=20 if settings.quick else 100)
     seeds = settings.seed_range(full=10)
     runs = settings.run_per_seed({name: partial(team.train_and_evaluate, name) for name in LEARNERS}, seeds)
@@ -85,17 +89,18 @@ def run(settings: ExperimentSettings, team: UavTeam | None = None) -> Experiment
         ],
         assumptions=[
             (
-                "The survey gives neither its field nor the reward of its independent agents. "
-                "Ours is `uav` with its defaults, and three rewards."
+                "The survey describes neither its environment nor the reward of its independent agents. "
+                "We use the environment `uav` with its defaults, and try three rewards."
             ),
             EVALUATION_NOTE,
-            "Updates to a share of the end: until the served fraction of the evaluation episodes, "
-            f"as the mean of the last {SMOOTHING_ROUNDS} rounds, first reaches that share of its own last value. "
-            "A mix that ends low gets there early.",
-            "Tuned on other seeds: the scale of the observations, discount, replay and exploration, "
-            "with vdn and team side by side. Of the learning rates 0.001, 0.002 and 0.004, "
-            "the second was within 0.02 of the best for each mix; own requests were not tuned.",
-            "CPU is that of the whole job with its episodes, in one process; it varies with the machine and its load.",
+            "The updates to a percentage are counted until the served fraction of the evaluation episodes, "
+            f"averaged over the last {SMOOTHING_ROUNDS} rounds, first reaches that percentage of its final value. "
+            "A mix with a low final value therefore gets there early.",
+            "The scale of the observations, the discount, the replay and the exploration were tuned on other seeds, "
+            "for the mixes vdn and team together. Of the learning rates 0.001, 0.002 and 0.004, the second came "
+            "within 0.02 of the best score for each mix. Agents that learn from their own requests were not tuned.",
+            "The CPU time is that of the whole job, including its episodes, in one process. "
+            "It varies with the machine and its load.",
         ],
         simulated=[
             LOCAL_MODE_NOTE,
@@ -105,6 +110,8 @@ def run(settings: ExperimentSettings, team: UavTeam | None = None) -> Experiment
 
 
 def _rows(runs: _Runs, served: Mapping[str, list[float]]) -> Iterator[TableRow]:
+    """Yield the report's rows, each with the value measured here (`ours`) and, if there is one, the survey's."""
+
     def percent_above(ours: Sequence[float], others: Sequence[float]) -> float | None:
         return 100 * (fmean(ours) / fmean(others) - 1) if any(others) else None
 
@@ -176,6 +183,7 @@ def _gains_table(served: Mapping[str, list[float]]) -> ResultTable:
 
 
 def _bytes_table(sizes: Mapping[str, UpdateBytes]) -> ResultTable:
+    """Compare each mix's measured bytes with those that the `formulas` of the method's traffic model predict."""
     rows = [
         [
             name,

@@ -33,7 +33,7 @@ QUICK_PASSES = 2
 def run(
     settings: ExperimentSettings, fleet: OffloadingFleet | None = None, models: Sequence[str] = (), passes: int = 0
 ) -> ExperimentOutcome:
-    """Run the experiment. Tests override `fleet`, `models` and `passes`."""
+    """Run the experiment. Tests override `fleet` (the nodes' setup), `models` and `passes`."""
     fleet = fleet or OffloadingFleet()
     seeds = settings.seed_range(full=5, quick=1)
     passes = passes or (QUICK_PASSES if settings.quick else PASSES)
@@ -41,12 +41,13 @@ def run(
     outcome = new_outcome(fleet, settings, seeds)
     outcome.assumptions += [
         (
-            "Centralised: one node processes all points. Federated: "
-            "nothing moves, and the models are averaged after each interval, as in the paper."
+            "In centralised learning, one node processes all points (training examples). In federated learning, "
+            "no points move, and the models are averaged after each interval, as in the paper."
         ),
         (
-            "The paper trains these two until they converge. "
-            f"Here all three see the same points, once and {passes} times; the paper's figures stand beside the latter."
+            "The paper trains centralised and federated learning until they converge. Here all three methods see the "
+            f"same points, and are tested after 1 pass and after {passes}. "
+            "The paper's figures stand beside the results of the last pass."
         ),
     ]
     for model in models:
@@ -64,7 +65,7 @@ def run(
                     f"{model}, {passes_label}: network-aware is at most 1 point below federated",
                     accuracies["network-aware"],
                     accuracies["federated"],
-                    -1.0,
+                    -1.0,  # the margin, in percentage points
                 ),
                 verdict_accuracy_above(
                     f"{model}, {passes_label}: centralised is the best",
@@ -80,6 +81,7 @@ def _accuracy_by_pass(fleet: OffloadingFleet, model: str, arm: str, seed: int, p
     problem, plan = fleet.make_plan("B" if arm == "network-aware" else "A", seed)
     if arm == "centralised":
         plan = centralised_plan(problem)
+    # `period` is the number of intervals between two aggregations.
     training = PlannedTraining(replace(fleet, period=1) if arm == "federated" else fleet, model, seed, problem, plan)
     accuracies = []
     for _ in range(passes):
@@ -91,5 +93,6 @@ def _accuracy_by_pass(fleet: OffloadingFleet, model: str, arm: str, seed: int, p
 
 def centralised_plan(problem: MovementProblem) -> MovementPlan:
     """Return the plan in which node 0 processes all points."""
+    # The array is indexed by [interval, link]. Each link into node 0 carries all points that arrive at its sender.
     offloaded = np.where(problem.receivers == 0, problem.arrivals[:, problem.senders], 0)
     return build_plan(problem, offloaded, np.zeros_like(problem.arrivals))

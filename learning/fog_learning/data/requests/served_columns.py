@@ -33,7 +33,7 @@ _ISO_8601_PATTERN: Final = re.compile(
 
 
 def served_columns(columns: Sequence[InputColumn]) -> tuple[ServedColumn, ...]:
-    """Return the part of a model's column descriptions that may be shown to anyone who reads the broker.
+    """Return the part of a model's column descriptions that may be shown to any client of the fleet's MQTT broker.
 
     That is each column's name, its kind and whether its value may be missing, but no vocabulary or fill value.
     """
@@ -67,7 +67,7 @@ def inputs_are_columns(signature: Signature) -> bool:
 def is_keyed_by_column(provided_names: Collection[object], signature: Signature) -> bool:
     """Whether values with these names are meant as columns, and not as the model's inputs."""
     inputs = {spec.name for spec in signature.inputs}
-    if set(provided_names) == inputs:
+    if set(provided_names) == inputs:  # they are column names only if the inputs are named after the columns
         return len(signature.features) == len(inputs) and set(signature.features) == inputs
     return any(name in provided_names and name not in inputs for name in signature.features)
 
@@ -147,7 +147,7 @@ def _to_boolean(value: object) -> float:
 def _to_timestamp(value: object) -> float:
     """Return seconds since 1970. A time without a zone counts as UTC, as it does in a table."""
     if isinstance(value, str) or hasattr(value, "isoformat"):
-        if (text := str(value).strip().upper()) == "NAT":
+        if (text := str(value).strip().upper()) == "NAT":  # NaT ("not a time") is a missing time in pandas
             return nan
         if text[4:5] == "-" or "T" in text:
             return _parse_iso_8601(text)

@@ -75,7 +75,7 @@ def public_digest(rows: Array) -> str:
 
 
 def _read_public_rows(dataset: Dataset, name: str, paths: Mapping[str, str], env: Mapping[str, str]) -> Array:
-    """Read the public rows, which need no labels. Idx files and built-in sets give their training rows."""
+    """Read the public rows, which need no labels. IDX files (MNIST's format) and built-in sets give training rows."""
     try:
         path = next((path for path in dataset_search_paths(name, paths, env) if path.exists()), None)
         if path is None:

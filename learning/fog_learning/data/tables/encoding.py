@@ -21,7 +21,7 @@ from fog_learning.data.tables.reader.table import Column
 Array = np.ndarray[Any, Any]
 
 BLOCK_ROWS: Final = 16_384
-"""Rows that are encoded at a time, so that no second copy of all is needed."""
+"""How many rows are encoded at a time, so that no temporary copy of the entire table is needed."""
 
 
 def encode_columns(inputs: Sequence[InputColumn], columns: Sequence[Column]) -> Array:
@@ -73,4 +73,5 @@ def dry_run_rows(raw_columns: Sequence[InputColumn], x: Array) -> Array:
 
     A node does this in its check before a job starts, when the nodes have not yet agreed on a vocabulary.
     """
+    # UNSCALED_KINDS are the words and the times.
     return np.where(np.isnan(x) | np.array([column.kind in UNSCALED_KINDS for column in raw_columns]), 0, x)

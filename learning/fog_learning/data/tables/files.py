@@ -56,12 +56,13 @@ def find_table_files(path: Path, options: LoadOptions = LoadOptions()) -> TrainT
     tables_by_folder = {folder: found for folder in folders if (found := _keep_preferred_format(_list_tables(folder)))}
     train, test, others = group_by_train_test([*direct_files, *tables_by_folder])
     has_unassigned_files = not set(others).isdisjoint(direct_files)
-    names_only_folders = bool(direct_files) and set(direct_files).isdisjoint([*train, *test])
+    no_direct_file_names_a_part = bool(direct_files) and set(direct_files).isdisjoint([*train, *test])
     if test and not train and not has_unassigned_files:
         # Only the test part is named, so the other subfolders hold the training part.
         train, others = others, []
-    elif not (train and test) or _has_train_and_test(direct_files) or names_only_folders:
-        # Ignore the subfolders, and use the files that lie directly in `path`.
+    elif not (train and test) or _has_train_and_test(direct_files) or no_direct_file_names_a_part:
+        # The subfolders do not complete a pair of parts, or the files directly in `path` are a table by themselves.
+        # Use only those files.
         train, test, others = group_by_train_test(direct_files)
     others = [entry for entry in others if entry not in tables_by_folder]
     if train and others:
@@ -72,7 +73,7 @@ def find_table_files(path: Path, options: LoadOptions = LoadOptions()) -> TrainT
             "or move it out of the folder",
         )
     if not (train or others):
-        train, test = test, []
+        train, test = test, []  # there are only test files, so they are used for training
     train_files, test_files = (
         tuple(file for entry in part for file in tables_by_folder.get(entry, [entry]))
         for part in (train or others, test)
@@ -137,7 +138,7 @@ def _has_train_and_test(files: list[Path]) -> bool:
 def _describes_images(file: Path, options: LoadOptions) -> bool:
     """Whether a table is metadata for nearby images, judging by its name, image names in it, or a lack of labels."""
     if options.label or options.features or options.ignore:
-        return False
+        return False  # the job names columns, so it is meant to read a table
     with file.open("rb") as content:
         first_text = content.read(1 << 16).replace(b"\0", b"").decode("latin-1").lower()
     has_metadata_name = re.search(r"meta|label|annotation|class|index|manifest", file.stem.lower())

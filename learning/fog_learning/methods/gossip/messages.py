@@ -31,9 +31,9 @@ class Plan(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     prox_mu: NonNegative = 0.0
     """The weight of FedProx's proximal term in the local loss. 0 turns it off."""
     consensus: Consensus = Consensus(graph="ring", turns=1)
-    """The `graph` that links the peers within each site, and the number of `turns` in an exchange. One turn gives
-    decentralised SGD. Neighbouring sites are linked by one pair of peers. This method does not accept `shrink`,
-    `max_error` or `max_turns`.
+    """The `graph` that links the peers within each site (local network), and the number of `turns` in an exchange. One
+    turn gives decentralised SGD. Neighbouring sites are linked by one pair of peers. This method does not accept the
+    keys that adapt the number of turns: `shrink`, `max_error` and `max_turns`.
     """
     tracking: bool = False
     """Turns on gradient tracking (K-GT, Liu et al. 2023). Each peer corrects its gradients by how they differ from its
@@ -43,12 +43,14 @@ class Plan(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """The number of rounds between measurements of the distance between the peers' models."""
     consensus_step: Fraction | None = None
     """With `compression`, how far a peer moves in one turn towards the compressed copies of its neighbours' models. Too
-    large a step diverges. If it is left out, it is twice the fraction of `topk` or `ternary` but at most 0.5, 0.5 for
-    `quantize` with 1 or 2 bits, and otherwise 1. With `lowrank`, you must set it.
+    large a step diverges. The default depends on the codec. For `topk` and `ternary`, it is twice the fraction of
+    values that they keep, but at most 0.5. For `quantize` with 1 or 2 bits, it is 0.5. With `lowrank`, you must set it.
+    Otherwise it is 1.
     """
     wait_s: Annotated[float, Meta(gt=0, le=86_400)] = 300.0
     """How many seconds the observer waits for an online peer's last model, or for its part of a federated evaluation,
-    before it goes on without it. Four models travel at a time, so raise it if those take longer on your slowest link.
+    before it goes on without it. Up to four models travel at a time, so raise it if four take longer than this on your
+    slowest link.
     """
 
 
@@ -93,7 +95,7 @@ class ContactReport(Struct, frozen=True, tag="InRange"):
 class SilentNeighbours(Struct, frozen=True, tag="Silent"):
     """Peer -> all peers: the neighbours in `missing` have been silent for too long.
 
-    If one of them sent its share long ago, it declares the link dead.
+    A neighbour that finds itself listed, although it sent its share long ago, declares its link to the sender dead.
     """
 
     membership_id: NonNegativeInt = field(name="crew")

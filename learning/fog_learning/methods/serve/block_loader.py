@@ -78,7 +78,10 @@ class BlockTimes(Struct):
 
 
 class BlockLoader(Struct):
-    """Tracks the spans that one task needs and has loaded, and issues the ops that load and time them."""
+    """Tracks the spans that a node's serving task needs and has loaded, and issues the ops that load and time them.
+
+    The methods' `plan` holds the serving job's settings.
+    """
 
     releases: dict[int, Release] = {}
     desired_spans: list[BlockSpan] = field(default=[], name="wanted")
@@ -158,7 +161,7 @@ class BlockLoader(Struct):
                     concurrent=True,
                 )
             ]
-        # The cost of loading is estimated from the size of the files.
+        # Loading is estimated to cost a fixed number of FLOPs for each byte of the files.
         flops = WEIGHT_PASS_FLOPS * sum(file.size_bytes for file in release.files_of(range(span.first, span.end)))
         params: OpParams = {"first": span.first, "end": span.end, "max_batch": plan.max_batch, "flops": flops}
         return [RunOpOnMessage("load_blocks", {}, (BLOCK_OP_TAG, "load"), params, argument=release, concurrent=True)]
@@ -180,7 +183,7 @@ class BlockLoader(Struct):
         elif event.tag == (BLOCK_OP_TAG, "time"):
             return self._record_timing(span, event.seconds)
         elif (session := event.refs.get("session")) is None:
-            self.failed[span] = event.result
+            self.failed[span] = event.result  # without a session, the result is the reason
         else:
             flops_by_block = block_flops(self.releases[span.version].export)
             self.loaded[span] = LoadedSpan(session, sum(flops_by_block[span.first : span.end]))
@@ -193,7 +196,11 @@ class BlockLoader(Struct):
 
     @property
     def is_idle(self) -> bool:
-        """Whether no file is being downloaded and no op is running. Either would make a link seem slower."""
+        """Whether no file is being downloaded and no op is running.
+
+        The task measures its network links only then, because either would make them seem slower.
+        """
+        # A release's `split` lists the `blocks` that this node should download, and those that it has stored.
         splits = (release.split for release in self.releases.values() if release.split is not None)
         return self.busy_span is None and all(len(split.stored_blocks) >= len(split.blocks) for split in splits)
 

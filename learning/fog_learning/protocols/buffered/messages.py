@@ -49,7 +49,8 @@ class LocalRoundCall(Struct, frozen=True, tag="TurnCall"):
 class CodedLocalRoundCall(CatchUpMessage, frozen=True, tag="CodedTurnCall"):
     """The form of LocalRoundCall in a job with compression.
 
-    `model` lets the trainer reconstruct the last base. `receipt` says which of its earlier updates have counted.
+    `model` lets the trainer reconstruct the last base, and holds either compressed differences between the server's
+    models or the full model. `receipt` says which of the trainer's earlier updates have counted.
     """
 
     local_round: Round = field(name="turn")
@@ -64,7 +65,7 @@ class CodedLocalRoundCall(CatchUpMessage, frozen=True, tag="CodedTurnCall"):
 
 
 class FullModelRequest(Struct, frozen=True, tag="TurnBehind"):
-    """A trainer's report that a call's changes apply to no model that it holds.
+    """A trainer's report that the model differences in a call apply to no model that it holds.
 
     The server answers with the full model, at most once for each update.
     """
@@ -123,4 +124,4 @@ class EvaluationAnswer(Struct, frozen=True, tag="EvaluationAnswer", omit_default
     metrics: Metrics = field(default={}, name="part")
     reason: Text = field(default="", name="why")
     needs_full_model: bool = field(default=False, name="behind")
-    """Whether the call's changes apply to no model that the trainer holds. The server then sends it in full, once."""
+    """Whether the call's differences apply to no model that the trainer holds. It is then sent the full model, once."""

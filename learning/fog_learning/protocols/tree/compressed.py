@@ -84,13 +84,13 @@ class CompressedHeadChannel(HeadChannel, dict=True):
     """
 
     allowed_schemes: list[Scheme] = field(name="allowed")
-    """The codecs that the members' updates may use."""
+    """The compression schemes (codecs) that the members' updates may use."""
     base: HeldModel | None = None
     """The reference model of the newest round."""
     receipts: dict[str, Receipt] = field(default_factory=dict)
     """The receipts for the senders below this head, by `sender_key`."""
     sent_digests: dict[str, int] = field(default_factory=dict, name="told")
-    """The digest of the last model that was sent to each member."""
+    """The digest (identifying hash) of the last model that was sent to each member."""
     update_ids: dict[str, dict[str, UpdateId]] = field(default_factory=dict, name="stamps")
     """The ids that came with each member's update in this round."""
     deferred_catch_ups: dict[str, int] | None = field(default=None, name="held_back")
@@ -99,10 +99,10 @@ class CompressedHeadChannel(HeadChannel, dict=True):
     def receive(self, event: Event, source: ModelSource, children: Mapping[str, Child]) -> list[Command]:
         """Inspect an event before the head handles it, and answer catch-up requests.
 
-        A request that arrives before the first round is not answered. The next call has `rejoined` set, so the member
-        asks again.
+        A request that arrives before the first round is not answered. The next call has `rejoined` set, which tells
+        the member that its request may be lost, so it asks again.
         """
-        self._source = source  # not a field, so that the checkpoint holds the models only once
+        self._source = source  # not a field (hence `dict=True`), so that a checkpoint holds the models only once
         match event:
             case Restored():
                 self.sent_digests = {}
@@ -131,7 +131,11 @@ class CompressedHeadChannel(HeadChannel, dict=True):
     def send_calls(
         self, calls: Mapping[str, Call], children: Mapping[str, Child], subtrees: SubtreeIndex, latest: bool = True
     ) -> list[Command]:
-        """Send the calls in encoded form. No member relays such a call, so each may replace an earlier one."""
+        """Send the calls in encoded form.
+
+        `latest=True` makes a message replace an earlier one that is still queued. That is always safe here, because no
+        member relays an encoded call.
+        """
         receipts_by_member = self._receipts_by_member(children, subtrees) if calls else {}
         return [
             Send(name, self._coded_call(name, call, receipts_by_member.get(name, {})), latest=True)
@@ -195,7 +199,11 @@ class CompressedHeadChannel(HeadChannel, dict=True):
         tag: Tag,
         excluded_blocks: str,
     ) -> tuple[RunOp, Ref | None]:
-        """Return the op that decodes an update, and keep the update ids of the senders that the member may report."""
+        """Return the op that decodes an update, and keep the update ids of the senders that the member may report.
+
+        `template` is a model with the expected tensor names and shapes. With a plain mean (`is_streaming`), the op adds
+        the update to `running_sum`. Any other aggregation rule needs each update under a name of its own.
+        """
         slots = {str(slot) for slot in update.slots}
         is_member_a_head = name in subtrees.parent_by_head
         self.update_ids[name] = {
@@ -301,6 +309,8 @@ class CompressedMemberChannel(MemberChannel):
             return []
         if (held_model := self.client.follower.find_model(call.model.digest)) is not None:
             return self._to_plain_call(call, held_model)
+        # Despite its name, `fetch` sends nothing. It returns the next op towards the model, or None if a change is
+        # missing.
         rebuild_op = self.client.fetch(call.model, ("followed",))
         if isinstance(rebuild_op, RunOp):
             self.is_rebuilding = True
@@ -313,7 +323,8 @@ class CompressedMemberChannel(MemberChannel):
     def _to_plain_call(self, call: CodedClusterCall, held_model: HeldModel) -> Call:
         self.is_call_pending = False
         self.client.up_scheme = call.up_scheme or self.client.up_scheme
-        # A trainer that has just changed its cluster gets no receipt, and its updates wait for the next.
+        # A trainer that has just changed its cluster gets no receipt, so a later call must tell it which of its
+        # updates were counted.
         if (receipt := call.receipts.get(str(self.client.slot))) is not None:
             self.client.residual.apply_receipt(receipt)
         return Call(

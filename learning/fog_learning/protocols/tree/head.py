@@ -135,6 +135,9 @@ class ClusterHead(Struct):
     task_id: str = field(name="me")
     seed: int
     call_state: CallState = field(name="calling")
+    """The newest Call. Its `holders` are the members that have its weights, and its `template` is a model with the
+    tensor names and shapes that updates must have.
+    """
     mode_chooser: ModeChooser = field(name="chooser")
     consensus: ConsensusLeader = field(name="agreement")
     closing_policy: RoundClosingPolicy = field(name="closing")
@@ -142,7 +145,8 @@ class ClusterHead(Struct):
     """Checks and sums the updates. A refused update earns its node a strike, and too many strikes exclude the node."""
     own_lineage: Lineage = field(default=(0, 0), name="born")
     """This instance's part of a lineage: the version of the job's placement that put it on its node, and the number
-    (incarnation) of its worker process. It makes its calls and epochs newer than those of an earlier instance.
+    (incarnation) of its worker process. It makes its calls and epochs newer than those of an earlier instance. A root
+    that may repeat a round has a third number, which counts the repeats.
     """
     children: dict[str, Child] = field(default_factory=dict)
     """The live members, by task id."""
@@ -162,7 +166,7 @@ class ClusterHead(Struct):
     result: ClusterResult | None = field(default=None, name="agreed")
     failure_reason: str = field(default="", name="failed")
     job_metrics: JobMetrics | UnsetType = field(default=UNSET, name="metrics")
-    """The job's choice of metrics, if it makes one and evaluates on the trainers."""
+    """The evaluation metrics that the job file asks for, if it names any and the trainers do the evaluating."""
     backoff: StragglerBackoff = field(default_factory=StragglerBackoff, name="resting")
     """Tracks the members that keep missing rounds. While in back-off, they are called only now and then."""
     backed_off: tuple[str, ...] = field(default=(), name="left_out")
@@ -190,7 +194,7 @@ class ClusterHead(Struct):
     def state_for_replica(self) -> ClusterHead:
         """Return a copy without models, for the replica of a checkpoint that another node keeps.
 
-        No update of an open round has arrived by then.
+        Such a checkpoint is made before any update of the open round has arrived, so there are no updates to remove.
         """
         compressed = self.intake.compressed and replace(self.intake.compressed, base=None)
         return replace(
@@ -221,10 +225,11 @@ class ClusterHead(Struct):
         previous_children = self.children
         self.consensus.broken_links = []
         self.set_roster(roster, member_tasks)
-        self.awaited_heads.drop_expired(-math.inf, self.children)
+        self.awaited_heads.drop_expired(-math.inf, self.children)  # at -inf, only those that returned are dropped
         for name in previous_children.keys() - self.children.keys():
             self.awaited_heads.start_waiting(name, previous_children[name], now, self.intake.strikes)
             self._record_lost_member(name, previous_children[name])
+        # A head that was known but not called is skipped, because the round may have left it out on purpose.
         new_members = tuple(
             name
             for name in self.children
@@ -261,7 +266,7 @@ class ClusterHead(Struct):
     def enable_mobility(self) -> None:
         """Switch to mobile members, which average only with those in range and cannot be relied on to relay weights."""
         self.call_state.downlink = "direct"
-        self.consensus.contacts = self.consensus.contacts or {}
+        self.consensus.contacts = self.consensus.contacts or {}  # start to track who is in range of whom
 
     def on_call_repeated(self, parent_lineage: Lineage) -> list[Command]:
         """Call the members that have not answered again, if the parent has repeated its call with a newer lineage."""
@@ -333,6 +338,7 @@ class ClusterHead(Struct):
         return commands
 
     def _record_lost_member(self, name: str, child: Child) -> None:
+        """In a job that moves examples between nodes, make the next Calls tell the members which trainers are lost."""
         self.call_state.lost_trainers = self.intake.record_lost_member(
             child, self.call_state.round_number, name in self.answers
         )
@@ -398,7 +404,7 @@ class ClusterHead(Struct):
     def _resend_call(self, names: Iterable[str], base: Ref | None = None) -> list[Command]:
         """Send the Call again directly, with the full model `base` if it is given.
 
-        It is not sent as `latest`, which would replace a queued Call whose weights the member must relay.
+        With `latest=True` it would replace a Call that is still queued, whose weights the member may have to relay.
         """
         calls = {name: replace(self.call_state.call_for(name), base=base) for name in names}
         return self._inner_channel.send_calls(calls, self.children, self.intake.subtrees, latest=False)
@@ -486,6 +492,7 @@ class ClusterHead(Struct):
         call_state.d2d = self.mode_chooser.should_use_d2d(
             len(self.called_members), members, self.consensus, size_bytes, relay=call_state.downlink == "relay"
         )
+        # The time that a member has to relay the weights, before the head sends them itself.
         call_state.defer_s = self.consensus.settings.stall_s + self.mode_chooser.relay_s(members, size_bytes)
 
     # -- messages of members ---------------------------------------------------------------
@@ -642,6 +649,7 @@ class ClusterHead(Struct):
         if self.phase != "gathering":
             return []
         self.awaited_heads.drop_expired(now)
+        # An answer that was held back, because another member might claim the same slots, may now be decided.
         if (resolved_dispute := self.intake.pop_resolved_dispute(self.missing_members())) is not None:
             return self._receive_answer(*resolved_dispute, now)
         backed_off = tuple(name for name in self.backed_off if name in self.children)
@@ -779,7 +787,7 @@ class ClusterHead(Struct):
             result = ClusterResult.from_inputs(weights, counted_inputs, None)
         self.result = replace(result, metrics=result.metrics | self.channel.round_metrics(self.answers.values()))
         if self.intake.member_models:
-            # Sort the (model, input) pairs by the slots of their inputs.
+            # The aggregation rule has kept each member's model. Pass the (model, input) pairs on in the order of slots.
             member_models = sorted(
                 ((model, self.answers[name]) for name, (model, _) in self.intake.member_models.items()),
                 key=lambda pair: pair[1].slots.members,
@@ -879,6 +887,7 @@ class ClusterHead(Struct):
         )
         return self.consensus.begin_epoch(
             examples,
+            # After a restore the Call's lineage may be the earlier instance's, so the current one is appended.
             (*self.call_state.lineage, *self.own_lineage),
             self.call_state.round_number,
             now,

@@ -1,8 +1,8 @@
 """Defines the method `split`: split learning on vertically divided data (Vepakomma et al. 2018).
 
 Several sources, the nodes with data, see different features of the same examples. Each source runs the model's first
-blocks of layers, and the first shared block takes their concatenated outputs. Its width depends on the number of
-sources, which is therefore fixed. The protocol and its ops (named tensor computations) are those of
+blocks of layers, and the first shared block takes their concatenated outputs. That block's input width depends on the
+number of sources, so this number cannot change. The protocol and its ops (named tensor computations) are those of
 `fog_learning.research.vertical`, where the role that joins the outputs is called the junction.
 """
 
@@ -58,13 +58,14 @@ METHOD = Method(
     ops=OPS,
     root="junction",  # the role whose checkpoints make a round final
     build=build,
-    sections=("data", "train", "evaluation"),
+    sections=("data", "train", "evaluation"),  # the sections of the job file that it reads
     headline=(EVALUATION_METRICS, LOSS),  # the primary metrics, which users follow
     check=check,
     idle=ineffective_keys,
     preflight=preflight,  # checks the model on each node before the job starts
-    demands=requirements,
+    demands=requirements,  # the resources that it needs, by which the coordinator chooses nodes
     traffic=traffic,
+    # How the model is cut into the parts that the roles compute. "before" is the key that names the cut.
     segments=Segments("before", cut_points, junction_extra_flops, parameter_shapes),
     lockstep=True,  # all nodes advance together, and roll back together
     branches=True,  # each source has its own copy of the first blocks

@@ -1,8 +1,9 @@
 """Converts a user's nn.Module or a pretrained network to ONNX with torch's exporter, for serving. Imports torch.
 
 The `write_*` functions add the module to a graph under construction (`writer`), which already normalises the rows
-(examples). `value` names that normalised tensor, `spec` describes the architecture, and `content` is the job's result,
-the file with the trained weights. A multi-source module takes one tensor from each of several data sources.
+(examples). `value` names that normalised tensor, `spec` describes the architecture (`classes` is its number of
+outputs), and `content` is the job's result, the file with the trained weights. A multi-source module takes one tensor
+from each of several data sources.
 
 A module's blocks are its submodules that run one after another. It is exported once, with the inputs of its blocks as
 extra outputs. Those are the cut points, at which inference may be split between machines.
@@ -95,10 +96,11 @@ def write_module(
         Refused: The module may not run here.
         ConfigError: It cannot be built or exported, or its export gives different outputs.
     """
+    # A result may lack the layers that training never changes. They are added here.
     weights = with_frozen_base(ERROR_SUBJECT, card, spec, decode(bytearray(content)), allow_models, files)
     module = build_checked_module(ERROR_SUBJECT, spec, weights, torch.float32, allow_models)
     module.load_state_dict(weights)
-    try:
+    try:  # a module that cannot be cut is a single block, called "all"
         block_names = module_cuts.block_names(module.eval(), spec.input_shape) or ("all",)
     except ConfigError:
         block_names = ("all",)
@@ -114,6 +116,7 @@ def write_module(
         lambda size: [module_cuts.probe_examples(module, spec.input_shape, size)],
     )
     output, *block_inputs = _insert_graph(writer, proto, [value])
+    # `block_inputs` begins with the second block's, so each name is paired with the tensor that follows its block.
     for name, info in zip(block_names, block_inputs, strict=False):
         tensor = info.type.tensor_type
         shape = tuple(dim.dim_value for dim in tensor.shape.dim)
@@ -147,6 +150,7 @@ def write_pretrained(
     _check_against_torch(
         lambda rows: network(*rows), proto, spec, make_examples, COMPARISON_BATCH_SIZES[:2], PRETRAINED_TOLERANCE
     )
+    # The tokenizer comes from the base file, which holds the pretrained weights that training began with.
     if tokenizer := read_description(find_base(section, files), section.source).tokenizer:
         writer.proto.metadata_props.add(key="tokenizer", value=tokenizer)
     output = _insert_graph(writer, proto, [value])[0]

@@ -35,7 +35,7 @@ def media_rows(
 ) -> NDArray[Any]:
     """Decode the files or texts of a validated tensor into one row each.
 
-    `is_cancelled` is called before each file, and by default returns False.
+    `is_cancelled` is called before each file, and never cancels by default, since `bool()` is False.
     Raises DataError, whose message quotes nothing of the input.
     """
     count = tensor.shape[0]
@@ -98,7 +98,7 @@ def _decode_file(source: Path | bytes, signature: Signature, *image_limits: Any)
         if spec.datatype == "INT16":
             values = values.round().clip(*sound.scale)
     else:
-        image = signature.any_image
+        image = signature.any_image  # a DeclaredImage if there is one, or else the plain image format
         assert image is not None
         values = decode_image(source, image, *image_limits)
         if isinstance(image, DeclaredImage):

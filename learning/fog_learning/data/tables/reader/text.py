@@ -44,7 +44,8 @@ def read_text_blocks(
 ) -> Generator[tuple[int, str], None, None]:
     """Yield the number of the first line and the text of each block of about `size` characters.
 
-    Every line ends in a newline, except perhaps the last. A run of NUL characters is collapsed into one.
+    Every line ends in a newline, except perhaps the last. A run of NUL characters, as a power loss leaves in a file, is
+    collapsed into one.
     """
     line = 1
     incomplete_line = ""
@@ -113,7 +114,7 @@ def _detect_encoding(file: Path, head: bytes, encoding: str | None, notes: list[
                     f"data.format.encoding: {encoding!r} is not known; usual ones are utf-8, utf-16 and windows-1252"
                 )
             ) from None
-        if codecs.lookup(encoding).name != "utf-16":
+        if codecs.lookup(encoding).name != "utf-16":  # for plain "utf-16", the byte order is still to be guessed
             return encoding
     if codec is None:
         # Without a byte order mark, UTF-16 shows as zero bytes at only the even or only the odd offsets.
