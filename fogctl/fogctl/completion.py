@@ -43,6 +43,7 @@ def model_names(ctx: typer.Context) -> list[tuple[str, str]]:
 def _ask_quietly(ctx: typer.Context, request: ApiRequest[ReplyBody]) -> ReplyBody | None:
     """Ask the coordinator, or return None on failure. An error message would garble the line that is being typed."""
     session = Session(timeout=TIMEOUT_S)
+    # Copy the connection options that the user has already typed. `fleet` names a coordinator and its nodes.
     for key in ("broker", "fleet", "user", "password_file", "config"):
         setattr(session, key, ctx.params.get(key))
     try:

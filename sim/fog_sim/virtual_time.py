@@ -28,7 +28,7 @@ class Kernel:
     def __init__(self) -> None:
         self.now = 0.0
         self.events = 0
-        """Number of actions that ran, which the benchmark reports as events."""
+        """The number of actions that have run."""
         self._heap: list[tuple[float, int, Timer]] = []
         self._order = 0
 
@@ -61,7 +61,7 @@ class Kernel:
 
 
 class Wakeup:
-    """A single timer that can be rescheduled, for sans-IO cores whose `next_timer()` may change after every call."""
+    """A single timer that can be rescheduled, for an object whose next deadline may change after every call to it."""
 
     def __init__(self, kernel: Kernel, action: Action) -> None:
         self._kernel = kernel

@@ -34,7 +34,7 @@ def earliest(times: Iterable[float | None]) -> float | None:
 
 
 class HeartbeatScheduler:
-    """Keeps the timers for a node's messages to the coordinator. `AgentCore` supplies their content."""
+    """Keeps the timers for a node's messages to the coordinator. The caller supplies their content."""
 
     def __init__(
         self, node: str, nonce: str, site: str, heartbeat_s: float, rng: Random, effects: list[Effect]
@@ -68,8 +68,8 @@ class HeartbeatScheduler:
     def on_connected(self, now: float, urgent: bool = False) -> None:
         """Schedule an announcement, almost at once on the first connection and with jitter on later ones.
 
-        The jitter keeps a whole fleet from announcing at the same moment. `urgent` shortens it, because a transfer is
-        waiting for the announcement and the link may not last.
+        The jitter keeps all nodes from announcing at the same moment. `urgent` shortens it for a node that is training
+        or downloading, because its data waits for the announcement and the connection may not last.
         """
         self.connected = True
         reconnect_jitter_s = min(URGENT_JITTER_S if urgent else RECONNECT_JITTER_S, self._heartbeat_s / 2)

@@ -81,7 +81,7 @@ class PlainClient(paho.Client):
     def _ssl_wrap_socket(self, tcp_sock: socket.socket) -> ssl.SSLSocket:
         """Give the TLS handshake the full timeout, even if TCP had a short one.
 
-        The broker may be busy with the handshakes of an entire fleet.
+        The broker may be busy with the handshakes of all nodes at once.
         """
         self.tcp_connected = True
         self._connect_timeout = CONNECT_TIMEOUT_S
@@ -146,7 +146,7 @@ class PahoClient(PlainClient):
             self._fail_connection(None)
         self.read_bytes += len(data)
         for packet in packets:
-            if isinstance(packet, Received):
+            if isinstance(packet, Received):  # a parsed QoS 0 message; any other packet is raw bytes for paho
                 on_received(packet)
                 continue
             self._paho_input = io.BytesIO(packet)

@@ -46,7 +46,7 @@ class Compute(Struct, frozen=True):
     """
 
     serial: int
-    """Unique among all ops of a host. `tag` is not, because the task may use it again after a `Cancel`."""
+    """Unique among all ops of a host. `tag` is not, because the task may use it again after cancelling an op."""
     task: str
     epoch: int
     tag: Tag
@@ -105,6 +105,7 @@ class LogError(Struct, frozen=True):
 
 
 Effect = PublishFrame | Compute | WithdrawCompute | Persist | SubscribeBroadcasts | ReportChanged | LogError | Respond
+"""`PublishFrame` publishes one MQTT message, and `Respond` answers a request to a served model."""
 
 
 # -- messages between hosts ----------------------------------------------------------------
@@ -144,8 +145,8 @@ class Missing(Struct, frozen=True, tag="Missing"):
 class SafeLabelNotice(Struct, frozen=True, tag="Tidings"):
     """An otherwise empty message to a node that has had no other message for a long time.
 
-    Every message header carries the label of the root task's newest safe (replicated) checkpoint, which the receiver
-    needs to discard messages that it keeps for resending. `task` is the root.
+    Every message header carries the label of the root task's newest safe (replicated) checkpoint, so this message
+    delivers that label. The receiver needs it to discard messages that it keeps for resending. `task` is the root.
     """
 
     task: Task

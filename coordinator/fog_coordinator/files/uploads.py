@@ -1,7 +1,7 @@
 """Uploads of files by operators. The coordinator pulls each file from the client session that offers it.
 
-An upload is *unclaimed* until something, such as a job or a model version, needs it. This module does no I/O except
-through the store that it is given.
+A session is one run of the command-line client, fogctl. An upload is *unclaimed* until something, such as a job or a
+model version, needs it. This module does no I/O except through the store that it is given.
 """
 
 from __future__ import annotations
@@ -71,6 +71,7 @@ class Uploads:
         if existing is not None:
             del self._uploads[existing.fetch.file.digest]
         self._unclaimed = unclaimed
+        # "fogctl" is what error messages call the sender.
         self._uploads[file.digest] = _Upload(peer, FileFetch(now, self._store, file, "fogctl", policy=terms), now)
 
     def state(self, now: float, peer: FilePeer, digest: str) -> UploadState:
@@ -99,7 +100,7 @@ class Uploads:
         self._unclaimed = {digest: size for digest, size in self._unclaimed.items() if digest in counted_digests}
 
     def on_frame(self, now: float, peer: FilePeer, payload: bytes) -> bool:
-        """Handle a frame from a peer, and return whether that peer is uploading.
+        """Handle a frame (one MQTT payload of a file transfer) from a peer, and return whether that peer is uploading.
 
         Raises:
             WireError: The frame is malformed.

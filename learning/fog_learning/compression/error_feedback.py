@@ -167,6 +167,7 @@ class Residual(Struct):
             base.last_change,
             status="returned" if round_number < self.oldest_open_round else "open",
         )
+        # With error feedback a new receipt is now needed, unless the last one shows that this round has already closed.
         self.has_fresh_receipt = not self.feedback or (
             self.has_fresh_receipt and self.oldest_open_round > max(0, round_number - self.late_rounds)
         )
@@ -175,7 +176,10 @@ class Residual(Struct):
         return sent
 
     def _trim_sent_updates(self) -> None:
-        """Drop the oldest settled updates beyond the limit. Beyond twice the limit, drop unsettled ones too."""
+        """Drop the oldest settled updates beyond the limit. Beyond twice the limit, drop unsettled ones too.
+
+        An update is settled once it has been counted or returned, and the residual reflects that.
+        """
         max_kept = MAX_REMEMBERED_UPDATES + self.late_rounds
         for sent in self.sent_updates[:-max_kept]:
             is_settled = sent.status != "open" and sent.in_residual == (sent.status == "returned")
@@ -195,6 +199,7 @@ class Residual(Struct):
 
     def apply_receipt(self, receipt: Receipt) -> None:
         """Set the status of each kept update from a receipt that is addressed to this sender."""
+        # `receipt.counted` has the (round, fingerprint) of every counted update from `complete_from_round` on.
         forgotten_update_was_undone = self.last_forgotten_round >= max(1, receipt.complete_from_round) and all(
             round_number != self.last_forgotten_round for round_number, _ in receipt.counted
         )
@@ -208,11 +213,13 @@ class Residual(Struct):
             if (sent.round, sent.update_id.fingerprint) in receipt.counted:
                 sent.status = "counted"
                 self.is_unambiguous = True
+            # The receipt may not list updates that are this old, so one that is still open is assumed to have counted.
             elif sent.round < receipt.complete_from_round:
                 if sent.status == "open":
                     sent.status = "counted"
             elif sent.round < receipt.oldest_open_round:
                 sent.status = "returned"
+            # A rollback has undone the update, but it may count again.
             elif sent.status == "counted":
                 sent.status = "open"
 

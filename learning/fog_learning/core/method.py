@@ -105,7 +105,7 @@ class Role(Struct, frozen=True):
     machine: type[Machine]
     bound: Literal["slot", "free", "tree"]
     """How its tasks are placed. `slot` has one task on the node of each slot, `free` has `count` tasks wherever
-    placement puts them, and `tree` has one task on each inner node of the job's tree.
+    placement puts them, and `tree` has one task on each inner node of the job's aggregation tree.
     """
     count: int | Callable[[JobFile, AnyPlan], int] = 1
     """The number of tasks of a free role, or a function of the job and plan that gives it. A single task has the role's
@@ -132,7 +132,7 @@ class Role(Struct, frozen=True):
     heritable: bool = False
     """Whether a node that leaves may hand its slot's task and checkpoint to a peer in its local network, if the job
     lets samples leave their nodes. In a job without a data set, a `stateful` task moves to any node that `nodes.select`
-    admits when its own node is drained or is gone for long.
+    admits when an operator takes its own node out of service (drains it), or that node is gone for long.
     """
     rates: bool = False
     """Whether this free role evaluates in place of the root (`evaluation.by`). Its task runs on a node with data, and
@@ -310,8 +310,8 @@ class Method(Struct, frozen=True):
     """
     own: Callable[[AnyPlan], PersonalisationKind] = lambda plan: "none"
     """Returns whether the nodes have personalised models that go with the result. The root must then be a free role
-    that talks to the only slot role. That role should not be `stateful`, because the replicas of its checkpoints would
-    take models to other nodes although they are meant to stay.
+    that talks to the only slot role. The slot role should not be `stateful`, because the replicas of its checkpoints
+    would copy personalised models to other nodes.
     """
     own_to: Literal["result", "nodes"] = "result"
     """Where personalised models go unless the job sets `own_models.to`: into the result, or they stay on the nodes."""
@@ -364,7 +364,7 @@ class Method(Struct, frozen=True):
     """
     strategies: bool = False
     """Whether a job may bring a `strategy`, a user's own aggregation code. For that, the root must make each model by
-    ops with `Op.strategy`.
+    ops that are given this code (`Op.strategy`).
     """
     refuses: Mapping[str, str] = {}
     """The features that the method refuses, by their names in `fog_learning.features.table`. Each reason is the rest of
@@ -450,8 +450,8 @@ class Method(Struct, frozen=True):
         """Return the descriptor whose `learners`, `strategies`, `side_heads`, `autoencoders` and `contacts` follow from
         its other fields.
 
-        A built-in method calls this in place of setting them, and names in `refuses` what it cannot have although its
-        ops would allow it.
+        A built-in method calls this instead of setting them. If its ops suggest a feature that it does not support, it
+        lists that feature in `refuses`.
         """
         ops = {op.name for op in self.ops}
         trains_whole_model = self.rates_model and self.gives_model and self.segments is None

@@ -2,8 +2,8 @@
 checkpoints less often than every round.
 
 After a crash the root may then go back many rounds, so the nodes must be able to train all of them again. Each
-`Conflict` gives a setting that cannot be combined with it, the reason that the user is shown, and optionally the test
-that detects it.
+`Conflict` gives a setting that cannot be combined with `checkpoint`, the reason that the user is shown, and optionally
+the test that detects it.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ _TRAINED_ONCE_REASON: Final = (
 FEATURE: Final = Feature(
     "checkpoint.every_s",
     "Fewer checkpoints",
-    error_template=BLAME_FEATURE,
+    error_template=BLAME_FEATURE,  # an error names `checkpoint.every_s`, not the conflicting key
     rules=(
         Conflict(
             "method.name",
             "method $method needs all of its checkpoints; remove the key, or use fedavg or fog",
             is_neither_fedavg_nor_fog,
         ),
-        Conflict("data.arrive", _TRAINED_ONCE_REASON),
-        Conflict("method.movement", _TRAINED_ONCE_REASON),
+        Conflict("data.arrive", _TRAINED_ONCE_REASON),  # training examples (rows) arrive while the job runs
+        Conflict("method.movement", _TRAINED_ONCE_REASON),  # they are moved to other nodes
     ),
 )

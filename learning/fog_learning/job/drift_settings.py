@@ -1,8 +1,8 @@
 """The section `method.drift` of a job that serves a model, which sets how nodes measure drift in the requests that they
 get.
 
-A node groups the examples in its requests into windows, and compares each window with a reference from the time when it
-began to serve that version of the model.
+A node groups the examples in its requests into windows. The first windows after it began to serve a version of the
+model are its reference, with which it compares each later window.
 """
 
 from __future__ import annotations

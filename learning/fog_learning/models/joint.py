@@ -94,7 +94,7 @@ def build_branch_module(
 ) -> nn.Module:
     """Build one of `JointSpec.branches`.
 
-    A part that is cut out of a custom module is traced, and stays in the mode that `training` selects.
+    A part that is cut out of a custom module is traced, so it stays in training or evaluation mode, as given here.
     """
     return build_module(spec, 0, len(spec.block_names), seed, dtype, training)
 
@@ -166,7 +166,9 @@ def _widen_first_layer(module: nn.Module, spec: JointSpec, seed: int, dtype: tor
             raise ValueError("it has no matrix of weights")
         shape = (len(weight), weight.shape[1] * widened_shape[0] // original_shape[0], *weight.shape[2:])
         bound = 1 / sqrt(prod(shape[1:]))
+        # `stream` returns a random generator that is seeded by its arguments.
         weight.data = torch.from_numpy(stream("weights", seed, name).uniform(-bound, bound, shape)).to(dtype)
+        # Check that the module accepts the wider input, without advancing torch's random generator.
         with torch.no_grad(), torch.random.fork_rng(devices=[]):
             module(torch.zeros(2, *widened_shape, dtype=dtype))
     except Exception as error:  # a user's module may raise any exception

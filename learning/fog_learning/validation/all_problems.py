@@ -30,6 +30,7 @@ def collect_all_problems(document: Document, first_error: ConfigError, check: Ch
     reduced_document = document
     error = first_error
     while len(seen_messages) < MAX_PROBLEMS:
+        # `others` are the further problems that the same check has found.
         new_errors = [candidate for candidate in (error, *error.others) if str(candidate) not in seen_messages]
         if not new_errors:
             break
@@ -71,11 +72,15 @@ class _Problem:
         self.suggested_key: KeyPath = (*self.key[:-1], suggestion_match[1]) if suggestion_match else self.key
         self.is_unreadable = bool(missing_key_match or re.search(r"\bunknown\b|\bexpected\b.*\bgot\b", self.text))
         """The key is missing, unknown or has a wrong value, which is not so for a conflict between keys."""
+        # Any top-level key counts as a section, except an unknown one that resembles no valid key ("unknown key;") and
+        # does not hold a mapping.
         is_section = len(self.key) == 1 and (
             "unknown key;" not in self.text or isinstance(document.root.get(str(self.key[0])), dict)
         )
         self.is_fundamental = self.is_unreadable and (is_section or self.suggested_key[-1:] == ("name",))
         """A whole section cannot be read, or the name that decides what the section means."""
+        # The sections `method` and `learner` (the user's training code) and every `name` stay, because they decide what
+        # other keys mean.
         self.is_removable = self.key not in ((), ("method",), ("learner",)) and self.key[-1] != "name"
         self.is_in_file = document.without_key(self.key).root != document.root if self.key else False
 
@@ -94,5 +99,6 @@ class _Problem:
         return bool(self.key) and (self.key[: len(key)] == key or key[: len(self.key)] == self.key)
 
     def _mentions(self, key: KeyPath) -> bool:
+        """Whether the reason uses the key's last name as a key: after a dot or a quote, or before a colon or a dot."""
         name = re.escape(next(part for part in reversed(key) if isinstance(part, str)))
         return re.search(rf"[.`']{name}\b|\b{name}(:|\.\w)", self.reason) is not None

@@ -61,6 +61,7 @@ def flat_tree_warnings(job: JobFile, roles: Collection[str]) -> list[str]:
 
 def has_cluster_head_keys(job: JobFile) -> bool:
     """Whether the job has keys that take effect only with cluster heads, which `flat_tree_warnings` may name."""
+    # Ask as if only the root (the top server) had been placed, and no cluster head.
     return bool(flat_tree_warnings(job, {method_of(job).root}))
 
 
@@ -72,7 +73,7 @@ def _as_star(job: JobFile) -> JobFile:
 def _ineffective_keys(job: JobFile) -> Iterator[IneffectiveKeys]:
     method, plan = plan_of(job)
     yield from method.idle(job, plan)
-    yield from unread_keys(job)
+    yield from unread_keys(job)  # keys that other settings leave without effect
     yield from _ineffective_placement_keys(job, method, plan)
     if job.nodes.select.names:
         yield IneffectiveKeys("nodes.select", ("tier",), "nodes.select.names chooses the nodes, whatever their tier")
@@ -110,6 +111,7 @@ def _ineffective_placement_keys(job: JobFile, method: Method, plan: Struct) -> I
             reason = f"method {method.name} has no task without data"
         yield IneffectiveKeys("placement", NodeConstraints.__struct_fields__, reason)
     # `margin` and `hold_s` govern when a task moves to a cheaper node, which needs the method's costs (`demands`).
+    # With some keys, such as `compression`, an automatically chosen tree never changes.
     if job.topology == "auto" and (key := key_that_pins_tree(job)):
         yield IneffectiveKeys("placement", ("margin", "hold_s"), f"a job with {key} keeps its first tree")
     elif method.demands is None and job.topology != "auto":

@@ -15,8 +15,8 @@ from fog_common.wire.api.fleet import FleetOverview, OverviewJob
 from fog_common.wire.api.jobs import JobResult, JobStatus, RoundInfo
 
 OVERRIDABLE_ROUND_FIELDS: Final = frozenset({"evaluated_peer", "gains"})
-"""Fields of a round whose names users' code may already give to a metric. Such a metric takes the field's place in
-JSON.
+"""Fields of a round whose names are not reserved, because a user's code may already report a metric of that name. Such
+a metric replaces the field in the JSON.
 """
 RESERVED_METRIC_NAMES: Final = frozenset(
     {
@@ -43,8 +43,8 @@ RESERVED_METRIC_NAMES: Final = frozenset(
         ),
     }
 )
-"""The JSON keys next to which primary metrics (those by which a job is judged) appear, including the keys of `fogctl
-demo` and `fogctl sim`. A primary metric may not have one of these names.
+"""The names that a primary metric (one by which a job is judged) may not have. They are the other keys of the JSON
+objects in which such metrics appear, including those that `fogctl demo` and `fogctl sim` print.
 """
 
 

@@ -74,6 +74,7 @@ class GossipResultOracle:
                 *violations,
                 f"the result is said to hold the models of {averaged_peers}, and {sorted(self._examples)} have trained",
             ]
+        # A round's "updates" is the number of peers that finished it.
         unfinished_count = len(peer_outcomes) - status["history"][-1]["updates"]
         if not self._is_mean(flatten(result), averaged_peers, unfinished_count):
             violations.append(f"the result is not the weighted mean of the last models of {averaged_peers}")
@@ -87,16 +88,16 @@ class GossipResultOracle:
     def _is_mean(self, result: Array, averaged_peers: list[str], unfinished_count: int) -> bool:
         """Whether the result is the weighted mean of one recent model from each peer.
 
-        `unfinished_count` peers did not finish the last round, so that many may contribute another model than that of
-        their newest exchange.
+        `unfinished_count` peers did not finish the last round, so up to that many may contribute a model other than the
+        one from their newest exchange.
         """
         examples = [self._examples[peer] for peer in averaged_peers]
         for models in product(*(reversed(self._recent[peer]) for peer in averaged_peers)):
-            unmixed_count = sum(
+            other_model_count = sum(
                 model is not self._mixed.get(peer) for peer, model in zip(averaged_peers, models, strict=True)
             )
             if (
-                unmixed_count <= unfinished_count
+                other_model_count <= unfinished_count
                 and np.abs(np.average(models, axis=0, weights=examples) - result).max() <= TOLERANCE
             ):
                 return True

@@ -52,6 +52,10 @@ class SplitTrainingOracle(StandinBackend):
 
         `steps_taken` is the step count that its inputs carry. `local` stands for a node's layers, and `opt` for an
         optimiser's state. An input that comes from one node has that node's slot as the last digit of its name.
+
+        Forward, the front outputs its activations as `rows`, and the trunk as `features`. `graph` is an autograd graph.
+        Backward, `heads` and `cut` are the gradients of the trunk's output and input, and `tail` and `grads` are those
+        of the head's and the trunk's weights.
         """
 
         def unchanged(*names: str) -> Counts:
@@ -107,4 +111,4 @@ class SplitTrainingOracle(StandinBackend):
                 )
         if all(record["accuracy"] is None for record in history):
             violations.append("no round was evaluated")
-        return Verdict(violations, False)
+        return Verdict(violations, False)  # False: no claim that every round counted every slot's update

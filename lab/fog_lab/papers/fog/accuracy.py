@@ -50,6 +50,7 @@ def accuracy_by_round(workload: Workload, schedule: ClusterSchedule, seed: int) 
         return update
 
     def mixing_weights(head: str, members: Iterable[str], round_number: int) -> dict[str, float]:
+        # "sample" means that one random member sends the result to the head.
         leader = ConsensusLeader(head, seed, "sample", convert(spec["method"]["consensus"], Consensus))
         return _mixing_weights(leader, sorted(members), round_number)
 
@@ -91,6 +92,7 @@ def _mixing_weights(leader: ConsensusLeader, members: list[str], round_number: i
     """Return the sampled member's row of W^k, omitting members that are more than k hops away from it."""
     graph = leader.build_graph(len(members))
     mixing = np.array([[row.get(index, 0.0) for index in range(len(members))] for row in metropolis_weights(graph)])
+    # `random_holders` yields members in the random order in which the real head would pick them.
     sampled = members.index(next(leader.random_holders(members, round_number)))
     row = np.linalg.matrix_power(mixing, leader.iterations_for(graph))[sampled]
     return {name: float(weight) for name, weight in zip(members, row, strict=True) if weight}

@@ -34,6 +34,7 @@ from fog_sim.links import PRESETS, WIRED
 FIXED_ITERATIONS: Final = (1, 2, 4, 8, 16, 32)
 QUICK_FIXED_ITERATIONS: Final = (1, 8)
 PARTITIONS: Final = ("dirichlet", "shards")
+"""Two non-IID ways to divide the data. "shards" sorts the examples by label and deals out pieces of that list."""
 ACCURACY_TOLERANCE: Final = 0.005
 """Accuracies that differ by less count as equal: two of the test images."""
 
@@ -42,7 +43,7 @@ class ErrorMeasuringBackend(ExactBackend):
     """Compares each model that the root evaluates with the mean of that round's updates in float64.
 
     It sees both because it runs the ops (named tensor computations) of all tasks, which are the server, heads and
-    trainers.
+    trainers. Its base class is a torch backend that all simulated nodes share.
     """
 
     def __init__(self, *args: Any, **options: Any) -> None:
@@ -112,11 +113,11 @@ class RingFleet(Struct, frozen=True, kw_only=True):
             FixedTask(f"trainer-{slot}", "trainer", slot, head, "thing", head) for slot, head in enumerate(head_of_slot)
         ]
         tasks = [FixedTask("server", "server", tier="cloud", site="cloud"), *heads, *trainers]
-        links = PRESETS["fog"]
+        network = PRESETS["fog"]  # `link` is each node's LTE uplink, and `d2d` the WiFi to its neighbours
         fixed_fleet = FixedFleet(
             spec,
             tasks,
-            links=lambda task: (links.link or WIRED, links.d2d),
+            links=lambda task: (network.link or WIRED, network.d2d),
             backend=partial(open_backend, kind=ErrorMeasuringBackend),
             seed=seed,
         )

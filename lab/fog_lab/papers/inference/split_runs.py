@@ -3,6 +3,8 @@
 Each job cuts a model between two blocks (groups of layers), so that a device runs the first blocks and another node
 runs the rest. A serving option either fixes the cut point or, with `auto`, leaves it to the coordinator. A route is the
 text that says which blocks run on which node. Each answer is compared with that of the unsplit model.
+
+The testbed is a set of simulated or real nodes. A link is the named kind of the device's network connection.
 """
 
 from __future__ import annotations
@@ -104,18 +106,18 @@ class _RequestSender:
             self._bytes.append(testbed.link_bytes() - bytes_before)
 
     def count_wrong_answers(self) -> int:
-        full_model = ProbeSession(export_of(self._model).full_model_bytes)
+        onnx_session = ProbeSession(export_of(self._model).full_model_bytes)
         tolerance = TOLERANCE[self._option.activations]
         expected = (
-            full_model.run({"input": synthetic_image(self._model, index)})[0] for index in range(len(self.answers))
+            onnx_session.run({"input": synthetic_image(self._model, index)})[0] for index in range(len(self.answers))
         )
         return sum(
             not is_close(answer, scores, tolerance) for answer, scores in zip(self.answers, expected, strict=True)
         )
 
     def metrics(self, link: str) -> OptionMetrics:
-        cut = self._testbed.current_cut(self.job)
-        route, predicted_s = ("", None) if cut is None else (cut.taken, cut.row_s)
+        split_info = self._testbed.current_cut(self.job)
+        route, predicted_s = ("", None) if split_info is None else (split_info.taken, split_info.row_s)
         return OptionMetrics(
             link,
             self._option,
@@ -138,7 +140,7 @@ def is_close(answer: Array | None, scores: Array, tolerance: float) -> bool:
 
 def simulate_option(model: str, link: str, option: ServingOption, requests: int) -> OptionMetrics:
     """Measure an option alone on a simulated fleet, so that no other job adds bytes or joules."""
-    testbed = SimTestbed(model, link, option.entry)
+    testbed = SimTestbed(model, link, option.entry)  # `entry` is the node that receives the requests
     sender = _RequestSender(testbed, model, option, *_submit_and_settle(testbed, [option]))
 
     def send_requests(count: int, timed: bool) -> None:
@@ -193,8 +195,8 @@ def measure_adaptation(open_testbed: OpenTestbed, model: str, links: Sequence[st
             deadline = testbed.now() + seconds
             while testbed.now() < deadline:
                 sender.send_request()
-            cut = testbed.current_cut(sender.job)
-            return cut.taken if cut is not None else ""
+            split_info = testbed.current_cut(sender.job)
+            return split_info.taken if split_info is not None else ""
 
         first_route = route = send_requests_for(SECONDS_PER_LINK)
         for link in links[1:]:
@@ -223,7 +225,7 @@ def _submit_and_settle(testbed: Testbed, options: Sequence[ServingOption]) -> li
     jobs = [testbed.submit(option) for option in options]
     deadline = testbed.now() + SETTLE_TIMEOUT_S
     for option, job in zip(options, jobs, strict=True):
-        while (cut := testbed.current_cut(job)) is None or not cut.settled:
+        while (split_info := testbed.current_cut(job)) is None or not split_info.settled:
             if testbed.now() >= deadline:
                 raise TimedOut(f"{option.title}: the job {job} has no settled cut after {SETTLE_TIMEOUT_S:g} s")
             testbed.wait(POLL_INTERVAL_S)

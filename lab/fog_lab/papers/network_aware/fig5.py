@@ -27,7 +27,10 @@ from fog_lab.papers.network_aware.runs import (
 def run(
     settings: ExperimentSettings, fleet: OffloadingFleet | None = None, sizes: Sequence[int] = (10, 20, 30, 40, 50)
 ) -> ExperimentOutcome:
-    """Run the experiment. Tests override `fleet` and `sizes`."""
+    """Run the experiment.
+
+    `fleet` has the parameters of the network and its data, and `sizes` the node counts to compare. Tests override both.
+    """
     fleet = fleet or OffloadingFleet()
     seeds = settings.seed_range(full=5, quick=1)
     outcome = new_outcome(fleet, settings, seeds)
@@ -43,6 +46,7 @@ def run(
             {size: replace(sized_fleet, link_cost=1 / sized_fleet.nodes) for size, sized_fleet in fleets.items()},
         ),
     ):
+        # For each node count, plan over many seeds, and add the costs per point to `outcome`.
         costs = sweep_costs(
             outcome,
             settings,

@@ -22,8 +22,8 @@ DROP_STRAGGLERS_JOB: Final = {"stragglers": {"quorum": QUORUM, "mad_factor": 0.0
 `mad_factor` (a multiple of the arrival times' median absolute deviation) and `grace_s` would extend the wait.
 """
 SIMULATION_NOTES: Final = (
-    "Training is real (torch, CPU), by the same state machines, transfer and messages as on a fleet.",
-    "Time is simulated: an op takes its FLOPs by the speed of its node, on a local network.",
+    "Training is real (torch, CPU), with the same protocol code, data transfer and messages as on real nodes.",
+    "Time is simulated: a computation lasts its FLOPs divided by its node's speed. The nodes share a local network.",
 )
 
 
@@ -91,7 +91,7 @@ class StragglerFleet(Struct, frozen=True, kw_only=True):
         target.
         """
         evaluate_every = 1
-        is_asynchronous = "rounds" in job_sections
+        is_asynchronous = "rounds" in job_sections  # this section turns on buffered asynchronous rounds
         if is_asynchronous:
             evaluate_every = max(1, round(QUORUM * self.nodes / job_sections["rounds"]["buffer"]))
         return {
@@ -110,13 +110,15 @@ class StragglerFleet(Struct, frozen=True, kw_only=True):
     ) -> TimeToAccuracy:
         """Run a job, extended by `job_sections`, until it reaches the target or has had `max_evaluations`."""
         spec = self.spec(job_sections, partition, max_evaluations, seed)
-        slowness = self.slowdown_factors(seed)
+        slowdown_factors = self.slowdown_factors(seed)
         # Each task (the server or a trainer) has its own node. The server holds no data, so its slot is -1.
         fixed_fleet = FixedFleet(
             spec,
             star_tasks(spec, self.nodes),
-            links=lambda task: (LAN, None),
-            node_model=lambda task: CLOUD_NODE if task.slot < 0 else NodeModel(flops=self.flops / slowness[task.slot]),
+            links=lambda task: (LAN, None),  # the link to the broker, and no device-to-device link
+            node_model=lambda task: (
+                CLOUD_NODE if task.slot < 0 else NodeModel(flops=self.flops / slowdown_factors[task.slot])
+            ),
             seed=seed,
         )
         return TimeToAccuracy.measure(target, fixed_fleet)

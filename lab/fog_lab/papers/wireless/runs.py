@@ -31,15 +31,17 @@ class CellRun(Struct, frozen=True, kw_only=True):
     node: NodeModel = NodeModel()
 
     def build_fleet(self, seed: int) -> FixedFleet:
-        """Build a simulated fleet with one node for each task, which is the server or a trainer.
+        """Build the simulated nodes, one for each task. A task is the server or a trainer.
 
         `seed` determines the job, the nodes' positions and the fading.
         """
         spec = {"name": "wireless", **self.job, "seed": seed}
-        rows = TorchBackend(job_from(spec), {}, self.nodes, device="cpu", threads=1, read=load_dataset_cached).rows
+        partitioned_data = TorchBackend(
+            job_from(spec), {}, self.nodes, device="cpu", threads=1, read=load_dataset_cached
+        ).rows
         # Record how many examples (rows) each trainer has. Its slot numbers its part of the data. The server's is -1.
         tasks = [
-            task if task.slot < 0 else replace(task, rows=len(rows.train(task.slot)))
+            task if task.slot < 0 else replace(task, rows=len(partitioned_data.train(task.slot)))
             for task in star_tasks(spec, self.nodes)
         ]
         return FixedFleet(
@@ -63,7 +65,7 @@ class CellRun(Struct, frozen=True, kw_only=True):
 
         history = fixed_fleet.run(should_stop=is_out_of_time).history
         return radio_report(
-            fixed_fleet.station.log,
+            fixed_fleet.station.log,  # how each node used the airtime that it was granted
             [record for record in history if seconds is None or record.closed_at <= seconds],
-            fixed_fleet.station.air,
+            fixed_fleet.station.air,  # the over-the-air uplink, or None
         )

@@ -24,7 +24,7 @@ from fog_common.wire.data.data_stats import HISTOGRAM_BINS, ColumnSummary, Datas
 from fog_common.wire.data.inputs import ColumnKind
 
 BIN_RANGE_DEVIATIONS: Final = 4.0
-"""Standard deviations on each side of the fleet's mean that the equal bins cover."""
+"""Standard deviations on each side of the mean over all nodes that the equal-width bins cover."""
 MAX_BIN_LIMIT: Final = 1e100
 """The largest magnitude of a histogram limit in a query."""
 
@@ -33,7 +33,7 @@ SummariesByNode = Mapping[str, DatasetSummary]
 
 @dataclass(frozen=True, slots=True)
 class PooledColumn:
-    """The statistics of one column across the fleet."""
+    """The statistics of one column across all nodes."""
 
     overall: ColumnStats
     """The combined statistics of the nodes on which the column has its most common kind."""
@@ -87,17 +87,19 @@ def _majority_kind(name: str, summaries: SummariesByNode) -> tuple[ColumnKind, S
 
 def _pooled_moments(name: str, summaries: SummariesByNode) -> tuple[float, float] | None:
     """Return the mean and standard deviation over all nodes, or None if no node reported them."""
-    parts = [
+    node_moments = [
         (summary.value_count(name), *moments)
         for summary in summaries.values()
         if (moments := summary.columns[name].moments) is not None
     ]
-    if not parts:
+    if not node_moments:
         return None
-    total = sum(count for count, _, _ in parts)
-    _, first_mean, _ = parts[0]  # summing relative to this keeps a constant column's deviation at exactly 0
-    mean = first_mean + sum(count / total * (node_mean - first_mean) for count, node_mean, _ in parts)
-    variance = sum(count / total * (deviation**2 + (node_mean - mean) ** 2) for count, node_mean, deviation in parts)
+    total = sum(count for count, _, _ in node_moments)
+    _, first_mean, _ = node_moments[0]  # summing relative to this keeps a constant column's deviation at exactly 0
+    mean = first_mean + sum(count / total * (node_mean - first_mean) for count, node_mean, _ in node_moments)
+    variance = sum(
+        count / total * (deviation**2 + (node_mean - mean) ** 2) for count, node_mean, deviation in node_moments
+    )
     return mean, sqrt(variance)
 
 
@@ -177,7 +179,10 @@ def _node_column_stats(name: str, column: ColumnSummary) -> ColumnStats:
 
 
 def _estimate_bin_counts(column: ColumnSummary, values: int, edges: Sequence[float]) -> list[float]:
-    """Estimate each bin's count. Merged and unreported values are spread as a normal with the node's moments."""
+    """Estimate how many of a node's `values` (their total number) fall into each bin.
+
+    The counts of merged and unreported bins are divided among them by a normal distribution with the node's moments.
+    """
     width = edges[1] - edges[0]
     mean, deviation = column.moments or (edges[HISTOGRAM_BINS // 2], 0.0)
     scale = max(deviation, width / 2) or 1.0

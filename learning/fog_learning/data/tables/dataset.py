@@ -46,7 +46,10 @@ Array = np.ndarray[Any, Any]
 
 
 def check_no_missing(table: Table, position: int, name: str) -> None:
-    """Raise `Unclear` with the line of the column's first missing value, if it has one."""
+    """Raise `Unclear` with the line of the column's first missing value, if it has one.
+
+    That is a DataError for files that can be read in several ways, among which the job must choose.
+    """
     missing = table.columns[position].missing
     if missing.any():
         remedies = (
@@ -63,7 +66,7 @@ def check_no_missing(table: Table, position: int, name: str) -> None:
 
 
 def drop_incomplete_rows(file: object, table: Table, positions: Collection[int]) -> Table:
-    """Drop the rows that lack a value in one of these columns, with a note. Raise `DataError` if none is left."""
+    """Drop the rows that lack a value in one of these columns, and tell the user. Raise `DataError` if none is left."""
     incomplete = np.logical_or.reduce([table.columns[position].missing for position in positions])
     if not incomplete.any():
         return table
@@ -112,7 +115,7 @@ def raw_matrix(
         DataError: A value is too large, or is missing where that is not allowed.
     """
     dtypes = [_checked_dtype(table, position, name, options.missing == "keep") for name, position in features.items()]
-    x = np.empty((table.rows, len(raw_columns)), dtype or max(dtypes))
+    x = np.empty((table.rows, len(raw_columns)), dtype or max(dtypes))  # "float64" sorts after "float32"
     for target_index, (position, raw_column) in enumerate(zip(features.values(), raw_columns, strict=True)):
         column = table.columns.pop(position)
         if column.kind == "word":
@@ -126,7 +129,7 @@ def raw_matrix(
 
 
 def kinds_note(raw_columns: Sequence[InputColumn]) -> list[str]:
-    """Return a note that lists the non-numeric columns, or no note if there are none."""
+    """Return a note (a remark for the user) that lists the non-numeric columns, or no note if there are none."""
     descriptions = [f"{column.name} ({column.kind}s)" for column in raw_columns if column.kind != "number"]
     if not descriptions:
         return []
@@ -261,6 +264,7 @@ def _select_columns_redacted(source: TableFiles, options: LoadOptions) -> Column
     except DataError as error:
         if source.names_certain or not source.has_header:
             raise
+        # Keep the full text for this node, and use its most redacted form (`public`) for anything that leaves it.
         raise type(error)(Problem(str(error), problem_of(error).public)) from None
 
 
@@ -346,7 +350,7 @@ def check_numeric_column(
     """Raise `DataError` with the line of the column's first number that is missing or does not fit float32."""
     values = table.columns[position].values
     if not fits_float32(values):
-        row = int((abs(values) <= FLOAT32_MAX).argmin())
+        row = int((abs(values) <= FLOAT32_MAX).argmin())  # the first False, which a NaN gives too
         value = values[row]
         reason = "the value is missing" if np.isnan(value) else f"{value:g} is {float32_problem(value)}"
         raise DataError(

@@ -105,7 +105,10 @@ class LocalRoundTable(Struct):
             group.pop(slot, None)
 
     def invite(self, slot: int, base: ModelVersion) -> LocalRound:
-        """Record that a live trainer is asked to train from `base`. A training already begun still counts."""
+        """Record that a live trainer is asked to train from `base`.
+
+        It may already be training from an earlier base, so the oldest ones stay valid beside the newest.
+        """
         local_round = self.by_slot[slot]
         if base not in local_round.bases:
             local_round.bases = (*local_round.bases[: MAX_BASES - 1], base)
@@ -166,7 +169,8 @@ def advance_op(
 ) -> RunOp:
     """Return the op that computes the next model, tagged ("advanced", version + 1).
 
-    The order of `arrivals` has no effect. `scheme` is their compression scheme, if they have one.
+    The order of `arrivals` has no effect. `scheme` is their compression scheme, if they have one. For update i, the op
+    takes the change of the weights as `add{i}`, the example count as `n{i}`, and its scale as `factor{i}`.
     """
     refs: dict[str, Ref] = {"weights": weights}
     params: OpParams = {
@@ -364,7 +368,7 @@ class BufferServer(ServerWithChannel):
             case Delivered(sender, LocalRoundFailed(local_round, reason)) if self.local_rounds.record_failure(
                 self.local_rounds.slot_by_task[sender], local_round, printable(reason, 300)
             ):
-                return [ReportMetric("updates", 1, "troubled")]
+                return [ReportMetric("updates", 1, "troubled")]  # the metric's label for a failed training
             case Delivered(sender, FullModelRequest()) if self.channel.request_full_model(
                 self.local_rounds.slot_by_task[sender]
             ):
@@ -455,6 +459,7 @@ class BufferServer(ServerWithChannel):
         """
         if not self._is_open or (replica := super().state_for_replica()) is None:
             return None
+        # The open evaluations hold models, so only the settings (the job's section `adaptation`) are kept.
         evaluations = ServerEvaluations(adaptation=self.evaluations.adaptation) if self.evaluations else UNSET
         strategy = self.strategy.for_small_replica() if self.strategy else UNSET
         return replace(replica, weights=None, evaluations=evaluations, strategy=strategy)
@@ -465,7 +470,7 @@ class BufferServer(ServerWithChannel):
         return ops
 
     def _ops_after_restore(self, label: int) -> list[Command]:
-        """Return the ops that were issued before the checkpoint, which the runtime does not repeat."""
+        """Return the ops that were issued before the checkpoint of round `label`, which the runtime does not repeat."""
         if not self.channel.rebuilds_models:
             return []
         self.aggregating_count = 0
@@ -582,7 +587,7 @@ class BufferServer(ServerWithChannel):
             Send(
                 local_round.task,
                 self.channel.call(slot, local_round.number, local_round.bases, self.weights),
-                latest=True,
+                latest=True,  # a newer call to this trainer makes this one obsolete
             )
             for slot, local_round in local_rounds.items()
         ]
@@ -730,6 +735,7 @@ class BufferServer(ServerWithChannel):
         self.base = ModelVersion(round_number, next_branch(previous_base.branch, update_keys))
         self.aggregating_count = 0
         is_evaluated = round_log.is_evaluated(round_number)
+        # With `rate`, the round enters the history only once it has been evaluated.
         close_commands = round_log.close(record, rate=is_evaluated, weights=self._model)
         metric_commands = [
             *report_loss(record.numbers),
@@ -771,6 +777,7 @@ class BufferServer(ServerWithChannel):
             return []
         if not self.evaluations:
             return [RunOp("evaluate", {"weights": self._model}, ("rated", round_number), {"round": round_number})]
+        # `digest` identifies the model of the previous evaluation, so that only the changes since then need be sent.
         model = self.channel.evaluation_model(self._model, self.evaluations.digest)
         return self.evaluations.begin(
             EvaluationCall(self.base, model), self._model, self._evaluators, now, round_number >= self.round_log.rounds

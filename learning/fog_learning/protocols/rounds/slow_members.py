@@ -24,7 +24,7 @@ from fog_common.wire.text import format_list
 from fog_learning.job.sections import Stragglers
 
 BACKOFF_AFTER_ROUNDS: Final = 6
-"""Among equally fast members, one rarely misses this many rounds in a row. The job's allowed lateness is added."""
+"""Among equally fast members, one rarely misses this many rounds in a row. The job's `late_rounds` is added."""
 NEAR_MISS_SHARE: Final = 0.25
 """An update that is late by less than this fraction of its round is a near miss.
 
@@ -45,7 +45,7 @@ def queue_length(previous_round: int, round_number: int, late_rounds: int = 0) -
 
     `previous_round` is the round of its previous update, and `late_rounds` is how late an update may be and still
     count. After a backoff the result is 1, which withdraws the updates that still wait for the uplink, since none of
-    them can count.
+    them can count. Otherwise it is the general limit for unacknowledged messages.
     """
     has_skipped_rounds = previous_round and round_number > previous_round + late_rounds + 1
     return 1 if has_skipped_rounds else MAX_SPOOLED_IN_FLIGHT
@@ -87,6 +87,7 @@ class Straggler(Struct, omit_defaults=True):
 
         If the job accepts late updates (`stragglers.late: accept`), that takes a few calls to find out.
         """
+        # Its backoff has had to double again, or its last try was answered but did not count.
         has_failed = self.doublings > 1 or (self.took_s > 0 and not self.tries)
         return not self.counts_late and (has_failed or settings.late == "drop")
 
@@ -163,6 +164,7 @@ class StragglerBackoff(Struct, omit_defaults=True):
         straggler.took_s = now - straggler.called_at
         straggler.took_rounds = self.round - round_number
         straggler.called_at = None
+        # After its first try it gets another at once. After a later one it waits out its backoff.
         if straggler.tries == 1:
             straggler.retry_at = now
         else:

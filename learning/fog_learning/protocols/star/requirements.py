@@ -73,7 +73,7 @@ def requirements(
     shared_value_count = shared_parameter_count(spec, plan.layers)
     weight_bytes = float(shared_value_count * value_bytes(job))
     slots = max(1, slots - job.held_out)
-    # The size of the local state and its undo history, in copies of the model.
+    # The weights that stay on a trainer, in copies of the model. It also keeps their earlier values, to undo rounds.
     if keeps:
         local_fraction = 1.0
     elif plan.layers and parameters:
@@ -81,7 +81,8 @@ def requirements(
     else:
         local_fraction = 0.0
     local_state_copies = (MAX_UNDO_ROUNDS + 1) * local_fraction
-    blocks = (len(spec.facts()) + len(spec.exits)) * _block_overhead(job, spec) + 1  # drawing a batch counts as a block
+    # `facts()` has one item per block. Each early exit counts as a block too, and so does drawing a batch.
+    blocks = (len(spec.facts()) + len(spec.exits)) * _block_overhead(job, spec) + 1
     # A node's overhead per step is measured on a benchmark model, so count in steps of that model.
     benchmark_steps = passes * steps * blocks / BENCHMARK_MODEL_BLOCKS
     sample_size = None if job.participation is None else job.participation.sample_size(slots)
@@ -122,7 +123,7 @@ def requirements(
     # Memory is counted in copies of the model. Small updates arrive in memory, all at once.
     trainer_copies = 4.0
     server_copies = 7.0 + max(held_updates, updates * up_bytes / max(1.0, weight_bytes))
-    if large_model_bytes(job, spec):
+    if large_model_bytes(job, spec):  # 0 for a small model; a large one's copies are counted in detail
         keeps_received_model = (
             (trainer_checkpoints and not compresses)
             or passes > 1
@@ -141,12 +142,12 @@ def requirements(
             server_copies -= 1
     return (
         Requirements(
-            title="",
+            title="",  # only needed to tell several ways apart
             cycle=(trainer_phase, server_phase),
             beside=evaluation_phases(job, spec, "server" if job.evaluation.at_root else EVALUATOR, test_examples),
             steps=steps,
-            chosen=sample_size,
-            waits_for=job.stragglers.quorum,
+            chosen=sample_size,  # the trainers sampled for a round, or None for all
+            waits_for=job.stragglers.quorum,  # the fraction of them for which a round waits
             memory={
                 "trainer": role_memory_bytes(
                     job, spec, trainer_copies + local_state_copies + compression_copies, trains=True

@@ -125,7 +125,7 @@ class CompressedTrainerChannel(CompressedClientChannel, PlainTrainerChannel):
     `follower` holds the reconstructed model, and the `residual` holds what compression has left out of earlier updates.
 
     The op tagged "first" creates the initial model from the job's seed, "followed" applies the server's changes, and
-    "encoded" compresses an update.
+    "encoded" compresses an update. To "fetch" a model is to reconstruct it with the first two.
     """
 
     keeps_model = True
@@ -164,8 +164,11 @@ class CompressedTrainerChannel(CompressedClientChannel, PlainTrainerChannel):
         return [], [event]
 
     def _record_call(self, call: CodedCall, now: float) -> None:
+        # A call to one trainer has its `receipt`, and a broadcast call has the `receipts` of all trainers.
         self.record_delivery(call.model, call.receipt or call.receipts, now)
         self.calls_received += 1
+        # Allow a new CatchUpRequest if the awaited answer cannot lead to this call's model, as only MAX_KEPT_CHANGES
+        # changes are kept, or if it may have been lost while the trainer was away (`rejoined`).
         pending_answer_suffices = (
             self.pending_request_round < call.round_number <= self.pending_request_round + MAX_KEPT_CHANGES
         )
@@ -173,6 +176,11 @@ class CompressedTrainerChannel(CompressedClientChannel, PlainTrainerChannel):
             self.pending_request_round = 0
 
     def _event_after_catch_up(self, answer: CatchUp, current_call: ReceivedCall | None) -> RetryFetch | CallObsolete:
+        """Decide whether the current call is obsolete.
+
+        It is if no call has come since the request, yet the server answers with another model than the call's, and the
+        call's model cannot be reconstructed.
+        """
         assert current_call is not None
         assert isinstance(current_call.message, CodedCall)
         digest = current_call.message.model.digest
@@ -238,7 +246,7 @@ class SecureTrainerChannel:
     def resolve_model(self, call: ReceivedCall) -> Ref | RunOp | ModelUnavailable | SentUpdate:
         model = self.inner.resolve_model(call)
         if isinstance(model, Ref):
-            self.secure_sum.release()
+            self.secure_sum.release()  # drop any update that is still held back
             self.state.base_weights = model
         return model
 
@@ -260,6 +268,7 @@ class SecureTrainerChannel:
         ready_notice = self.state.ready_notice
         if not self.secure_sum.update or not ready_notice:
             return None
+        # A `branch` tells apart two models of the same round, which a rollback of the server can produce.
         answers_call = (ready_notice.round, ready_notice.branch) == (call.round_number, call.branch)
         return ready_notice if answers_call else None
 

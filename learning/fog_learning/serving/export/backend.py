@@ -78,9 +78,9 @@ class ExportBackend(BackendDefaults):
             raise ConfigError("the job needs a model of a coordinator's registry; submit it")
         self.card = registered.card
         self.source = registered.source
-        self.precision = registered.precision
+        self.precision = registered.precision  # the type of the exported weights
         self.plan = plan
-        self.version = registered.registry
+        self.version = registered.registry  # its name in the registry, such as NAME:3
         self.job = replace(job, loss="mse" if self.card.loss == "mse" else "cross_entropy")
         self.allow_models = allow_models
         self._paths = paths or {}
@@ -141,6 +141,7 @@ class ExportBackend(BackendDefaults):
             return [public(f"this node lacks {', '.join(missing)}: pip install '{extra}', or choose another node")]
         try:
             if needs_torch:
+                # This checks that the node may run the model's code, so the input shape and class count are dummies.
                 resolve_model(self.card.model, (1,), 1, self.allow_models)
             elif self.card.learner is not UNSET:
                 self.learner_process()

@@ -113,6 +113,10 @@ def load_blocks(backend: SessionBackend, task: str, inputs: Mapping[str, Any], p
     max_batch = int(params["max_batch"])
 
     def new_graph(content: bytes, export: Export, read: Callable[[], bytes]) -> Runnable:
+        """Open a graph on the CPU. It may later move to an accelerator (a provider), which gets the file from `read`.
+
+        The first block may take the node's normalisation parameters (`scale_feed`) as extra inputs.
+        """
         is_first_block = export.signature.inputs[0] == release.export.signature.inputs[0]
         return backend.providers.accelerate(
             backend.open(content, export, 0),
@@ -170,6 +174,7 @@ def advance(backend: SessionBackend, task: str, inputs: Mapping[str, Any], param
     groups = [[unpack_rows(rows, session.input_spec, codec) for rows in group] for group in inputs["argument"]]
     parts = [rows for group in groups for rows in group]
     output = _advance_batch(session, parts, session.begin_batch(int(params["batch"])))
+    # A node without blocks forwards the model's inputs, which are sent without loss (None).
     output_codec = codec if session.blocks.stop else None
     inputs_fit_uint8 = to_uint8_if_lossless(parts[0]) is not None if params.get("look") else None
     results = []
@@ -194,7 +199,10 @@ def advance(backend: SessionBackend, task: str, inputs: Mapping[str, Any], param
 
 
 def _advance_batch(session: SegmentSession, parts: Sequence[Rows], options: Terminable) -> SegmentOutput:
-    """Run the parts as one batch, or else one by one. The rows of a part that fails get an error status."""
+    """Run the parts as one batch, or else one by one. The rows of a part that fails get an error status.
+
+    Another thread can interrupt the run through `options`.
+    """
     rows = parts[0] if len(parts) == 1 else np.concatenate(parts)
     status = ROW_FAILED
     if session.blocks.start == 0 and values_problem(session.signature, session.signature.inputs[0].name, rows):

@@ -40,7 +40,9 @@ def captured_dataset(job: JobFile, path: str, inputs: Inputs, weight_files: Mapp
     x = arrays[0]
     columns = tuple[InputColumn, ...]()
     pretrained = pretrained_of(job.model)
+    # The shape of one example. A table's columns may be divided between two arrays, of numbers and of strings.
     shape = (sum(array.shape[1] for array in arrays), *x.shape[2:]) if inputs.columns and x.ndim > 1 else x.shape[1:]
+    # `raw_shape` is an example's shape as it is stored, before any encoding. A text is a single string.
     expected_shape: tuple[int, ...]
     if inputs.text:
         expected_shape = ()
@@ -56,6 +58,7 @@ def captured_dataset(job: JobFile, path: str, inputs: Inputs, weight_files: Mapp
             )
         )
     if pretrained is not None and inputs.text:
+        # The "base" is the file of the pretrained model.
         description = read_description(find_base(pretrained, weight_files), pretrained.source)
         x = TextTokenizer(description.tokenizer, pretrained.max_tokens)(x.tolist())
     elif inputs.columns:
@@ -65,15 +68,16 @@ def captured_dataset(job: JobFile, path: str, inputs: Inputs, weight_files: Mapp
         job.data.name,
         x,
         y,
-        x[:0],
+        x[:0],  # the test set is empty
         y[:0],
         max(len(inputs.classes), int(y.max()) + 1),
+        # The version's normalisation, (value - shift) / divide.
         scale=Scale(inputs.shift, inputs.divide) if inputs.shift and not columns else None,
         class_names=inputs.classes,
         origin="the captured examples",
         features=inputs.features,
         columns=columns,
-        windows=inputs.windows or None,
+        windows=inputs.windows or None,  # how consecutive rows of a table become one example
         image=inputs.image or None,
         text=inputs.text or None,
     )

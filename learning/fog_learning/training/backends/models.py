@@ -159,6 +159,7 @@ class Models:
                 self.weights_file_digest = stored.digest
                 self._names_in_file = frozenset(stored.arrays)
             else:
+                # Here `frozen` means read-only, and has nothing to do with frozen parameters.
                 self._initial_weights = Weights({name: tensor.detach() for name, tensor in state.items()}, frozen=True)
         return self._initial_weights
 
@@ -228,7 +229,7 @@ class Models:
         return sum(size for name, size in self._frozen_sizes.items() if name in frozen)
 
     def apply_inputs(self, inputs: Inputs) -> None:
-        """Leave the frozen base out of all weights from now on, if `inputs` has its digest.
+        """Leave the frozen base out of all weights from now on, if `inputs.frozen` equals the base's digest.
 
         `inputs` is the description of the model's inputs on which all nodes agree when the job begins.
         """
@@ -287,7 +288,7 @@ class Models:
         with torch.no_grad():
             for name, tensor in state.items():
                 tensor.copy_(merged[name] if name in merged else self.initial_weights()[name])
-                record_bytes_read(tensor.nbytes)
+                record_bytes_read(tensor.nbytes)  # lets the pages of a memory-mapped source be released
 
     def weights_of(self, module: nn.Module, packed: bool = False) -> Weights:
         """Copy a module's tensors to contiguous CPU memory, which the ops that sum weights require.
@@ -344,5 +345,5 @@ class Models:
         """
         if self.spec.factory:
             purpose, *position = stream_key
-            rng = stream(purpose, self._job.seed, *position)
-            torch.manual_seed(int(rng.randint(2**31)))
+            seeded_generator = stream(purpose, self._job.seed, *position)
+            torch.manual_seed(int(seeded_generator.randint(2**31)))

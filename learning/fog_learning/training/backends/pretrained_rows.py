@@ -36,7 +36,7 @@ def wrap_reader_for_pretrained(
 
     `section` is the job's choice of model: `source` is its name, and `pinned` has the facts about its file, such as its
     image format. `weight_files` has the paths of this node's weights files, one of which holds the tokeniser. The
-    wrapper raises DataError for data of the wrong kind.
+    wrapper's `columns` holds all options for loading, also for images. It raises DataError for data of the wrong kind.
     """
     if section is None:
         return read
@@ -47,12 +47,14 @@ def wrap_reader_for_pretrained(
             image_options = replace(columns, image=image_settings, image_input=image)
             dataset = _as_pixels(read(name, paths, env, image_options), image, section.source)
         else:
+            # The "base" is the file of the pretrained model.
             tokenizer = TextTokenizer(
                 read_description(find_base(section, weight_files), section.source).tokenizer, section.max_tokens
             )
-            text_columns = replace(columns, kinds=((columns.features[0], "word"),)) if columns.features else columns
-            dataset = _as_tokens(read(name, paths, env, text_columns), tokenizer, section.source)
-        return replace(dataset, scale=IDENTITY_SCALE)
+            # The kind "word" makes the reader keep the named column as text.
+            text_options = replace(columns, kinds=((columns.features[0], "word"),)) if columns.features else columns
+            dataset = _as_tokens(read(name, paths, env, text_options), tokenizer, section.source)
+        return replace(dataset, scale=IDENTITY_SCALE)  # no normalisation by the data set's statistics
 
     return wrapped
 

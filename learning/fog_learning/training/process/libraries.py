@@ -1,4 +1,4 @@
-"""Finds the versions of Python and of the libraries that a user's training code has imported, for the worker to report.
+"""Finds the versions of Python and of the libraries that a user's training code has imported, for the node to report.
 
 It runs in that code's process, and reads the names of the .dist-info and .egg-info folders directly. importlib.metadata
 takes about a second to match modules to packages, and misses most of them on Python 3.10.
@@ -49,7 +49,8 @@ def _versions(module_count: int) -> dict[str, str]:
 def _package_of(module: str) -> _Package | None:
     """Return the package that has installed a top-level module; None for the user's own code."""
     try:
-        file = Path(object.__getattribute__(sys.modules[module], "__file__"))  # which does not load a lazy module
+        # An ordinary attribute access would make a lazy module load itself.
+        file = Path(object.__getattribute__(sys.modules[module], "__file__"))
     except (AttributeError, KeyError, TypeError):  # a namespace, or an object that stands for a module
         return None
     installed = file.parent if file.stem == "__init__" else file

@@ -2,7 +2,8 @@
 
 Each trainer sends its sample to one participant, the keeper, which merges the samples and passes them on. A trainer is
 identified by its slot, the number of its part of the training data, and is the *owner* of the rows in its sample.
-Messages hold tensors as a `Ref`, a reference whose bytes the runtime transfers.
+Messages hold tensors as a `Ref`, a reference whose bytes the runtime transfers. It passes on a `RowMessage` only with
+the nodes' consent, and a `ForwardedRowMessage` only if the rows' owners consent too.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ def plan_shared_sets(
 ) -> dict[str, tuple[Slots, bytes]]:
     """Decide whose rows each receiver gets.
 
-    A receiver gets the rows of the owners that consent to it. Receivers that get the same rows share one set.
+    A receiver gets the rows of the owners that allow it to have them. Receivers that get the same rows share one set.
 
     Args:
         receiver_slots: The slots that should get shared rows.
