@@ -2,7 +2,8 @@
 
 A file is named by its digest (its BLAKE3 hash). The receiver asks for it in chunks, so a transfer resumes where an
 earlier attempt stopped. A frame is one MQTT payload of such a transfer. If the client has a signer (the user's key and
-certificate), the chunks are sealed, that is, encrypted for their receiver, who opens them.
+certificate), the chunks are sealed, that is, encrypted for their receiver, who opens them. `client.session` is the id
+by which the coordinator tells apart the clients of one user.
 """
 
 from __future__ import annotations
@@ -103,6 +104,7 @@ def fetch_into(client: Client, digest: str, store: FileStore) -> None:
     if client.signer is None:
         chunk_policy = ChunkPolicy()
     else:
+        # Unencrypted chunks are accepted only with the setting `insecure`.
         chunk_policy = ChunkPolicy(client.settings.broker.insecure, ChunkOpener(client.signer.keys))
     fetch = FileFetch(opened_at, store, file, policy=chunk_policy)
     with _receive_file_payloads(client, lambda payload: fetch.on_frame(client.now(), payload)):
@@ -139,6 +141,7 @@ def _upload(client: Client, stream: BinaryIO) -> StoredFile:
         # A request for chunks can arrive before the coordinator's identity is known. Do not answer it unencrypted,
         # unless the settings allow that.
         if sealer is not None or signer is None or client.settings.broker.insecure:
+            # The coordinator is the only receiver, so None serves as its id.
             _publish(client, sender.on_frame(client.now(), None, payload, read, sealer=sealer))
 
     with _receive_file_payloads(client, on_payload):
@@ -151,7 +154,7 @@ def _upload(client: Client, stream: BinaryIO) -> StoredFile:
                 client.process_next_event(poll_at)
             if status.state == "receiving":
                 status = client.ask(ReadUpload(file.digest, client.session))
-            else:
+            else:  # the coordinator has forgotten the upload, perhaps in a restart, and PutFile resumes it
                 status = client.ask(PutFile(file.digest, file.size_bytes, client.session))
             is_verifying = status.have_bytes == file.size_bytes
             verify_s = file.size_bytes / MIN_VERIFY_BYTES_PER_S if is_verifying else 0.0

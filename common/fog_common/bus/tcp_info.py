@@ -62,7 +62,7 @@ def tcp_info(sock: Any) -> TcpInfo | None:
         unacked_packets=unacked,
         busy_s=busy_us / 1e6,
         rtt_s=rtt_us / 1e6,
-        min_rtt_s=min(min_rtt_us, rtt_us) / 1e6,
+        min_rtt_s=min(min_rtt_us, rtt_us) / 1e6,  # the kernel's minimum is 2**32 - 1 until it has a sample
         ip_sent_bytes=sent + packets_out * header_bytes,
         ip_received_bytes=received + packets_in * header_bytes,
     )

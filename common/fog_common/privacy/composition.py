@@ -47,6 +47,7 @@ def max_rdp(sigma: float, sample_rate: float, epsilon: float, delta: float) -> t
         steps = max(steps, (epsilon - _rdp_to_epsilon_offset(order, delta)) / rdp)
     if steps < 0.999:  # not even one step fits, allowing for rounding
         return None
+    # An account stores only LINEAGE_ORDERS, a subset of ORDERS. The cap of 2**53 keeps its values finite.
     return tuple(min(steps * step_rdp(sigma, sample_rate, order), MAX_SAFE_INTEGER) for order in LINEAGE_ORDERS)
 
 
@@ -88,4 +89,5 @@ def _first_unique_names(names: Sequence[str]) -> tuple[str, ...]:
 
 
 def _round_up(value: float) -> float:
+    # Going through 12 digits removes float noise, so that 0.1 + 0.2 gives 0.3 and not 0.301.
     return float(Context(prec=3, rounding=ROUND_CEILING).create_decimal(f"{value:.12g}"))

@@ -58,6 +58,7 @@ class LearnerReport(NamedTuple):
 
     @property
     def array_signature(self) -> Hashable:
+        """What must be equal on all nodes. `values` counts the elements, and `buffers` names the untrained arrays."""
         shared = self.shared
         return shared.layout, shared.values, shared.size_bytes, shared.buffers, frozenset(shared.dtypes.items())
 
@@ -69,12 +70,12 @@ def _learner_workers(job: Job, node_table: NodeTable) -> dict[str, WorkerState]:
 def _reports(job: Job, node_table: NodeTable) -> dict[str, LearnerReport]:
     """Return the reports by node. Workers send them only until training begins on their node."""
     return {
-        name: LearnerReport(examples.shared, worker.weights_digest, examples.costs)
+        name: LearnerReport(data_summary.shared, worker.weights_digest, data_summary.costs)
         for name, worker in _learner_workers(job, node_table).items()
-        if (examples := worker.examples) is not None
-        and examples.shared is not UNSET
-        and examples.costs is not UNSET
-        and examples.shared.layout == worker.layout
+        if (data_summary := worker.examples) is not None
+        and data_summary.shared is not UNSET
+        and data_summary.costs is not UNSET
+        and data_summary.shared.layout == worker.layout
     }
 
 
@@ -128,7 +129,7 @@ def agree_on_learner(job: Job, node_table: NodeTable) -> None:
         if job.initial_weights_digest not in ("", majority.base_digest):
             for name in reports:
                 record_warnings(job, name, [BASE_MISMATCH_WARNING])
-        job.inputs = Inputs((), shared=majority.shared)
+        job.inputs = Inputs((), shared=majority.shared)  # with an empty shape for the examples
         job.layout = majority.shared.layout
         job.initial_weights_digest = majority.base_digest
     elif not job.layout and (workers := _learner_workers(job, node_table)):  # a job recovered from its nodes
@@ -142,6 +143,7 @@ def _compare_declarations(job: Job, node_table: NodeTable) -> None:
 
     This is not an error, because a Learner may use those attribute names for another purpose.
     """
+    # `declarations` has a digest of those attributes for each part of the data on the node.
     digests = {
         name: digest
         for name, worker in _learner_workers(job, node_table).items()
@@ -157,12 +159,12 @@ def _compare_declarations(job: Job, node_table: NodeTable) -> None:
 def _versions(job: Job, node_table: NodeTable) -> dict[str, str]:
     """Return the library versions on the training nodes. Where they differ all are listed, the most common first."""
     counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
-    for name in dict.fromkeys(job.roster):
+    for name in dict.fromkeys(job.roster):  # the roster lists the node of each part of the data
         if (node := node_table.get(name)) is None:
             continue
         worker = node.workers.get(job.id)
-        examples = worker.examples if worker is not None else None
-        libraries = examples.libraries if examples is not None and examples.libraries is not UNSET else {}
+        data_summary = worker.examples if worker is not None else None
+        libraries = data_summary.libraries if data_summary is not None and data_summary.libraries is not UNSET else {}
         for library, version in {"foglearn": node.profile.version, **libraries}.items():
             counts[library][version] += 1
     # Common libraries come first, so that one node cannot crowd out those of the others.
@@ -206,7 +208,9 @@ def learner_blocks(job: Job, file: JobFile, node_table: NodeTable) -> tuple[Bloc
         return ()
     slowest = max(reports, key=lambda name: reports[name].costs.round_s)
     node = node_table.get(slowest)
+    # The round is assumed to have federated averaging's default number of local steps.
     examples_per_round = file.train.batch_size * StarSettings().nominal_steps
+    # A node's `facts` are its announced and measured hardware figures.
     flops_per_s = NodeProfile(slowest, node.facts if node is not None else None).flops
     # A block's FLOPs are those of one example's forward pass, and a training step costs TRAINING_STEP_COST of those.
     flops = reports[slowest].costs.round_s * flops_per_s / TRAINING_STEP_COST / examples_per_round

@@ -43,16 +43,18 @@ def corrected_memory(job: Job, node: Node, measured: MeasuredMemory) -> NodeMemo
 
     A peak below the estimate counts only once a full batch has run. The report affects this node alone. An implausible
     peak, one below the size of the model file or above the machine's memory, is ignored. So is any peak if the job
-    declares its memory itself.
+    declares its memory itself, or if the worker measured another model version than the one being served.
+    `measured.rows` is the size of the worker's largest batch so far.
     """
     serving = job.serving
     if serving is None or measured.version != serving.active.version or job.spec["resources"]["memory_mb"] is not None:
         return None
     current = serving.memory.get(node.node, NodeMemory())
     export = serving.active.export
-    model_file_bytes = export.whole.size_bytes
+    model_file_bytes = export.whole.size_bytes  # the file of the unsplit model
     if not model_file_bytes < measured.peak_bytes <= (node.profile.memory_bytes or measured.peak_bytes):
         return None
+    # A model that cannot batch requests counts as running one row at a time.
     full_batch_rows = (current.max_batch or job.max_batch) if export.signature.batches else 1
     extra_bytes = (
         PEAK_SAFETY_FACTOR * measured.peak_bytes
@@ -65,5 +67,6 @@ def corrected_memory(job: Job, node: Node, measured: MeasuredMemory) -> NodeMemo
     memory = replace(current, version=measured.version, extra_bytes=extra_bytes)
     if change_bytes < 0 or node.free_bytes is None:
         return memory
+    # `free_bytes` leaves out all reservations, but this job may use its own.
     capacity_bytes = node.free_bytes + node.reserved_bytes.get(job.id, 0)
     return fit_batch_to_memory(job, capacity_bytes, memory)

@@ -54,12 +54,16 @@ def topic_permissions(fleet: str, kind: str) -> dict[str, str]:
         cast/SCOPE/GROUP/SENDER/KIND     a broadcast
         ctl/SENDER/KIND                  an operator's request to the coordinator
         node/NODE/presence               whether a node is connected
+
+    KIND says what a message carries. A broadcast's SCOPE is a site or `all`, and its GROUP is one role in one job. In
+    the patterns below, `+` is not a regex quantifier. It stands for one topic level, and `fleet_regex` replaces it.
     """
     username = "{username}"
     write_patterns = [f"(d2d|to)/+/+/{username}/+"]
+    # A subscription's filter may have a wildcard, which arrives as `*`, in place of "d2d" or "to".
     read_patterns = [rf"(d2d|to|\*)/+/{username}/(#|+/+)"]
     if kind == "device":
-        write_patterns = [f"(d2d|to)/+/(?!{COORDINATOR}/)+/{username}/+"]
+        write_patterns = [f"(d2d|to)/+/(?!{COORDINATOR}/)+/{username}/+"]  # to anyone but the coordinator
     elif kind == "operator":
         write_patterns += [f"ctl/{username}/+"]
     else:
@@ -102,7 +106,10 @@ class RabbitMQUsers:
     def __init__(
         self, broker: BrokerConfig, config: RabbitMQConfig, fleet: str, is_leader: Callable[[], bool] = lambda: True
     ) -> None:
-        """Set up the client. `is_leader` is asked before every call, as a standby coordinator must change nothing."""
+        """Set up the client. `is_leader` is asked before every call, as a standby coordinator must change nothing.
+
+        The leader is the coordinator that holds the lease, the time-limited right to act for the fleet.
+        """
         self._endpoints = deque(broker.endpoints)
         self._config = config
         self._fleet = fleet
@@ -194,6 +201,7 @@ class RabbitMQUsers:
         if not old_user.name:
             self._request(api, "PUT", f"users/{name}", {**login, "tags": ""})
         self._request(api, "PUT", f"topic-permissions/%2F/{name}", rights)
+        # A deleted user may no longer connect, and nor may a blocked one that logs in with a password, as devices do.
         if not change.marker or (change.marker == BLOCKED_MARKER and login["password_hash"]):
             self._request(api, "DELETE", f"permissions/%2F/{name}")
         else:  # a blocked node still connects, and learns from its refused subscriptions that it must stop serving

@@ -22,7 +22,9 @@ from fog_common.wire.topics import CONTROL
 BLOCKED_MARKER: Final = "foglearn barred"
 TEMPORARY_USER_PREFIX: Final = "foglearn guest "
 MEMBER_PREFIX: Final = "foglearn "
-"""A marker is a text that the coordinator stores with each broker user that it manages. See `UserChange.marker`."""
+"""The coordinator stores a marker with each broker user that it manages. This text says whether the user is blocked,
+temporary or a regular member. See `UserChange.marker`.
+"""
 
 
 class JournalRow(Struct, frozen=True):
@@ -141,7 +143,7 @@ class EraseFiles(Struct, frozen=True):
 
 
 class CheckModel(Struct, frozen=True):
-    """Have a child process export a model file to ONNX in float32, or verify an export of it.
+    """Have a child process convert a model file to ONNX in float32, or verify such a conversion (an export).
 
     The outcome goes to `Registrar.on_checked`.
     """

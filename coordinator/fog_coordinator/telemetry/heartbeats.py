@@ -65,13 +65,14 @@ class HeartbeatHandler:
         known_node = node_table.get(heartbeat.node)
         was_online = known_node.online if known_node else False
         is_first_on_connection = known_node.awaits_heartbeat if known_node else True
-        had_said_goodbye = known_node.said_goodbye if known_node else False
-        old_process = known_node.totals.process if known_node else ""
+        had_said_goodbye = known_node.said_goodbye if known_node else False  # it has announced that it will leave
+        old_agent_process = known_node.totals.process if known_node else ""
         last_heartbeat_at = known_node.last_heartbeat_at if known_node else 0.0
         node = node_table.on_heartbeat(now, heartbeat)
         if node is None:
             return None
         heartbeat = self._drop_obsolete_workers(node, heartbeat)
+        # `retained_jobs` are those whose placement is on the node's disk, although it runs no worker for them.
         fleet_state.desired_state.record_stored_tables(node, heartbeat.retained_jobs)
         old_workers = node.workers
         node.workers = {worker.job: worker for worker in heartbeat.workers}
@@ -86,12 +87,12 @@ class HeartbeatHandler:
             forget_readings(job_table.jobs, heartbeat)
         # 0 means that there has been no heartbeat since the coordinator started.
         last_heartbeat_at = last_heartbeat_at or min((entry.job.submitted_at for entry in placed), default=now)
-        ending = fleet_state.ending_jobs.on_heartbeat(node)
+        ending_ids = fleet_state.ending_jobs.on_heartbeat(node)  # jobs that wait for this node's last report to end
         # The last reports of a job that has failed or was cancelled count as well.
         ended = [
             entry
             for entry in entries
-            if entry.job.id in ending
+            if entry.job.id in ending_ids
             or (
                 entry.job.state in ENDED_STATES
                 and now < entry.job.since + fleet_state.rules.final_report_wait_s(len(entry.job.assignments))
@@ -101,14 +102,14 @@ class HeartbeatHandler:
         node.energy_reading = share_energy(now, charged_jobs, heartbeat, node.energy_reading, now - last_heartbeat_at)
         node.energy_j = dict(heartbeat.energy_j)
         node.privacy_ledgers = heartbeat.privacy_ledgers or ()
-        if old_process not in ("", node.totals.process):
+        if old_agent_process not in ("", node.totals.process):
             fleet_state.effects.write(node.row())
         for entry in placed:
             self._on_worker_report(now, entry, node, old_workers.get(entry.job.id), node.workers[entry.job.id])
         for entry in paused:
             self._on_paused_job_report(now, entry, node, node.workers[entry.job.id])
         for entry in ended:
-            self._on_ended_job_report(now, entry, node, node.workers[entry.job.id], entry.job.id in ending)
+            self._on_ended_job_report(now, entry, node, node.workers[entry.job.id], entry.job.id in ending_ids)
         if not was_online or is_first_on_connection or had_said_goodbye != node.said_goodbye:
             self._watchdog.on_node_changed(now, node)
         if node.said_goodbye and not had_said_goodbye:
@@ -135,9 +136,9 @@ class HeartbeatHandler:
         rows = entry.history.add(now, finite, max_round=job.rounds)
         if rows:
             self._fleet_state.effects.write(*rows)
-            job.adopted_round = 0
+            job.adopted_round = 0  # it stood in for the newest round of a job that was recovered from its nodes
             self._fleet_state.write_job_soon(now, job)
-            if job.tree_view is not UNSET:
+            if job.tree_view is not UNSET:  # the aggregation tree is automatic, and may change between rounds
                 entry.round_closed = True
                 self._fleet_state.schedule_reconcile(now, job, "")
 
@@ -164,7 +165,7 @@ class HeartbeatHandler:
         """Apply a late report for an ended job. If it is `awaited`, its errors may still fail the job."""
         self._record_counters(now, entry, node.node, worker)
         if awaited:
-            record_faults(entry, node.node, worker)
+            record_faults(entry, node.node, worker)  # failures of computations, such as a training
             if any(state.op_failure is not None for state in worker.tasks):
                 fail_if_quorum_missed(now, entry, self._fleet_state)
         self._fleet_state.write_job_soon(now, entry.job)
@@ -176,6 +177,7 @@ class HeartbeatHandler:
             record_checkpoints(entry, node.node, None, worker)
         root = entry.assignments.get(entry.job.root)
         for state in worker.tasks:
+            # An instance of a task is one run of it, known by its worker and the view in which it began.
             is_last_root_instance = (
                 root is not None
                 and root.task == state.task
@@ -219,14 +221,15 @@ class HeartbeatHandler:
             last_node, last_incarnation = node_assignment.last_instance
             if last_node == node.node and last_incarnation > newest_incarnation:
                 newest_incarnation = last_incarnation
-        # Incarnation 0 means that this agent has not started a worker yet.
+        # Incarnation 0 means that this agent has not started a worker yet. A stale worker is one that must be replaced.
         if 0 < new.incarnation < newest_incarnation and not job.is_stale(node.node, new.incarnation):
             job.stale_incarnations[node.node] = new.incarnation
             self._log_node_message(
                 now, job, node.node, "the worker on {} restarts", "a newer one has run on another machine with this id"
             )
             fleet_state.desired_state.mark_changed(node.node, force=True)
-        # The notes tell the user of data that was read differently than they might expect.
+        # The report on the data's classes comes with notes on anything that was read differently than the user might
+        # expect. `job.warned` holds what has been logged, so that nothing is repeated.
         for note in new.classes.notes if new.classes is not None else ():
             if note not in job.warned and self._rate_limit.try_acquire(now, job.id, node.node):
                 job.warned.add(note)
@@ -239,7 +242,7 @@ class HeartbeatHandler:
             job.worker_start_s[node.node] = new.start_s
         if old is None or (old.phase, old.incarnation, old.problems) != (new.phase, new.incarnation, new.problems):
             fleet_state.schedule_reconcile(now, job, node.node)
-            if new.phase == "exited" or new.given_up:
+            if new.phase == "exited" or new.given_up:  # after too many exits, the agent gives up restarting it
                 self._on_worker_crashed(now, entry, node, new)
         if new.phase == READY:
             record_checkpoints(entry, node.node, old if old is not None and old.phase == READY else None, new)
@@ -265,6 +268,8 @@ class HeartbeatHandler:
                 self._on_root_report(now, entry, state)
                 if len(state.history) > MAX_UNACKNOWLEDGED_ROUNDS:
                     fleet_state.desired_state.mark_changed(node.node, force=True)
+            # The root has finished without an error and has nothing left to send, yet the job is still running. Its
+            # result must have gone to an earlier coordinator, and a new view makes it send that again.
             root_has_delivered = state.task == job.root and state.finished and not (state.busy or state.reason)
             if root_has_delivered and job.state == RUNNING and new.view >= job.view:
                 fleet_state.raise_view(
@@ -274,9 +279,10 @@ class HeartbeatHandler:
                 # The failure of a movable task, one without data such as a server, always ends the job.
                 if not assignment.movable and self._tolerate_task_failure(now, entry, assignment, state.reason):
                     continue
+                # `owners` gives the node of each slot and task that the reason mentions.
                 reason = f"{state.task} on {node.node}: {add_node_names(state.reason, job.owners)}"
                 fleet_state.end_job(now, job, job.final_state(state.reason), reason)
-        if node.leaving:
+        if node.leaving:  # it is being drained, or has said goodbye
             fleet_state.schedule_reconcile(now, job, node.node)
         enforce_budgets(now, entry, fleet_state, node.node)
 
@@ -342,6 +348,7 @@ class HeartbeatHandler:
         )
         if job.serving is not None and job.serving.rollout is not None:
             job.serving.rollout.on_worker_crashed(node.node, reason, worker.given_up)
+        # A job that has begun earlier (`under_way`) or that serves a model survives any number of crashes.
         if job.state == PREPARING and not (job.under_way or job.serves) and count >= MAX_CRASHES:
             job.problems = [truncate_text(f"{node.node}: its worker ended {count} times: {reason}")]
             self._fleet_state.end_job(now, job, FAILED, job.problems[0])

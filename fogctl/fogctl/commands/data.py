@@ -1,4 +1,7 @@
-"""`fogctl data stats` shows statistics of a data set that is spread over the nodes, before anything is trained."""
+"""`fogctl data stats` shows statistics of a data set that is spread over the nodes, before anything is trained.
+
+The nodes are asked in two rounds: first for a summary of each column, then for counts in common histogram bins.
+"""
 
 from __future__ import annotations
 
@@ -77,6 +80,6 @@ def _parse_format_option(text: str) -> tuple[str, Any]:
     key = key.removeprefix("data.format.")
     if key == "skip_rows" and value.isdecimal():
         return key, int(value)
-    if key == "not_missing":
+    if key == "not_missing":  # words such as NA that are real values in this table
         return key, value.split(",")
     return key, {"true": True, "false": False}.get(value.lower(), value)

@@ -142,6 +142,7 @@ def run(
     command_line = " ".join(["fogctl paper run", *names, *(flag for flag, is_set in flags.items() if is_set)])
     folder = out or cache_folder("paper")
     try:
+        # A stored run is reused only while these data files and this source code are unchanged.
         store = RunStore(folder / ".runs", data_paths(settings.env), package_folders((*PACKAGES, "fog_lab")))
     except OSError as error:
         raise ConfigError(
@@ -160,7 +161,7 @@ def run(
                 session.out.result(data, ["", *lines] if reports else lines)
             reports.append(data)
     session.out.result(reports[0] if len(reports) == 1 else {"reports": reports})
-    store.discard(settings.runner.finished)
+    store.discard(settings.runner.finished)  # the command is complete, so there is nothing left to resume
 
 
 def _check_gif_option(experiments: list[Experiment]) -> None:
@@ -248,7 +249,7 @@ def _render_report(
     lines += ["", "setting: " + ", ".join(f"{key} {value}" for key, value in outcome.setting.items())]
     for title, sentences in (
         ("findings", outcome.findings),
-        ("simulated", outcome.simulated),
+        ("simulated", outcome.simulated),  # which parts are real, simulated or modelled
         ("assumptions", outcome.assumptions),
     ):
         if sentences:
@@ -278,7 +279,7 @@ def _run_on_local_fleet(session: Session, spec: dict[str, Any], agents: int, sit
         LocalFleet(Path(folder), agents, sites=sites) as fleet,
         fleet.client_without_timeout(session.out.note) as client,
     ):
-        fleet.wait_for_nodes(client, agents + 1, math.inf, session.out.note)
+        fleet.wait_for_nodes(client, agents + 1, math.inf, session.out.note)  # the fleet adds one cloud node
         status = follow_job(client, client.ask(SubmitJob(spec)).job, session.out)
         require_finished(status)
         broker_bytes = {name: dict(counter.bytes) for name, counter in fleet.traffic_counters.items()}

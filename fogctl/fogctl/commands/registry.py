@@ -72,6 +72,7 @@ def pull(
     from foglearn import registry
     from foglearn.result import check_folder
 
+    # A block is a group of layers, and a side head is a classifier on an inner block, for early exit.
     out = out.expanduser()
     check_folder(out)
     with session.client() as client:
@@ -170,15 +171,16 @@ def push(
         _push_weights(session, file, registry.model_name(file, name))
         return
     v1_metadata = parse_v1_options(trained_on, scale, model) if file.suffix == ".safetensors" else None
-    source = registry.model_source(file, v1_metadata, session.out.note)
+    upload = registry.model_source(file, v1_metadata, session.out.note)
     name = registry.model_name(file, name)
-    source = declaration.apply_to(file, source)  # records --image, --sound and --classes in the ONNX metadata
+    upload = declaration.apply_to(file, upload)  # records --image, --sound and --classes in the ONNX metadata
     with session.client() as client:
         reply = registry.push_model(
-            client, name, source, lambda: session.out.note(f"the coordinator is checking {file.name}")
+            client, name, upload, lambda: session.out.note(f"the coordinator is checking {file.name}")
         )
-        reply = declaration.note_if_ignored(client, reply)
+        reply = declaration.note_if_ignored(client, reply)  # an old coordinator ignores --image and --sound
     notes = [printable(text, 500) for text in reply.notes or ()]
+    # `repeated` means that the registry had this file as a version before.
     session.out.result(reply, [f"{file.name} is {reply.model}{' already' if reply.repeated else ''}", *notes])
 
 
@@ -240,9 +242,9 @@ def _push_module(session: Session, file: Path, name: str, factory: str, key: Pat
 
     if not (key or unsigned):
         key = key_path(session.settings().signing_key)
-    module, source = signed_module(file, name, factory, key, unsigned)
+    module, source_code = signed_module(file, name, factory, key, unsigned)
     with session.client() as client:
-        reply = push_module(client, module, source)
+        reply = push_module(client, module, source_code)
     lines = [
         (
             f"{file.name} is {reply.model}{' already' if reply.repeated else ''}; "
@@ -278,7 +280,7 @@ def show(session: Session, model: ModelArgument) -> None:
 
 command(app, "pull")(pull)
 command(app, "push")(push)
-command(app, "key", connects=False)(key_)
+command(app, "key", connects=False)(key_)  # creates or shows the key that signs modules
 command(app, COMMAND_NAME)(export)
 
 

@@ -1,6 +1,6 @@
 """`fogctl sweep` is a grid search: it runs a job for every combination of some values, and compares the results.
 
-The runs are simulated, or with --live submitted to the user's real nodes.
+The runs are simulated, or with --live submitted to the user's real nodes (the fleet).
 """
 
 from __future__ import annotations
@@ -80,10 +80,10 @@ def sweep(
             view.show(job.stem, finished / total, f"{finished} of {total} runs")
 
         if live:
-            session.allow_methods()
-            points = sweeps.grid_points(job, axes, seeds, overrides)
+            session.allow_methods()  # the plug-in learning methods that the user's settings name
+            planned_runs = sweeps.grid_points(job, axes, seeds, overrides)
             with session.client() as client:
-                runs = sweeps.sweep_on_fleet(client, points, parallel, fresh, on_progress)
+                runs = sweeps.sweep_on_fleet(client, planned_runs, parallel, fresh, on_progress)
         else:
             runs = sweeps.sweep(
                 job,

@@ -62,7 +62,7 @@ def query_served_model(
     return predict_with_stdin(
         files,
         lambda file_args: served_answers(inference_client, file_args, id, deadline_s, parse_table_format(format)),
-        inference_client.signature.text or None,
+        inference_client.signature.text or None,  # set for a model that takes texts
     )
 
 
@@ -92,11 +92,11 @@ def served_answers(
     classes = prediction.classes
     predicted_classes = prediction.labels
     # `signature.label` is set for a model that outputs each row's class itself, and lists the possible values.
-    if prediction.signature and (label := prediction.signature.label):
-        classes = classes or label.values
+    if prediction.signature and (class_output := prediction.signature.label):
+        classes = classes or class_output.values
         predicted_classes = predicted_classes or [str(value) for value in first_output.ravel().tolist()]
         if not {*samples.labels} <= {"", *classes}:  # a file may have the model's own labels in place of their names
-            samples = dataclasses.replace(samples, labels=tuple(label.class_names(samples.labels, classes)))
+            samples = dataclasses.replace(samples, labels=tuple(class_output.class_names(samples.labels, classes)))
     model_classification = None
     if predicted_classes and len(predicted_classes) == len(first_output):
         model_classification = (predicted_classes, prediction.probabilities)
@@ -137,7 +137,7 @@ def _is_anomaly_detector(signature: Signature) -> bool:
 def _load_inputs(
     file_args: Sequence[str], signature: Signature, format: TableFormat
 ) -> tuple[PredictionInputs, list[Array]]:
-    """Return the names and labels of the rows, and an array for each input of the model."""
+    """Return the rows' names and true labels (the "samples"), and an array for each input of the model."""
     specs = signature.inputs
     has_raw_rows = takes_raw_rows(signature)
     takes_file_per_input = len(specs) > 1 and not has_raw_rows
@@ -163,16 +163,17 @@ def _load_inputs(
     for spec in specs:
         source = spec.name if len(specs) > 1 else ALL_SOURCES
         load_options = LoadOptions(
-            features=signature.features if spec is specs[0] else (),
+            features=signature.features if spec is specs[0] else (),  # the column names of the first input
             regression=not (signature.classes or signature.label),
-            by_position=True,
+            by_position=True,  # without column names, take the columns in the file's order
             format=format,
-            windows=signature.windows or None,
+            windows=signature.windows or None,  # how a time series is cut into examples
         )
         if _is_anomaly_detector(signature):
             load_options = dataclasses.replace(load_options, regression=False, labelled=False)
         file_argument = f"{source}={paths[source]}".removeprefix("=")  # NAME=FILE, or just FILE for ALL_SOURCES
         samples_by_file[file_argument] = _load_tensor_rows(paths[source], load_options, spec, source)
+    # Match the rows of the files by id, or else by position.
     samples, row_indices = align_sources(samples_by_file)
     for file, file_rows in zip(samples_by_file, row_indices, strict=True):
         if file_rows.min() < 0:  # -1 marks an example that this file lacks
@@ -194,6 +195,7 @@ def _with_row_names(samples: PredictionInputs) -> PredictionInputs:
 def _load_media(path: Path, load_options: LoadOptions, signature: Signature) -> PredictionInputs | None:
     """Load images, recordings or texts for a model that takes them, or return None if `path` holds numeric data.
 
+    `signature.sound`, `any_image` and `text` describe the media that the model takes, and are empty for other kinds.
     Raises ConfigError for media of the wrong kind.
     """
     suffix = path.suffix.lower()
@@ -208,7 +210,7 @@ def _load_media(path: Path, load_options: LoadOptions, signature: Signature) -> 
 
 
 def _load_tensor_rows(path: Path, load_options: LoadOptions, spec: TensorSpec, source: str) -> PredictionInputs:
-    """Load rows as `load_rows_of_shape` does.
+    """Load the rows of one input. `source` is that input's name, or ALL_SOURCES if the model has only one.
 
     If the model declares no image input, images must already have its size and are not scaled. An error or a note tells
     the user so.

@@ -1,8 +1,9 @@
 """Runs one secure aggregation in a single process, for experiments, benchmarks and tests.
 
-Members mask their updates so that the head, which aggregates them, learns only the sum. Both sides are the real
-channels: state machines that take events and return commands, such as to send a message or to run an op (a named
-computation on tensors or keys). This module carries out those commands in place of workers and a network.
+Members mask their updates so that the head, which aggregates them, learns only the sum. Both sides run the same
+protocol classes ("channels") as in a real job. These take events and return commands, such as to send a message or to
+run an op (a named computation on tensors or keys). This module carries out those commands in place of workers and a
+network.
 """
 
 from __future__ import annotations
@@ -72,6 +73,7 @@ class SecureSum:
         self.head = SecureServerChannel(bound, RoundClosingPolicy(Stragglers()))
         self.members = {task: SecureClientChannel(int(task), bound) for task in self._ready}
         for slot, (weights, examples) in enumerate(updates):
+            # The member keeps its update until the head asks. "model" stands in for the digest of the start weights.
             self.members[str(slot)].hold(
                 LocalUpdate(
                     round=1, model="model", examples=examples, metrics=(metrics or {}).get(slot, SummedMetrics())
@@ -99,7 +101,7 @@ class SecureSum:
     def run(
         self, intercept: Callable[[str, Send], Send | None] = lambda sender, send: send
     ) -> SumUnmasked | AttemptAbandoned | AggregationFailed | None:
-        """Run one attempt and return its outcome, or None if the head is still waiting.
+        """Run the protocol once, without retries, and return its outcome, or None if the head is still waiting.
 
         `intercept` sees each message and may replace it. If it returns None, the member counts as having left.
         """
@@ -137,8 +139,8 @@ class SecureSum:
     def _compute(self, task: str, run: RunOpOnMessage) -> OpCompleted | OpFailed:
         """Run the op that a command asks for, and return the event that reports its result.
 
-        `run.numbers` are the op's parameters. Outputs named in `run.into` are stored under the handles given there, and
-        the others under new ones.
+        `run.numbers` are the op's parameters, and `run.argument` is the message that it works on. Outputs named in
+        `run.into` are stored under the handles given there, and the others under new ones.
         """
         inputs = {name: self.values.get(ref) for name, ref in run.refs.items()}
         try:

@@ -52,8 +52,8 @@ class HeldModel(Struct, frozen=True, array_like=True):
 def first_reference_op(tag: Tag, layers: str = "") -> RunOp:
     """Return the op that makes the first model. Every node draws it from the job's seed, so it need not be sent.
 
-    `tag` comes back with the op's result. `layers` lists the parts of the model that are exchanged, and is empty for
-    all.
+    `tag` comes back with the op's result. `layers` names the model's top-level layers that are exchanged, separated by
+    commas. It is empty for all.
     """
     return RunOp("first_reference", {}, tag, {"layers": layers})
 
@@ -71,6 +71,7 @@ class ChangeLog(Struct):
     """The recent changes of a reference model, with which a receiver can catch up without a full model."""
 
     model_bytes: int = 0
+    """The size of a full model, or 0 while it is unknown."""
     changes: dict[int, CodedChange] = field(default_factory=dict)
     """The changes, oldest first, keyed by the digest of the model that each produces."""
 
@@ -106,6 +107,7 @@ class ChangeLog(Struct):
         changes: list[tuple[int, Ref]] = []
         digest = end_digest
         while digest != start_digest:
+            # A chain that is longer than the log runs in a circle, as it can if the model returns to earlier values.
             if digest not in self.changes or len(changes) == len(self.changes):
                 return None
             changes.append((self.changes[digest].base_digest, self.changes[digest].coded))

@@ -22,10 +22,11 @@ scalar metrics. `ops.py` implements those below, in which a question mark marks 
 which the tcs codec (time-correlated sparsification) needs, and which is output if `remember` is 1. A `scheme` is a
 codec with its parameter, `allowed` lists the accepted ones, and `coded` is the compressed value.
 
-`rest` is the error-feedback residual, `scale` a factor for it, and `left` its norm. `back0` is an earlier update that
-is added to it or subtracted from it, as `sign0` says. `mark` is an update's fingerprint, `n` its number of examples,
-and `like` the model that the update `add` must match. With `vote`, signs are counted, and the majority moves each
-weight by `step`.
+`rest` is the error-feedback residual, which is output if `feedback` is 1, and `scale` is a factor for it. `left` is the
+norm of what the codec left out, and `bytes` the size of the output. `back0` is an earlier update that is added to the
+residual or subtracted from it, as `sign0` says. `mark` is an update's fingerprint, `n` its number of examples, and
+`like` the model that the update `add` must match. With `vote`, signs are counted, and the majority moves each weight by
+`step`.
 """
 
 from __future__ import annotations
@@ -71,6 +72,7 @@ def codec_seed(job_seed: int, slot: int, round_number: int) -> int:
 
     A client passes its slot (the number of its part of the data), and the server passes -1.
     """
+    # The two primes spread the inputs apart. Below 2**53, the seed stays exact as a float.
     return ((job_seed * 1_000_003 + round_number) * 10_007 + slot + 1) % (1 << 53)
 
 
@@ -93,6 +95,7 @@ def link_bytes(job: JobFile, spec: ModelSpec, updates: int, layers: Sequence[str
     shared = shared_blocks(layers, tensors)
     shapes = [shape for name, shape in tensors.items() if name.split(".")[0] in shared]
     if down.codec == "union":
+        # `amount` is the fraction of the values that an update has. With tcs, a sender chooses only some of them.
         sender_chosen_share = up.amount * (TCS_LOCAL_SHARE if up.codec == "tcs" else 1.0)
         # A value stays unchanged if it is outside the positions that all senders share, and no sender chooses it.
         unchanged_share = (1 - up.amount + sender_chosen_share) * (1 - sender_chosen_share) ** max(1, updates)
@@ -100,4 +103,4 @@ def link_bytes(job: JobFile, spec: ModelSpec, updates: int, layers: Sequence[str
     return float(payload_bytes(up, shapes, value_bytes(job))), float(payload_bytes(down, shapes, value_bytes(job)))
 
 
-keep_old_names(__name__)
+keep_old_names(__name__)  # names that were renamed or moved out of this module still resolve

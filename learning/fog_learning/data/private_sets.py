@@ -1,7 +1,8 @@
 """Load a node's own data set under differential privacy, where no row may influence what happens to another.
 
-The `load_` functions wrap `read`, a function with the signature of `load_dataset`. Errors have a `public` message,
-which reveals nothing about the rows: it is the second argument of `DataError`, or is marked with `public`.
+The `load_` functions wrap `read`, a function with the signature of `load_dataset`. Each error has a message that
+reveals nothing about the rows, and so may leave the node. It is either the second argument of `DataError`, or the only
+one, wrapped in `public()`.
 """
 
 from __future__ import annotations
@@ -34,8 +35,8 @@ def load_in_hash_order(seed: int, read: Callable[..., Dataset], *arguments: Any)
     """Read a data set with its training rows in the order of their hashes, so that the first ones can be held out.
 
     A row's hash depends on no other row and not on its place in the files, which are often sorted by class. Replacing a
-    row therefore replaces at most one of the held-out rows and one of the others. Copies of a row are numbered, or they
-    would all end up on one side.
+    row therefore replaces at most one of the held-out rows and one of the others. The hash of a duplicate includes its
+    copy number. Otherwise identical rows would have one hash, and be held out all together or not at all.
     """
     dataset = read(*arguments)
     rows = (row for block in iter_row_blocks(dataset.train_x) for row in block.astype(np.float32))
@@ -60,8 +61,9 @@ def with_declared_classes(dataset: Dataset, classes: Sequence[str | int]) -> Dat
                 )
             )
         return dataset
-    names, count = class_names("privacy.dp.classes", (normalise_label(str(name)) for name in classes))
-    index_by_name = {name: index for index, name in enumerate(names or map(str, range(count)))}
+    # `names` is empty if the listed classes are already class indices.
+    names, class_count = class_names("privacy.dp.classes", (normalise_label(str(name)) for name in classes))
+    index_by_name = {name: index for index, name in enumerate(names or map(str, range(class_count)))}
     local_names = dataset.class_names or map(str, range(dataset.classes))
     new_labels = np.array([index_by_name.get(name, -1) for name in local_names], np.int64)
     train_y, test_y = new_labels[dataset.train_y], new_labels[dataset.test_y]
@@ -72,4 +74,4 @@ def with_declared_classes(dataset: Dataset, classes: Sequence[str | int]) -> Dat
             f"data set {dataset.name} has the class {name[:40]!r}, which privacy.dp.classes does not list",
             f"data set {dataset.name} has a class that privacy.dp.classes does not list",
         )
-    return replace(dataset, train_y=train_y, test_y=test_y, classes=count, class_names=names)
+    return replace(dataset, train_y=train_y, test_y=test_y, classes=class_count, class_names=names)

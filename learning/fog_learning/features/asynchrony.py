@@ -41,7 +41,8 @@ def _overshoot_warnings(job: JobFile) -> dict[str, str]:
     _, plan = plan_of(job)
     if job.rounds is None or not isinstance(plan, OptimizerSettings) or plan.server_optimizer != "momentum":
         return {}
-    # With the momentum beta1, an update is applied 1 / (1 - beta1) times in all.
+    # With the momentum beta1, an update is applied 1 / (1 - beta1) times in all. The learning rates of the sections
+    # `rounds` and `method` both scale it.
     gain = round(job.rounds.server_lr * plan.server_lr / (1 - plan.beta1), 2)
     if gain <= 1:
         return {}
@@ -53,6 +54,8 @@ def _overshoot_warnings(job: JobFile) -> dict[str, str]:
     }
 
 
+# A Feature has the key that turns it on, its title in the reference, and the rules that such a job must obey. With
+# BLAME_SETTING, an error reads "KEY: REASON" for the key that conflicts.
 FEATURE: Final = Feature(
     "rounds",
     "Asynchronous rounds",
@@ -89,7 +92,7 @@ WITHOUT_CLUSTERS: Final = Feature(
 
 
 def check_asynchronous_star(job: JobFile, plan: OptimizerSettings) -> None:
-    """Validate a job whose nodes send their updates directly to the buffered server, with no clusters in between."""
+    """Validate a job whose nodes send their updates directly to the buffered server (a star, without clusters)."""
     run_validation_step(job, (WITHOUT_CLUSTERS,))
     check_buffer(job, plan)
 
@@ -103,16 +106,19 @@ def check_buffer(job: JobFile, plan: OptimizerSettings) -> None:
     buffer_size = job.rounds.buffer
     aggregation = job.averaging
     nodes = job.stated_slots  # the nodes with data, or 0 if the job file leaves their number open
+    # A `strategy` is the user's own rule for making the next model, whose step size is unknown.
     if buffer_size == 1 and job.rounds.server_lr * plan.server_lr >= 1 and job.strategy is UNSET:
         raise ConfigError(
             "rounds.server_lr: with buffer: 1, full steps of stale updates make the model oscillate; set server_lr: "
             "0.5 or less, or a larger buffer"
         )
-    if nodes and buffer_size > nodes - job.held_out:
+    if nodes and buffer_size > nodes - job.held_out:  # `held_out` counts the nodes that never train
         raise ConfigError(
             f"rounds.buffer: {buffer_size} updates of different nodes in a round, "
             f"but the job has {nodes - job.held_out} nodes that train; lower it"
         )
+    # Robust rules such as the median judge an update by the others. "each" is a mean too, and clipping to a given
+    # norm (`clip`) looks at one update at a time.
     compares_updates = aggregation.rule not in ("mean", "each") and not aggregation.clip
     min_updates = max(3, aggregation.min_updates) if compares_updates else aggregation.min_updates
     if buffer_size < min_updates:

@@ -14,7 +14,7 @@ from fog_learning.job.sections import JobFile
 
 def check_explicit_topology(job: JobFile) -> None:
     """Raise ConfigError if `layers` and `parents` are both given, or if `parents` has a cycle."""
-    topology = job.given_topology
+    topology = job.given_topology  # empty for `auto`
     if topology.parents and topology.layers is not None:
         raise ConfigError(
             "topology: `parents` names every inner node, while `layers` chooses them automatically; give one of the two"
@@ -45,6 +45,7 @@ def check_auto_topology(job: JobFile) -> None:
 def key_that_pins_tree(job: JobFile) -> str | None:
     """Return the key because of which an automatic tree stays as it was first chosen; None if the tree may change.
 
-    With these keys a head has state that outlives a round, or repeating a part of a round would spend privacy.
+    With compression, asynchronous `rounds` or data that arrives during the job, a head has state that outlives a round.
+    With differential privacy, repeating a part of a round in a new tree would spend more of the budget.
     """
     return next((key for key in ("compression", "rounds", "data.arrive", "privacy.dp") if has_setting(job, key)), None)

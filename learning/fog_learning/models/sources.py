@@ -27,7 +27,7 @@ from fog_learning.models.layers import Shape
 from fog_learning.models.spec import ModelSpec
 
 OutlineFunction = Callable[[ModelSpec], ModelSpec]
-"""A function that fills in the names and shapes of a custom module's blocks (`ModelSpec.told`), using torch."""
+"""A function that adds a custom module's outline, the names and shapes of its blocks (`told`), using torch."""
 
 
 def check_no_side_heads(spec: ModelSpec) -> None:
@@ -41,7 +41,7 @@ def check_no_side_heads(spec: ModelSpec) -> None:
 def source_input_shape(job: JobFile, spec: ModelSpec, slot: int) -> Shape | None:
     """Return the shape of an example as a slot's source sees it, or None if only the data can tell.
 
-    `spec` is the job's model.
+    `spec` is the job's model. A view may select some `channels` of each example, and may name a `model` of its own.
     """
     view = job.data.view(slot)
     if declared_shape := view.model.get("input_shape"):
@@ -51,7 +51,8 @@ def source_input_shape(job: JobFile, spec: ModelSpec, slot: int) -> Shape | None
         return example_shape
     if view.channels:
         return (len(view.channels), *spec.input_shape[1:])
-    # If the default view selects channels, the model's input shape is not that of a full example.
+    # This source sees full examples. The model is sized for those of `default_view_slot`, so its input shape is that
+    # of a full example only if that slot's view selects no channels.
     return spec.input_shape if not job.data.view(job.data.default_view_slot).channels else None
 
 
@@ -193,6 +194,7 @@ class JointSpec(Struct, frozen=True):
         shared = self.shared
         if self.junction:
             size = prod(shared.input_shape)
+            # The junction's weight matrix is stored in parts: for each source, the columns that its features multiply.
             shapes |= {
                 f"junction.columns.{slot}": (size, prod(shape)) for slot, shape in enumerate(self.feature_shapes)
             }

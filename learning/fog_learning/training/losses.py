@@ -34,7 +34,7 @@ class Loss:
     total: LossFn
     """Sum over the B rows."""
     compute_metrics: Callable[[Tensor, Tensor], Metrics]
-    """Returns means over B > 0 rows, as a partial result. It takes outputs and targets in the unit of the data."""
+    """Returns means over B > 0 rows, as a partial result. Outputs and targets must be in the data's original units."""
     is_reconstruction: bool = False
     """Whether the model is an autoencoder that detects anomalies.
 
@@ -49,7 +49,7 @@ class Loss:
         """
         if not isinstance(module, BranchedNetwork):
             return self.mean(module(x), x if self.is_reconstruction else y)
-        return torch.stack([weight * self.mean(scores, y) for weight, scores in module.weighted_outputs(x)]).sum()
+        return torch.stack([weight * self.mean(logits, y) for weight, logits in module.weighted_outputs(x)]).sum()
 
     def evaluate_batch(self, output: Tensor, x: Tensor, y: Tensor) -> tuple[float, Tensor]:
         """Return the total loss of a batch, and the outputs in the form that `compute_metrics` takes."""

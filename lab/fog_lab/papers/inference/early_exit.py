@@ -26,7 +26,7 @@ from fog_lab.papers.inference.early_exit_runs import (
 ENVELOPE_BYTES: Final = 573
 """The fixed overhead of a request that leaves the device: message headers, acknowledgements and the answer.
 
-It was measured with `python -m bench --only cut`, which reports it as `cut_bytes`.
+It was measured as `cut_bytes` by `python -m bench --only cut`, the benchmark of a model that is cut between nodes.
 """
 MIN_EARLY_SHARE: Final = 0.6
 """The fraction of the test images that must be answered on the device for the experiment to pass."""
@@ -68,21 +68,22 @@ def run(settings: ExperimentSettings, setups: Sequence[ExitSetup] = ()) -> Exper
                 "A request is one image."
             ),
             (
-                "Thresholds come from held-out training rows, before any test row is read. "
-                "The keys of the side heads have their defaults."
+                "The side heads' confidence thresholds are chosen on held-out training rows, before any test row is "
+                "read. All settings of the side heads have their default values."
             ),
             "Accuracy points lost are measured against the main head of the same model. "
             "The model without side heads has also trained on the held-out rows.",
             (
-                "A tier that receives the image computes the earlier blocks again. int8: "
-                "a byte a value, and 8 B for a row's lowest value and step."
+                "A tier that receives the image computes the earlier blocks again. The int8 encoding takes one byte "
+                "for each value, and 8 B for each example's lowest value and quantisation step."
             ),
         ],
         simulated=[
-            "Training (federated averaging), export and choice of thresholds are the product's, on a simulated fleet.",
+            "Training (federated averaging), export and the choice of thresholds use the real code on simulated nodes.",
             (
-                "The test rows pass through the exported files in one process, rounded at each cut; "
-                "bytes follow from shapes and shares."
+                "The test rows pass through the exported files in one process, and are rounded to the payload's "
+                "precision between tiers. Bytes are computed from the tensors' shapes and the fraction of requests "
+                "that each tier passes on."
             ),
         ],
     )
@@ -99,6 +100,7 @@ def run(settings: ExperimentSettings, setups: Sequence[ExitSetup] = ()) -> Exper
 
 
 def _full_model_accuracy(run: ExitRun) -> float:
+    """Return the accuracy of the main head, with no early exit and with the image passed on unrounded."""
     return run.figures["none"]["picture float32"].accuracy
 
 
@@ -126,6 +128,7 @@ def _rows(data: str, runs: Sequence[ExitRun], accuracy_without_heads: Sequence[f
             continue
         name = f"exits: {exit_option}"
         metrics = [run.figures[exit_option][JUDGED_PAYLOAD] for run in runs]
+        # An exit's `share` is the fraction of the held-out rows that end there.
         held_out_percent = [100 * sum(early_exit.share for early_exit in run.exits[exit_option]) for run in runs]
         points_lost = [
             100 * (_full_model_accuracy(run) - each.accuracy) for run, each in zip(runs, metrics, strict=True)
@@ -160,6 +163,7 @@ def _verdicts(setup: ExitSetup, runs: Sequence[ExitRun]) -> list[str]:
     """Judge the pass criteria by the worst seed, with an exit on the device only."""
     metrics = [run.figures["device"][JUDGED_PAYLOAD] for run in runs]
     device_share = min(seed_metrics.ended[0] for seed_metrics in metrics)
+    # Rounding removes float noise, which could fail a loss that is exactly at the limit.
     accuracy_lost = round(
         max(_full_model_accuracy(run) - seed_metrics.accuracy for run, seed_metrics in zip(runs, metrics, strict=True)),
         12,

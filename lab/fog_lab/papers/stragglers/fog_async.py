@@ -2,7 +2,7 @@
 
 A site is a group of nodes on one local network. Its head averages their models and reports to the root, a server in the
 cloud. The experiment compares synchronous rounds, rounds that drop the slow site, and asynchronous rounds in which the
-root steps whenever `buffer` updates have arrived (FedBuff, Nguyen et al. 2022).
+root updates the model whenever `buffer` updates have arrived (FedBuff, Nguyen et al. 2022).
 """
 
 from __future__ import annotations
@@ -38,17 +38,20 @@ JOBS: Final[dict[str, dict[str, Any]]] = {
 
 
 class SiteFleet(Struct, frozen=True, kw_only=True):
-    """Sites of equal nodes below one head each. The nodes of the last site are slow."""
+    """The simulated nodes and their job. Each site has equal nodes below one head, and the last site is slow."""
 
     data: str = "mnist"
     hidden: int = 64
+    """The width of the MLP's hidden layer."""
     sites: int = 5
     per_site: int = 2
     slowness: float = 10.0
     flops: float = 5e8
+    """The FLOP/s of a fast node. A slow one has this divided by `slowness`."""
     steps: int = 10
+    """The local SGD steps of a trainer before its site averages."""
     period: int = 2
-    """The number of averaging steps within a site for each report to the root."""
+    """How many times a site averages its models for each report to the root."""
     evaluations: int = 60
     """The number of evaluations after which a run ends even if it has not reached its target."""
 
@@ -91,6 +94,8 @@ class SiteFleet(Struct, frozen=True, kw_only=True):
             "evaluation": {"every": evaluate_every},
             "seed": seed,
         }
+        # FixedFleet simulates the job with the tasks placed as given. Each node has a LAN link, and no separate one
+        # for messages within its site.
         return TimeToAccuracy.measure(
             target,
             FixedFleet(spec, self.tasks(), links=lambda task: (LAN, None), node_model=self.node_model, seed=seed),

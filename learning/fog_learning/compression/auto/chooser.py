@@ -42,7 +42,7 @@ HANDLING_S: Final = 0.02
 MAX_HANDLING_S: Final = 0.15
 """The upper bound of that overhead until it has been measured."""
 MIN_BYTE_S: Final = 1e-10
-"""The lower bound of a link's rate, in seconds per byte."""
+"""The lower bound of a link's time per byte."""
 RELATIVE_NOISE: Final = 0.1
 """The timing noise as a fraction of an answer's total time. The noise is at least MIN_NOISE_S."""
 MIN_NOISE_S: Final = 0.02
@@ -62,9 +62,10 @@ RECENT_ANSWERS: Final = 3
 class LinkEstimator(Struct, array_like=True):
     """Learns from a node's answers how its response time depends on the bytes of a round.
 
-    The time is modelled as compute time + `base_s` + bytes x `byte_s`, where the base covers the round trip,
-    checkpoints and handling. Answers of one size cannot separate the base from the rate. So the base explains as much
-    as it may, up to `max_base_s`, and the rate changes only if it must. Answers of two sizes measure both.
+    The time is modelled as compute time + `base_s` + bytes x `byte_s`, where the base time covers the round trip,
+    checkpoints and handling, and the "rate" `byte_s` is the inverse of the bandwidth. Answers of one size cannot
+    separate the two. A delay is then attributed to the base time, up to `max_base_s`, and only the rest changes the
+    rate. Answers of two sizes measure both.
     """
 
     byte_s: float
@@ -118,7 +119,11 @@ class LinkEstimator(Struct, array_like=True):
         self.base_s = max(0.0, transfer_s - size * self.byte_s)
 
     def _update_rate(self, byte_s: float, error: float) -> None:
-        """Adopt a measured rate, unless the current rate is no guess and lies within `error` of it."""
+        """Adopt a measured rate, unless the current rate is no guess and lies within `error` of it.
+
+        `error` is the timing noise per byte. A rate below it was too fast to measure, so it remains a guess, and a
+        floor keeps the link from looking infinitely fast.
+        """
         if self.is_guess or abs(self.byte_s - byte_s) > error:
             floor_byte_s = min(
                 error / UNMEASURED_SPEED_FACTOR, self.announced_byte_s, self.byte_s / UNMEASURED_SPEED_GROWTH
@@ -268,7 +273,7 @@ class SchemeChooser(Struct, omit_defaults=True):
     round_multiple: float = field(default=1.0, name="multiple")
     """The modelled round multiple (see `LossTrend`) of the current choice. `round_s` is its modelled round time."""
     reported_gauges: list[str] = field(default_factory=list, name="shown")
-    """The names of all gauges that `metric_commands` has reported so far."""
+    """The names of all gauges (metrics with a current value) that `metric_commands` has reported so far."""
 
     @classmethod
     def from_job(cls, job: JobFile, local_steps: int = 1) -> SchemeChooser | None:
@@ -276,8 +281,10 @@ class SchemeChooser(Struct, omit_defaults=True):
         if job.compression is None or job.compression.up != "auto":
             return None
         placement = job.placement or PlacementSection()
+        # `placement.weights` are the user's own prices, for the objective "weighted".
         prices = Prices(*(OBJECTIVES[placement.objective].price(unit, placement.weights) for unit in UNIT_COSTS))
-        # The other aggregation rules compare updates value by value, which is impossible with sparse ones.
+        # Sparse updates suit only the rules that take a mean, as "each" does too. The others, such as the median,
+        # compare updates value by value.
         level_schemes = [
             scheme
             for scheme in ROUNDS_BY_SCHEME
@@ -414,7 +421,8 @@ class SchemeChooser(Struct, omit_defaults=True):
     def _cost_model(self, slots: Sequence[int], penalty_exponent: float | None = None) -> CostModel:
         """Build the cost model for these slots.
 
-        With `participation`, a node also downloads the changes of the rounds in which it was not sampled.
+        With `participation`, a node also downloads the changes of the rounds in which it was not sampled, but never
+        more than an uncompressed model. `Scheme()` means no compression.
         """
 
         def size(scheme: Scheme) -> int:

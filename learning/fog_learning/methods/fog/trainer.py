@@ -73,7 +73,8 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
     Ops take and return them under the name `own`. A *full round* is one that averages all blocks.
 
     A call's *lineage* is a tuple of counters that rises whenever a head above is restarted or repeats a round. Its
-    `round_number` counts the cluster's rounds, of which there may be several in one `root_round`.
+    `round_number` counts the cluster's rounds, of which there may be several in one `root_round`, a round of the head
+    at the top of the tree.
     """
 
     plan: Plan
@@ -102,6 +103,7 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
     awaits_full_model: bool = field(default=False, name="lacks")
     """Whether this node has asked for a full model, without which it cannot join the round."""
     checkpoint_label: int = field(default=0, name="saved")
+    """The number of the newest checkpoint."""
     waiting_since: float = field(default=0.0, name="since")
     row_queue: RowQueue | None = field(default=None, name="stock")
     """The rows that arrive during the job and may move between nodes. It is None if the slot's rows are fixed."""
@@ -116,11 +118,11 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
 
     @property
     def channel(self) -> MemberChannel | SecureMemberChannel:
-        """The object that decides how models and updates travel: plain, compressed or masked."""
+        """The object that decides how models and updates travel: plain, compressed or masked (secure aggregation)."""
         link = self.compressed or PLAIN_MEMBER_CHANNEL
         return SecureMemberChannel(link, self.member.secure_sum) if self.member.secure_sum else link
 
-    @gives_first_weights
+    @gives_first_weights  # also answers the root's request for initial weights
     def handle_event(self, event: Event, now: float) -> list[Command]:
         row_commands = [] if self.row_queue is None else self.row_queue.step(event, self.checkpoint_label + 1)
         if any(isinstance(command, SaveCheckpoint) for command in row_commands):
@@ -147,7 +149,7 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
         match event:
             case Started():
                 self.waiting_since = now
-            case Restored(_, roster):  # the roster lists the live tasks
+            case Restored(_, roster):  # the roster lists the job's live participants (tasks)
                 self.waiting_since = now
                 self.member.update_parent(peer for peer in roster if peer.slot == self.slot)
             case TreeChanged(tree_number, tasks):
@@ -182,6 +184,7 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
                 else:
                     reason = f"training failed: {reason}"
                     cancellations = []
+                # With `latest`, a newer message of the same type makes this one obsolete.
                 return [
                     *cancellations,
                     Send(call.head, NoUpdate(call.round_number, call.lineage, reason), latest=True),
@@ -219,7 +222,10 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
 
     @property
     def _is_repeatable(self) -> bool:
-        """Whether the update can be computed again from a call alone. A d2d consensus needs it without a new call."""
+        """Whether a checkpoint can do without the update, because a repeated call is enough to compute it again.
+
+        That is not so in d2d mode, where the neighbours go on averaging the update without a new call.
+        """
         has_local_state = (
             self.row_queue
             or self.sharer
@@ -264,7 +270,7 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
             deep_blocks = call.base or self._deep_blocks_for(call)  # `base` is a full model, sent on request
         self.awaits_full_model = not call.is_full_model and deep_blocks is None
         # The head will repeat this call with a full model. The repeat must not be dropped as outdated, even if this
-        # task has done a later round for an earlier head.
+        # trainer has done a later round for an earlier head.
         if self.awaits_full_model:
             self.newest_round = min(self.newest_round, call.round_number - 1)
             return [Send(call.head, MissingBlocksRequest(call.round_number, call.lineage), keep=call.root_round)]
@@ -284,12 +290,13 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
         state_inputs = {}
         if self.learner_state:
             state_inputs = self.learner_state.inputs_before(call.root_round, call.round_number)
+        # "only" asks for the evaluation of the job's final model, which no training follows.
         final_params = {FINAL_PARAM: 1} if call.evaluate == "only" else {}
         evaluation_op = RunOp(
             "evaluate_local",
             refs | state_inputs,
             ("evaluated", call.round_number, self.training_count),
-            {"slot": self.slot, "layers": "", **final_params},
+            {"slot": self.slot, "layers": "", **final_params},  # no layers are named, which means the full model
         )
         return [evaluation_op] if call.evaluate == "only" else [evaluation_op, *self._training_ops(call, refs)]
 
@@ -303,6 +310,7 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
         return [*self.channel.send_input(call, self.member), *self._begin_next_call(now)]
 
     def _training_ops(self, call: Call, refs: dict[str, Ref]) -> list[Command]:
+        # After several updates that did not count, a compressed channel sends only its error-feedback residual.
         if residual_only_op := self.channel.skip_training_op(call, ("encoded", call.round_number, self.training_count)):
             return [residual_only_op]
         if self.row_queue is not None:
@@ -313,14 +321,14 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
             refs |= self.sharer.training_inputs()
         if self.learner_state:
             refs |= self.learner_state.begin(call.root_round, call.round_number)
-        # Importance sampling scales the update by a gain.
+        # If nodes are sampled by importance, the gain is the factor by which this update is scaled.
         gain = UNSET if call.gains is UNSET else call.gains.get(self.slot, UNSET)
         params: dict[str, float | int | str] = {
             "round": call.round_number,
             "slot": self.slot,
-            **step_params(call.steps, self.plan.nominal_steps),
+            **step_params(call.steps, self.plan.nominal_steps),  # the call's optimiser steps, or else the job's
             "prox_mu": self.plan.prox_mu,
-            "without": self.block_schedule.excluded_blocks(call.root_round),
+            "without": self.block_schedule.excluded_blocks(call.root_round),  # left out of the update
             **gain_params(gain),
         }
         return [RunOp("train", refs, ("trained", call.round_number, self.training_count), params)]
@@ -364,14 +372,14 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
         if not examples:
             notice = NoUpdate(call.round_number, call.lineage, "no rows to process", is_empty=True)
             return [SaveCheckpoint(self.checkpoint_label), Send(call.head, notice, latest=True), *row_commands]
-        self.member.update_ids = UNSET
+        self.member.update_ids = UNSET  # only compressed updates have ids
         self.member.evaluation = _to_evaluation_sums(self.evaluation_metrics)
         self.member.store_input(
             call, weights, examples, Slots.of(self.slot), reported_metrics(metrics), (), generation, borrowed_rows
         )
         answer_commands = self.channel.send_input(call, self.member)
         # A message with `keep` is retained for resending, which would hold the last two updates in memory. That is not
-        # worth it for a large update that can be computed again.
+        # worth it for a large update that can be computed again. A Blob is a ref to bytes of a known size.
         if self._is_repeatable and isinstance(call.weights, Blob) and is_large(call.weights.size):
             answer_commands = [
                 replace(command, keep=None, latest=True) if isinstance(command, Send) else command

@@ -55,7 +55,8 @@ class BufferTrainer(TrainerWithChannel):
 
     A local round runs these ops one after another: "fetched" reconstructs the model if it is compressed, "trained"
     trains, and "encoded" computes the change to send. The trainer then waits for the next call. A repeated call gets
-    the same update, and a call for other work cancels the running op.
+    the same update, and a call for other work cancels the running op. A call's `bases` are the server's models from
+    which the update may be trained, oldest first. The call brings the last of them.
 
     The trainer only saves checkpoints if it or its channel has state. Otherwise a call is all that it needs to compute
     an update again after a crash.
@@ -72,7 +73,9 @@ class BufferTrainer(TrainerWithChannel):
     """The local round and model version of the newest call from that server instance."""
     local_round: int = field(default=0, name="turn")
     base: ModelVersion = ModelVersion(0, "")
-    """The server's model from which the local round begins: its round, and a hash of its updates (`branch`)."""
+    """The server's model from which the local round begins: its round (`version`), and a hash of its updates
+    (`branch`), which tells apart the models of a round that was repeated after a rollback.
+    """
     running_tag: Tag = field(default=(), name="running")
     """The tag of the running op, whose first item says which op it is. It is empty while none runs."""
     base_weights: Ref | None = field(default=None, name="weights")
@@ -97,7 +100,7 @@ class BufferTrainer(TrainerWithChannel):
     If only some layers are averaged, their names are in the param "layers".
     """
 
-    @gives_first_weights
+    @gives_first_weights  # also answers the server's request for initial weights
     def step(self, event: Event, now: float) -> list[Command]:
         evaluation_commands: list[Command] = []
         if self.evaluations:
@@ -120,7 +123,8 @@ class BufferTrainer(TrainerWithChannel):
             case Delivered(sender, EvaluationCall(base)) if (
                 sender == SERVER and self.evaluations and base.version == self.evaluations.last_round
             ):
-                # No round is left for the update, and the result must keep the state that is being evaluated.
+                # This is the job's final evaluation, so no round would use the update. Finishing the training would
+                # also change the local state, which must stay as it is evaluated.
                 return self._abandon_local_round()
             case OpCompleted((op_kind, *_)) if event.tag == self.running_tag:
                 self.running_tag = ()
@@ -133,6 +137,7 @@ class BufferTrainer(TrainerWithChannel):
                 self.running_tag = ()
                 self.base_weights = None
                 self.waiting_since = now
+                # With `latest`, a newer message of the same type makes this one obsolete.
                 if op_kind == "fetched" and self.wanted_model and self.channel.on_fetch_failed(self.wanted_model):
                     return [Send(SERVER, FullModelRequest(self.local_round), latest=True)]
                 return [Send(SERVER, LocalRoundFailed(self.local_round, f"training failed: {reason}"), latest=True)]
@@ -145,6 +150,7 @@ class BufferTrainer(TrainerWithChannel):
         return self.base.version + 1 if self.local_round else 0
 
     def personalised_model(self, shared: Ref | None) -> Ref | RunOp | None:
+        """Return this trainer's own model, or the op that derives it from the job's final weights `shared`."""
         if not self.ops:
             return None
         return self.ops.personalised_model(shared, self.state.latest if self.state else None, self._op_params)
@@ -208,7 +214,8 @@ class BufferTrainer(TrainerWithChannel):
         if isinstance(weights_or_op, RunOp):
             return self._track_op(weights_or_op)
         self.base_weights = weights_or_op
-        # After several updates that did not count, a compressed channel sends its residual without training again.
+        # After several updates that did not count, a compressed channel skips the training, and sends only
+        # its error-feedback residual (what it has not yet delivered).
         skip_op = self.channel.skip_training_op(self.local_round, model, self._op_tag("encoded"))
         return self._track_op(skip_op or self._training_op(weights_or_op))
 
@@ -231,7 +238,7 @@ class BufferTrainer(TrainerWithChannel):
             trained_weights,
             tag,
             int(event.numbers["examples"]),
-            {},
+            {},  # no metrics to keep with the update, because `_on_encoded` adds them
         )
         return self._track_op(
             encode_op or RunOp("difference", {"trained": trained_weights, "base": self.base_weights}, tag)

@@ -81,7 +81,8 @@ class Trunk(Machine):
     - `idle`: no front can take part. A front that joins ends this phase.
     - `rows`: the trunk waits for the activations of a quorum of the active fronts.
     - `computing`: its forward or backward pass runs. Each front then gets the gradient at the cut.
-    - `heads`: with `u_shaped`, it waits for the gradients that the fronts compute from the model's last blocks.
+    - `heads`: with `u_shaped`, it waits for the gradients that the fronts compute from the tail. Op inputs and status
+      texts call the tail the "head".
     - `locals`: it waits for the fronts' gradients, or for their weights if they take local steps.
     - `applying`: an optimiser step or the average of the fronts' weights runs.
     - `evaluating`: training pauses after a round while the fronts evaluate the model.
@@ -108,6 +109,7 @@ class Trunk(Machine):
 
     plan: Plan
     round_log: RoundLog = field(name="ledger")  # `name` is a field's key in checkpoints
+    """The closed rounds and their evaluations. It is `over` once the job has finished or failed."""
     phase: Literal["starting", "idle", "rows", "computing", "heads", "locals", "applying", "evaluating", "ending"] = (
         "starting"
     )
@@ -120,6 +122,7 @@ class Trunk(Machine):
     front_weights: Ref | None = field(default=None, name="local")
     trunk_weights: Ref | None = field(default=None, name="trunk")
     opt: Ref | None = None
+    """The optimiser's state."""
     fronts: dict[str, int] = field(default_factory=dict)
     """The slot of each live front, by task."""
     active_fronts: dict[int, str] = field(default_factory=dict, name="active")
@@ -297,7 +300,8 @@ class Trunk(Machine):
         if self.sampler is not UNSET:
             self.sampler.live = {}
             self.sampler.add_peers(peer for peer in roster if peer.role == "front")
-        # A restart changes the worker's `incarnation` number, and a move changes the node.
+        # A restart changes the worker's `incarnation` number, and a move changes the node. `since` is the version of
+        # the job's placement in which the task began there.
         trunk_peer = next((peer for peer in roster if peer.role == "trunk"), None)
         if trunk_peer is None:
             self.trunk_instance = ""
@@ -320,7 +324,10 @@ class Trunk(Machine):
                 break
 
     def _send_to_fronts(self, message: StepCall | ContinueSteps) -> list[Command]:
-        """Broadcast the message, or send it to each active front if the job samples its fronts."""
+        """Broadcast the message, or send it to each active front if the job samples its fronts.
+
+        With `latest`, a newer message of the same type makes this one obsolete.
+        """
         if self.sampler is UNSET:
             return [Broadcast("front", message, latest=True)]
         return [Send(task, message, latest=True) for _, task in sorted(self.active_fronts.items())]
@@ -386,7 +393,7 @@ class Trunk(Machine):
         return (
             self.phase == "locals"
             or (self.phase == "applying" and self.plan.takes_local_steps)
-            or (self.phase == "computing" and self.plan.is_pipelined)
+            or (self.phase == "computing" and self.plan.is_pipelined)  # fronts of earlier micro-batches may be done
         )
 
     # -- a step ------------------------------------------------------------------------
@@ -526,6 +533,7 @@ class Trunk(Machine):
         self.waiting_since = now
         step_key = self._step_key()
         total_rows = sum(self.examples[slot] for slot in self.step_slots)
+        # With `once`, the tensors travel without being hashed or stored.
         return [
             Send(self.active_fronts[slot], TrunkOutputs(*step_key, refs[f"features{slot}"], total_rows), once=True)
             for slot in self.step_slots
@@ -690,6 +698,7 @@ class Trunk(Machine):
         self.round_log.round = round_number
         if self.sampler is not UNSET:
             self.sampler.record_round(UNSET)
+        # With `rate`, the round enters the history only after its evaluation. Until then it is "unrated".
         close_commands = self.round_log.close(record, rate=self.round_log.is_evaluated(round_number))
         if self.round_log.awaits_evaluation(round_number) and self.round_log.evaluation.where == "federated":
             return [*self._start_federated_evaluation(now), SaveCheckpoint(round_number)]
@@ -734,7 +743,7 @@ class Trunk(Machine):
             self.phase = "ending"
             return [*record_commands, *self._final_ops()]
         keep_model_ops = []
-        if full_model and round_number in self.round_log.kept:
+        if full_model and round_number in self.round_log.kept:  # the job delivers this round's model with its result
             keep_model_ops.append(self._full_model_op(("whole", round_number), {"weights": full_model}))
         return [*keep_model_ops, *record_commands, *self._begin_step(now)]
 
@@ -746,7 +755,7 @@ class Trunk(Machine):
             "split_join",
             {"local": self.front_weights, "trunk": self.trunk_weights},
             tag,
-            {"copy": int(self.round_log.keeps_models)},
+            {"copy": int(self.round_log.keeps_models)},  # a kept model must not share memory with the parts
             into,
         )
 

@@ -5,9 +5,9 @@ outputs (features), and segments run later layers. After a failure the junction 
 to one checkpoint. A checkpoint's label is the number of rounds before it.
 
 Each message names the junction's process (`junction_instance`) and the number of its last roll call (`generation`), so
-that outdated ones can be ignored. Steps count from 1. `member_index` is the number of a source (its slot) or of a
-segment. A `Ref` is a reference to tensors that travel with the message. Tags and `name=` arguments are the names on the
-wire.
+that outdated ones can be ignored. Steps count from 1, and share the bounded integer type `Round` with rounds.
+`member_index` is the number of a source (its slot) or of a segment. A `Ref` is a reference to tensors that travel with
+the message. Tags and `name=` arguments are the names on the wire.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ class RollbackRequest(Struct, frozen=True, tag="Return"):
 class LabelReport(Struct, frozen=True, tag="Here"):
     """Source or segment -> junction: the sender is at the checkpoint with this label.
 
-    `last_learned_step` is the last step that trained it. `labelled_examples` holds the ids and class labels of a
-    source's examples.
+    `last_learned_step` is the last step that trained it. `labelled_examples` holds the ids and classes of a
+    source's examples, and has nothing to do with checkpoint labels.
     """
 
     junction_instance: ShortStr = field(name="life")
@@ -44,8 +44,8 @@ class LabelReport(Struct, frozen=True, tag="Here"):
 class BeginStep(Struct, frozen=True, tag="Begin"):
     """Junction -> source: continue with this step.
 
-    `example_ids` lists the job's examples for a source that has different ones. `held_out_ids` lists the examples on
-    which the model is evaluated, if the sources have them.
+    `example_ids` lists the examples on which the job trains. It is None if these are exactly the source's own.
+    `held_out_ids` lists the examples on which the model is evaluated, if the sources have them.
     """
 
     junction_instance: ShortStr = field(name="life")

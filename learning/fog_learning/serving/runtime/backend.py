@@ -23,7 +23,7 @@ from fog_learning.serving.providers.process import ProviderLimits, ProviderProce
 
 
 class SessionBackend(BackendDefaults, ABC):
-    """A Backend that holds inference sessions. Its ops may run on two threads at once."""
+    """A Backend that holds inference sessions (loaded models). Its ops may run on two threads at once."""
 
     def __init__(
         self,
@@ -38,9 +38,9 @@ class SessionBackend(BackendDefaults, ABC):
         """Create the backend.
 
         With `simulated`, run times are modelled rather than measured, so that a run is reproducible. `providers` are
-        the execution providers (accelerators) from the agent's configuration, and `memory_bytes` is the limit in
-        `ProviderLimits`. `slots`, `roster_size` and the other `options` matter only to backends that train, and are
-        ignored.
+        the execution providers (accelerators) from the agent's configuration, or None to try all. A provider runs in a
+        child process, and `memory_bytes` limits the worker and that child together (0 for no limit). `slots`,
+        `roster_size` and the other `options` matter only to backends that train, and are ignored.
         """
         self._threads = job.resources.threads
         self._simulated = simulated
@@ -58,7 +58,10 @@ class SessionBackend(BackendDefaults, ABC):
 
     @property
     def peak_rows(self) -> int:
-        """The largest number of rows (examples) in one run so far, for the first version that was opened."""
+        """The largest number of rows (examples) in one run so far, for the first model version that was opened.
+
+        It is reported with the process's peak memory, which says nothing about one version once a second is opened.
+        """
         session = self.sessions.get(self.opened_versions[0]) if self.opened_versions else None
         return session.peak_rows if session else 0
 

@@ -20,18 +20,20 @@ from fog_learning.research.marl.plan import team_plan
 
 
 def move_start(backend: JobBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Return `start` + step · (`weights` − `start`) as the new `start`. Counters and masks stay as they are.
+    """Return `start` + step · (`weights` − `start`) as the new `start`. `weights` is the trial's result.
 
-    The result is read-only, so that the next trial updates a copy.
+    Arrays that are not floats, such as counters and masks, stay as they are. The new `start` is read-only, so that the
+    next trial updates a copy.
     """
-    meta = team_plan(backend.job).meta
-    weights = inputs["weights"]
-    assert meta is not None
+    reptile_settings = team_plan(backend.job).meta
+    trial_weights = inputs["weights"]
+    assert reptile_settings is not None
 
     def interpolate(start: Array, end: Array) -> Array:
         if start.dtype.kind != "f":
             return start
-        return np.where(start == end, start, start + meta.step * (end - start))
+        # An unchanged value is kept exactly, even an infinite one, for which the formula would give NaN.
+        return np.where(start == end, start, start + reptile_settings.step * (end - start))
 
-    new_start = {name: interpolate(array, weights[name]) for name, array in inputs["start"].items()}
+    new_start = {name: interpolate(array, trial_weights[name]) for name, array in inputs["start"].items()}
     return {"start": Arrays(new_start, frozen=True)}, {}
