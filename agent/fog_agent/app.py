@@ -69,6 +69,7 @@ def run(config: AgentConfig, config_warnings: Sequence[str] = (), empty_keys: Se
     sampler = NodeSampler.from_config(config, state_folder.folder, DAEMON_WAIT_S)
 
     def measure_profile() -> Profile:
+        """Describe this node's hardware and data sets. `meter.source` says whether energy is measured or modelled."""
         return hardware_probes.measure_profile(
             config, state_folder.folder, dataset_paths, sampler.meter.source, battery=sampler.battery()
         )
@@ -76,14 +77,14 @@ def run(config: AgentConfig, config_warnings: Sequence[str] = (), empty_keys: Se
     nonce = secrets.token_hex(6)  # tells this process apart from other runs of the agent
     limits = AgentLimits(
         heartbeat_s=config.heartbeat_s,
-        metered=config.link == "metered",
+        metered=config.link == "metered",  # paid by the byte
         max_workers=config.max_workers,
         memory_mb=config.memory_mb,
-        drain_s=config.drain_s,
-        stop_s=config.stop_s,
+        drain_s=config.drain_s,  # the wait after SIGTERM for the coordinator to move this node's tasks
+        stop_s=config.stop_s,  # the wait for a worker to exit before it is killed
         probe_bytes=config.link_probe_kb * 1024,
         chunk_bytes=config.chunk_bytes,
-        policy=config.policy,
+        policy=config.policy,  # what the node's owner allows
         # A node with a certificate takes only sealed (end-to-end encrypted) jobs, unless its owner opts out.
         sealed_only=config.identity is not None and not config.broker.insecure,
     )
@@ -95,7 +96,7 @@ def run(config: AgentConfig, config_warnings: Sequence[str] = (), empty_keys: Se
         state_folder.read_incarnations(),  # for each job, the start number of its last worker
         seed=secrets.randbits(32),
         now=time.monotonic(),
-        submitted=state_folder.submission_times,
+        submitted=state_folder.submission_times,  # tells apart jobs that have the same name
         files=state_folder.open_file_store,
     )
     if empty_keys:
@@ -144,14 +145,14 @@ def main(argv: Sequence[str] | None = None) -> int:
         arguments = _build_parser().parse_args(raw_arguments)
         if arguments.command == "run":
             with warnings.catch_warnings(record=True) as caught:  # the log begins only once the file is read
-                config, empty_keys = read_config(arguments.config)
+                config, warning_by_empty_key = read_config(arguments.config)
             config_warnings = [str(warning.message) for warning in caught]
-            return run(config, [*config_warnings, *empty_keys.values()], list(empty_keys))
+            return run(config, [*config_warnings, *warning_by_empty_key.values()], list(warning_by_empty_key))
         if arguments.command == "check":
             from fog_agent.commands.check import check
 
-            config, empty_keys = read_config(arguments.config)
-            return check(config, as_json=arguments.json, config_problems=list(empty_keys.values()))
+            config, warning_by_empty_key = read_config(arguments.config)
+            return check(config, as_json=arguments.json, config_problems=list(warning_by_empty_key.values()))
         if arguments.command == "ledger":
             return _run_ledger_command(arguments)
         if arguments.command == "capture":
@@ -178,6 +179,7 @@ def _read_service_config(arguments: argparse.Namespace) -> AgentConfig:
 
 
 def _run_capture_command(arguments: argparse.Namespace) -> int:
+    """List, label or erase the inference requests that this node has stored as examples."""
     from fog_agent.commands.capture import run_capture
 
     data, lines = run_capture(state_dir(_read_service_config(arguments)), arguments)

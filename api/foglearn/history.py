@@ -21,6 +21,7 @@ from foglearn.job_warnings import WarningDeduplicator
 Record: TypeAlias = dict[str, Any]
 Progress: TypeAlias = bool | Callable[[Record], object]
 COUNT_FIELDS: Final = ("updates", "examples")
+"""The numbers of the nodes' model updates and of the training examples that went into a round."""
 COST_FIELDS: Final = ("wall_s", "bytes", "joules", "round_bytes", "round_joules", "counted")
 
 
@@ -36,7 +37,8 @@ def round_records(status: JobStatus, costs: bool = True) -> list[Record]:
 def _round_record(entry: RoundInfo, empty_metrics: dict[str, None], costs: bool) -> Record:
     cost_fields = COST_FIELDS if costs else ()
     fields = {name: getattr(entry, name) for name in ("round", *COUNT_FIELDS, *cost_fields)}
-    # Nodes choose the names of metrics, so the fixed fields come last and cannot be overwritten.
+    # Nodes choose the names of metrics, so the fixed fields come last and cannot be overwritten. "round" also comes
+    # first, to make it the first column.
     return {
         "round": entry.round,
         **empty_metrics,
@@ -62,7 +64,7 @@ class ProgressReporter:
 
     def log(self, text: str) -> None:
         if self._progress is True:
-            sys.stderr.write(printable(text, 500) + "\n")
+            sys.stderr.write(printable(text, 500) + "\n")  # without control characters, and shortened
 
     def report(self, status: JobStatus, final: bool = False) -> None:
         """Report the new rounds of a status.
@@ -80,6 +82,7 @@ class ProgressReporter:
             if callable(self._progress):
                 self._progress(_round_record(entry, {}, self._costs))
             names = [metric.name for metric in status.headline if entry.numbers.get(metric.name) is not None]
+            # A metric that has noise for privacy gets a suffix such as " ± 0.0080".
             values = [f"{name} {entry.numbers[name]:.4g}{error_bar_text(name, entry.numbers)}" for name in names]
             self.log(f"{status.job}: " + ", ".join([f"round {entry.round} of {status.rounds}", *values]))
         if status.state not in (self._state, RUNNING, *ENDED_STATES):

@@ -45,7 +45,7 @@ def allocate(size_bytes: int) -> memoryview:
     except (OSError, OverflowError):
         raise MemoryError(f"no memory for {size_bytes} B") from None
     with suppress(AttributeError, OSError, ValueError):
-        memory.madvise(mmap.MADV_HUGEPAGE, CHUNK_BYTES)
+        memory.madvise(mmap.MADV_HUGEPAGE, CHUNK_BYTES)  # from this offset on
     return memoryview(memory)
 
 

@@ -73,6 +73,7 @@ class OpCosts(Struct, frozen=True):
             model_bytes = _FLOAT32_BYTES * workload.parameters
             return NodeRoundCost(self.flops("train", {}), 1, model_bytes, model_bytes)
         if self.spec is None or method.demands is None:
+            # A job without tensors computes on integers. `workload.batch` is the FLOPs of one batch's forward pass.
             size = workload.parameters * (_INT64_BYTES if self.spec is None else value_bytes(job))
             return NodeRoundCost(TRAINING_STEP_COST * workload.batch, 1, size, size)
         _, settings = plan_of(job)
@@ -104,6 +105,7 @@ class OpCosts(Struct, frozen=True):
 def model_costs(job: JobFile, spec: ModelSpec, test_examples: int, slots: int = 1) -> OpCosts:
     """Return the op costs of a job with this model. `slots` is the number of slots in the whole job."""
     method, settings = resolve_method(job)
+    # If the method splits the model between nodes, these are the forward FLOPs of each part.
     segments = method.segments.flops(job, settings, spec, slots) if method.segments is not None else ()
     workload = Workload(float(spec.flops), spec.parameters, job.train.batch_size, test_examples, slots, segments)
     group_specs = {
@@ -118,7 +120,7 @@ def model_costs(job: JobFile, spec: ModelSpec, test_examples: int, slots: int = 
 
 
 def nominal_costs(job: JobFile, values: int) -> OpCosts:
-    """Return nominal op costs for a job without tensors, whose model has `values` parameters."""
+    """Return placeholder op costs for a job whose file describes no model. `values` is the number of parameters."""
     return OpCosts(
         method_of(job), Workload(forward=1e6, parameters=values, batch_size=job.train.batch_size, test_examples=100)
     )
@@ -151,7 +153,7 @@ def torch_backend(
         inherited: The input shape, scaling and classes of the model that the job retrains (`retrain.model`).
         try_export: Whether a Learner's preflight, its check before the job starts, also tries the export to ONNX.
     """
-    if method_of(job).serves:
+    if method_of(job).serves:  # the job answers inference requests
         backend = open_backend("onnx", job, slots, roster_size, simulated=True)
         costs = nominal_costs(job, 0)
     elif method_of(job).gives_exports:  # the job converts a model to ONNX
@@ -176,11 +178,13 @@ def _model_backend(
 ) -> tuple[Backend, OpCosts]:
     from fog_sim.exact_consensus import ExactBackend
 
+    # A torch backend that can also measure exactly how far the nodes' models are from their mean.
     backend = ExactBackend(job, slots, roster_size, device="cpu", threads=1, evaluates=True, **backend_options)
     spec = backend.models.spec
     test_examples = backend.rows.test_count() if method_of(job).reads_data else 0
     costs = model_costs(job, spec, test_examples, roster_size)
     if job.train.local_epochs is not UNSET:
+        # The 0 is a fixed number of steps, which `local_epochs` overrides.
         costs = replace(costs, steps_of=lambda slot: job.train.steps_for(len(backend.rows.train(slot)), 0))
     return backend, costs
 

@@ -43,9 +43,9 @@ class AgentMessaging:
     """Encodes and decodes the messages on an agent's connection. The caller owns the core and takes its effects."""
 
     def __init__(self, fleet: str, core: AgentCore) -> None:
-        node, site = core.node, core.profile.site
+        node, site = core.node, core.profile.site  # a site is a local network
         self._core = core
-        self._codec = ControlCodec(core.nonce)
+        self._codec = ControlCodec(core.nonce)  # the nonce tells this run of the agent from others
         self._delta_writer = DeltaWriter()
         """Shortens a heartbeat to a `HeartbeatDelta`, which carries only what has changed."""
         self._max_payload_bytes = 0
@@ -76,12 +76,12 @@ class AgentMessaging:
         """Return the messages to publish, in order. Raises TooLarge if a message is too large even in fragments."""
         match effect:
             case SendControl(Heartbeat() | HeartbeatDelta() as heartbeat):
-                # The next heartbeat replaces a lost one, so QoS 0 is enough. The rare heartbeats of a link that is
-                # paid by the byte use QoS 1, because the acknowledgement saves the connection a keepalive ping.
+                # The next heartbeat replaces a lost one, so QoS 0 is enough. On a link that is paid by the byte,
+                # heartbeats are rare (`slow_heartbeats`). They use QoS 1, whose acknowledgement saves a keepalive ping.
                 qos = 1 if self._core.slow_heartbeats else 0
                 return self._encode(self._control_topic, self._delta_encode(heartbeat), qos)
             case SendControl(message):
-                if isinstance(message, Announce):
+                if isinstance(message, Announce):  # the node introduces itself, so the next heartbeat is a full one
                     self._delta_writer.reset()
                 # A lost log chunk or statistics answer is requested again. The other messages need QoS 1.
                 qos = 0 if isinstance(message, LogChunk | StatsAnswer) else 1
@@ -124,13 +124,15 @@ class AgentMessaging:
         if message is None or (retain and isinstance(message, Presence) and message.online):
             return  # a retained presence is stale, and matters only if it says that this node is offline
         self._core.on_message(message, route.sender, now)
-        if isinstance(message, Probe):  # it may have revealed a lower size limit, above which messages are fragmented
+        if isinstance(message, Probe):
+            # The probe may have lowered the measured size limit (`profile.payload_bytes`). The codec's `on_connected`
+            # only sets the size above which it fragments messages.
             self._codec.on_connected(min_known_limit(self._max_payload_bytes, self._core.profile.payload_bytes))
 
     def _delta_encode(self, heartbeat: Heartbeat | HeartbeatDelta) -> Heartbeat | HeartbeatDelta:
         if isinstance(heartbeat, HeartbeatDelta):
             return heartbeat
-        if not self._core.sends_deltas:
+        if not self._core.sends_deltas:  # the coordinator may not understand them, so send a full heartbeat
             self._delta_writer.reset()
         return self._delta_writer.compress(
             heartbeat, min_known_limit(self._max_payload_bytes, self._core.profile.payload_bytes)

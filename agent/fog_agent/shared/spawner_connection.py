@@ -60,7 +60,10 @@ class ForkedProcess:
             self._connection.close()
 
     def kill(self) -> None:
-        """Kill the worker by closing the connection. A signal is unsafe, as its pid may have been reused."""
+        """Kill the worker by closing the connection. A signal is unsafe, as its pid may have been reused.
+
+        Only the sending side is closed, so that `wait` still gets the exit code.
+        """
         self._connection.shutdown(socket.SHUT_WR)
 
     def _read_reply(self) -> tuple[bytes, int]:

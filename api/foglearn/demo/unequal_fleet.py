@@ -1,6 +1,6 @@
 """The fleet of `fogctl demo --unequal`, in which one node computes slowly and another has a bad link to the broker.
 
-All its processes run on this machine.
+A fleet is a coordinator and its nodes. Here all its processes run on this machine.
 """
 
 from __future__ import annotations
@@ -44,6 +44,7 @@ class UnequalFleet(LocalFleet):
             config = {**config, "duty": DUTY_CYCLE}
         if name == BAD_LINK_NODE:
             broker = config["broker"]
+            # Connect the node to the broker through a local port that delays and throttles its traffic.
             link = self._proxy.link(name, broker["host"], broker["port"])
             link.shape(LATENCY_S, RATE_BYTES_S)
             config = {**config, "broker": {"host": "127.0.0.1", "port": link.port}}

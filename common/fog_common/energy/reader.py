@@ -37,12 +37,12 @@ class EnergyReader(Protocol):
 
     name: str
     source: str
-    """Either `measured`, or `fitted` if the reading is corrected by a fit from the literature."""
+    """Either `measured`, or `fitted` if a linear fit corrects for the consumers that the sensor misses."""
     covers: SensorCoverage
     period_s: float
     """The longest time that may pass between two readings, such as 1 s for a sensor of watts."""
     interval_open: bool
-    """Whether the last reading brought no new information, so that the current interval lasts until the next one."""
+    """Whether the sensor had no new total last time. The meter then extends its interval instead of counting 0 J."""
     failure_reason: str | None
     """The reason, worded for the user, why the last reading was None. It is None if the reason is not known."""
 

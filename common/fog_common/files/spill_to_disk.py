@@ -56,7 +56,7 @@ class SpillFolder:
         sync_writes: bool = False,
         overflow_bytes: int = 2 << 30,
     ) -> None:
-        """Create the space.
+        """Set up the storage.
 
         Args:
             folder: Where the files are created.
@@ -104,6 +104,7 @@ class SpillFolder:
         return sink
 
     def _fits(self, size_bytes: int, purpose: BlobPurpose) -> bool:
+        # One message may go to memory regardless of the free space, if no other is there in place of a file.
         fits_as_overflow = not self.overflow_buffers and size_bytes <= self._overflow_bytes
         return (
             purpose == "use"
@@ -165,6 +166,8 @@ class _SpillSink:
             with suppress(OSError):
                 if os.pwrite(self.file.fileno(), content, offset) == len(content):
                     self._space.written_bytes += len(content)
+                    # Sync when `missing_bytes` is less than one write above a multiple of SYNC_BYTES, so also at the
+                    # end.
                     if self._space.sync_writes and self.missing_bytes % SYNC_BYTES < len(content):
                         os.fsync(self.file.fileno())
                     return
@@ -187,7 +190,7 @@ class _SpillSink:
 
     def _move_to_memory(self) -> None:
         if self._purpose == "use":
-            self._memory = allocate_recycled(self._size)
+            self._memory = allocate_recycled(self._size)  # may reuse the last freed buffer, without zeroing it
         else:
             self._memory = allocate(self._size)
             self._space.overflow_buffers.add(self._memory.obj)

@@ -134,7 +134,8 @@ class Sealer:
         key, cipher_index = self._sending_key
         topic_suffix, target, kind = _split_topic(topic)
         counter = next(self._counter)
-        # A frame from a node to another kind of inbox goes to a session, which can open it only with its user's key.
+        # If a worker sends to another kind of inbox than its own, the receiver is an ingress user's session. That lacks
+        # the job's key, so the frame is sealed with the user's key.
         ingress_user = target if self._has_job_key and kind != self._inbox_kind else ""
         cache_key = (key.key_id, cipher_index, ingress_user, self._name, self._incarnation, self._salt)
         subkey = self._subkeys.get(cache_key)

@@ -23,13 +23,15 @@ from fog_common.wire.serving.deployment import Deployment, Release
 
 JOB_KEY_CONTEXT: Final = b"foglearn job key"
 USER_KEY_CONTEXT: Final = b"foglearn key of an ingress user"
+"""The labels under which a job's key is encrypted for a node, and a derived key for a client of a served model."""
 _encoder = msgspec.msgpack.Encoder(order="deterministic")
 
 
 def signed_fields(table: DesiredJob) -> tuple[object, ...]:
     """Return the fields of a table that decide what runs and who is a member.
 
-    `table.placement` must list all tasks that the node knows of, so a table that came as a delta is expanded first.
+    `table.placement` must list all tasks that the node knows of, so a table that came as the difference from an earlier
+    one is expanded first. `table.inputs` describes the model's inputs and outputs.
     """
     return (
         table.job,
@@ -78,11 +80,12 @@ def check_grant(keys: IdentityKeys, digest: bytes, table: DesiredJob, grant: Key
 def _without_file_flags(deployment: Deployment | None) -> Deployment | None:
     """Return the deployment without the flags that the node's agent sets later, on the files that it has stored.
 
-    A deployment says what a serving job must serve. Each of its releases is one version of the model.
+    A deployment says what a serving job must serve. Each of its releases is one version of the model, and `standby`
+    is one that is loaded beside the active one.
     """
 
     def clear_flags(release: Release) -> Release:
-        return release.mark_stored_files(lambda file: False)
+        return release.mark_stored_files(lambda file: False)  # marks none as stored
 
     if deployment is None:
         return None

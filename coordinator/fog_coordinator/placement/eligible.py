@@ -117,8 +117,8 @@ class TaskNeeds(Struct, frozen=True):
     memory_bytes: int = field(default=0, name="need")
     """The memory that it needs, or 0 if that is unknown or checked elsewhere."""
     constraints: NodeConstraints | None = field(default=None, name="where")
-    """The constraints on its node, if any: from `placement` for a free or tree task, from `nodes.select` for a movable
-    slot.
+    """The constraints on its node, if any: from `placement` for a free or tree task, from `nodes.select` for a slot
+    without data, which can move.
     """
     task: str = ""
     """The task's id if it is placed already, so that its memory is not counted twice."""
@@ -133,7 +133,7 @@ def needs_of_task(job: Job, assignment: Assignment) -> TaskNeeds:
     if section is not None:
         is_evaluator = assignment.role == job.evaluator_role
         constraints = msgspec.convert(section, PlacementSection).constraints_for(assignment.role, is_evaluator)
-    if assignment.dataless_slot:
+    if assignment.dataless_slot:  # such a task may move among the nodes that the job selects
         select = msgspec.convert(job.spec.get("nodes", {}), Nodes).select
         constraints = NodeConstraints(
             tier=[] if select.names else select.tier, site=select.site, names=select.names, labels=select.labels or {}
@@ -151,6 +151,7 @@ def constraints_of(file: JobFile, role: str) -> NodeConstraints | None:
     """Return the job file's placement constraints for a role, or None if it has no `placement` section."""
     if file.placement is None:
         return None
+    # `rates` marks a role that exists to evaluate the model.
     is_evaluator = any(method_role.rates and method_role.name == role for method_role in method_of(file).roles)
     return file.placement.constraints_for(role, is_evaluator)
 
@@ -194,6 +195,7 @@ def _run_checks(node: Node, task: TaskNeeds, job: Job, busy_nodes: Mapping[str, 
         yield Refusal("busy", f"busy with {busy_nodes[node.node]}")
     yield rights_refusal(node, task.role, task.binding, job)
     yield capability_refusal(node, task.role, job)
+    # A job that serves a model for inference (`serves`) is exempt from the monthly limit.
     if node.link is not None and node.link.month_used_up and not job.serves:
         yield Refusal("constraint", "has used up its bytes of the month (policy.month in its agent's configuration)")
     if task.constraints is not None and not meets_constraints(task.constraints, node):
@@ -211,6 +213,7 @@ def rights_refusal(node: Node, role: str, binding: TaskBinding, job: Job) -> Ref
         return refusal
     required_rights: list[Right] = []
     if binding != "slot":
+        # "head" is the right to aggregate for a cluster of nodes, and "aggregate" that to run other tasks without data.
         required_rights.append("head" if binding == "tree" else "aggregate")
     if missing_rights := node.missing_rights([*required_rights, *_sample_rights(job, role)]):
         return Refusal("record", f"has no right to {' and '.join(missing_rights)} (`fogctl node set`)")
@@ -241,7 +244,7 @@ def capability_refusal(node: Node, role: str, job: Job) -> Refusal | None:
         return Refusal("torch", f"has no torch, which {role} needs")
     if role == job.root_role and (disk_refusal := _disk_refusal(node, job)) is not None:
         return disk_refusal
-    if job.evaluator_role and role == job.evaluator_role and node.node not in job.roster:
+    if job.evaluator_role and role == job.evaluator_role and node.node not in job.roster:  # the nodes with data
         return Refusal("constraint", "has none of the job's data")
     return None
 
@@ -293,7 +296,7 @@ def _sample_rights(job: Job, role: str) -> list[Right]:
 
 
 def meets_constraints(constraints: NodeConstraints, node: Node) -> bool:
-    """Whether the `placement` section, or `nodes.select` for a slot that moves, allows the node."""
+    """Whether the `placement` section, or `nodes.select` for a slot without data, allows the node."""
     return constraints.admits(node.node, node.profile.tier, node.profile.site, node.labels)
 
 
@@ -306,6 +309,7 @@ def memory_refusal(node: Node, task: TaskNeeds, job: Job) -> Refusal | None:
     free_bytes = node.free_bytes
     if not task.memory_bytes or free_bytes is None:
         return None
+    # The other tasks that are moving to this node (their `successor`), or are placed on it but have not started.
     task_bytes = [
         job.memory_needs.get(assignment.memory_key, 0)
         for assignment in job.assignment_index.involving(node.node)
@@ -430,8 +434,9 @@ class _OccupiedNodes(Mapping[str, str]):
 def memory_needs_by_role(file: JobFile, method: Method) -> dict[str, int]:
     """Estimate the memory of each role's worker before placement, in bytes by `Assignment.memory_key`.
 
-    If the method can run in several ways, such as with different cuts, the smallest need counts. Roles whose need is
-    unknown are left out.
+    If the method can run in several ways, such as with the model split at different layers, the smallest need counts.
+    Roles whose need is unknown are left out. `file.models` names the groups of nodes that train another model than the
+    main one, whose group is "".
     """
     return {
         memory_key_of(role, group): needed_bytes
@@ -461,8 +466,8 @@ def _role_memory_bytes(file: JobFile, method: Method) -> dict[str, int]:
 def slot_task_needs(file: JobFile, method: Method, group: str | None = None) -> TaskNeeds:
     """Return the combined requirements of a slot's data tasks, which share a worker.
 
-    The result carries the role that needs most memory. In a job with several models, `group` names the slot's; None
-    picks the one that needs least.
+    The result carries the role that needs most memory. In a job with several models, `group` says which one the slot
+    trains. None picks the one that needs least.
     """
     if group is None:
         return min(
@@ -483,6 +488,7 @@ def memory_shortage(task: TaskNeeds, job: Job, node_table: NodeTable, names: Col
     nodes = [node for name in sorted(names) if (node := node_table.get(name)) is not None]
     if not nodes or any(memory_refusal(node, task, job) is None for node in nodes):
         return None
+    # A node's `facts` are its profile, updated with newer measurements.
     return planner.describe_memory_shortage(
         task.role, task.memory_bytes, [NodeProfile(node.node, node.facts) for node in nodes]
     )

@@ -48,7 +48,7 @@ class Head(Struct):
 
 
 class LayerShortage(Struct, frozen=True):
-    """A layer of `topology.layers` that the fleet cannot satisfy."""
+    """A layer of `topology.layers` that the available nodes cannot satisfy."""
 
     head_tier: str
     """The tier of the missing heads, or MEMBER. It is empty if members are missing instead."""
@@ -72,6 +72,7 @@ class Tree(Struct):
     def can_head_another(self, node: Node) -> bool:
         """Whether the node may head one more cluster."""
         limit = self.max_clusters.get(node.node)
+        # The test of the total only saves counting.
         return limit is None or len(self.heads) < limit or sum(head.node == node.node for head in self.heads) < limit
 
 
@@ -124,7 +125,7 @@ def plan_tree(
         return _tree_from_parents(topology.parents, roster, nodes, root)
     tree = Tree([], [ROOT] * len(roster), max_clusters=dict(max_clusters))
     pending_members = [
-        _Member(name, nodes[name].profile.site if name in nodes else "home", slot=slot)
+        _Member(name, nodes[name].profile.site if name in nodes else "home", slot=slot)  # the default site's name
         for slot, name in enumerate(roster)
     ]
     candidates = [nodes[name] for name in sorted(usable) if name in nodes and name != root]
@@ -307,7 +308,7 @@ def _tree_from_parents(parents: Mapping[str, str], roster: Sequence[str], nodes:
     heads = []
     for name in order:
         known_node = nodes.get(name)
-        home = (known_node.profile.site, known_node.profile.tier) if known_node else ("home", "edge")
+        home = (known_node.profile.site, known_node.profile.tier) if known_node else ("home", "edge")  # defaults
         heads.append(Head(name, layer_of[name], home, index.get(parents.get(name, root), ROOT)))
     return Tree(heads, [index.get(head_of[name], ROOT) for name in roster])
 
@@ -342,7 +343,7 @@ def add_tree_assignments(
                 head.node,
                 site,
                 tier,
-                stateful=role.stateful,
+                stateful=role.stateful,  # whether it has checkpoints to replicate
                 parent=task(head.parent),
             )
             assignment.home, assignment.layer = head.home, head.layer
@@ -405,6 +406,7 @@ def choose_successor(job: Job, assignment: Assignment, candidates: Iterable[Node
     In order, it prefers the head's home site, its home tier, a node that heads no other cluster, the `replica_holder`
     (which has the newest checkpoint), and the best connection.
     """
+    # Only a head has a site in its `home`.
     heads = {other.node for other in job.assignments if other.home[0] and other.task != assignment.task}
     site, tier = assignment.home
 

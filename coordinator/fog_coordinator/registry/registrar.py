@@ -93,7 +93,8 @@ class Registrar:
         self._protected_refs = {version.ref for version in models}
         self._protected_until: float | None = None
         files.claims.append(self._needed_digests)  # protects these files from garbage collection
-        for job in job_table.jobs:  # jobs of older releases have no record of inherited privacy spending
+        # Jobs of older releases lack the record of the privacy budget spent on the models from which they started.
+        for job in job_table.jobs:
             job.inherited_privacy = job.inherited_privacy or inherited_account(job.spec, models)
 
     def add(self, now: float, version: ModelVersion) -> ModelVersion:
@@ -109,7 +110,8 @@ class Registrar:
     def on_result(self, now: float, entry: JobEntry, files: ResultFiles) -> None:
         """Register a job's result, whose files are stored already.
 
-        It emits no effect, so that its journal rows are in the same transaction as the end of the job.
+        It queues only journal rows and no other I/O, so that they are written in the same transaction as the end of the
+        job.
         """
         job = entry.job
         if files.model is not None:
@@ -126,6 +128,7 @@ class Registrar:
             self._effects.write(entry.log.add(now, line))
         for export in files.exports:
             job.digest = ""  # the result of an export job is a list of exports, and has no weights
+            # `pinned_model` is the (name, number) of the version that the job was submitted to export.
             if job.pinned_model is not None and (exported := self._models.get(*job.pinned_model)) is not None:
                 self._accept_export(exported, export, entry)
 
@@ -172,7 +175,7 @@ class Registrar:
 
     def _on_pushed(self, now: float, outcome: CheckOutcome) -> None:
         check = outcome.check
-        if outcome.verdict == "sound":
+        if outcome.verdict == "sound":  # the file is valid
             version = ModelVersion(
                 name=check.name,
                 source=check.source,
@@ -195,6 +198,7 @@ class Registrar:
         for version in user_versions[:-keep_versions]:
             if not (version.tags or version.ref in uses or version.ref in self._protected_refs):
                 self._models.remove(version.name, version.number)
+                # The empty string is the request id, since no user has asked for this.
                 self._audit.record_change(
                     now, COORDINATOR, "", RemoveModel.command, f"{version.ref} keep={keep_versions}"
                 )
@@ -210,6 +214,7 @@ class Registrar:
             yield from (file.digest for file in (*job.files, *served_files))
         yield from (digest for job in self._job_table.jobs for digest in job.personalised_digests)
         for check in self._models.checks:
+            # `claimed_export` is one that a node has made and that is not verified yet.
             export_files = files_of(check.claimed_export) if check.claimed_export else ()
             yield from (file.digest for file in (check.source, *export_files))
 

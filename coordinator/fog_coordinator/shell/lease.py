@@ -28,7 +28,10 @@ _LEASE: Final = sql.Table(
     sql.Column("holder", sql.String(128), primary_key=True),
     sql.Column("until", sql.DateTime(timezone=True), nullable=False),
 )
-"""The table has one row. `holder` is its key, so the lock that `fence` takes blocks a new holder but not a renewal."""
+"""The table has one row, which `fence` locks FOR KEY SHARE.
+
+That lock blocks only changes of the key, `holder`. So it blocks a takeover, but not a renewal.
+"""
 _NOW: Final = sql.func.clock_timestamp()
 _SETUP_LOCK: Final = 0x666F67
 """The id of the advisory lock under which the table is created."""
@@ -148,6 +151,7 @@ class Lease:
             closed = self._closed.wait(RENEW_INTERVAL_S)
             try:
                 with self._engine.connect() as connection:
+                    # The last pass releases the lease, by making it expire now.
                     if not self._extend(connection, _LEASE.c.holder == self.name, 0.0 if closed else LEASE_S):
                         self._lost = True
                 self._error = None

@@ -34,7 +34,10 @@ def check_source(config: CoordinatorConfig, state: Path) -> None:
 
 
 def migrate(config: CoordinatorConfig, state: Path) -> dict[str, int]:
-    """Copy the state folder, which has passed `check_source`. Return how many nodes, jobs, versions and files it has.
+    """Copy the state folder, which has passed `check_source`.
+
+    Returns:
+        The numbers of nodes, jobs, model versions and files.
 
     Raises:
         Refused: The destination is in use already.
@@ -49,10 +52,11 @@ def migrate(config: CoordinatorConfig, state: Path) -> dict[str, int]:
             )
         files = SharedFiles(state, store, lease.is_held)
         try:
+            # Add the jobs' final weights to the local files that are named by digest, since only those are copied.
             ResultFolder(state / "results").link_all_into_store()
-            files.refresh()
+            files.refresh()  # lists what the destination has already
             digests = list(filter(is_digest, files.names()))
-            files.push(digests)
+            files.push(digests)  # uploads the rest
         except OSError as error:
             raise ConfigError(describe_store_error(store, error)) from None
         if files.damaged:

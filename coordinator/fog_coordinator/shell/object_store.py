@@ -84,7 +84,7 @@ def download(store: ObjectStore, digest: str, size_bytes: int, folder: FolderFil
     temp_name = f"{digest}.{os.urandom(4).hex()}"
     hasher = blake3()
     try:
-        folder.append(temp_name, b"")
+        folder.append(temp_name, b"")  # creates the file even if it is empty
         for offset in range(0, size_bytes, CHUNK_BYTES):
             chunk = store.read(digest, offset, min(CHUNK_BYTES, size_bytes - offset))
             hasher.update(chunk)
@@ -120,7 +120,7 @@ class FolderStore:
         temp_name = f"{digest}.{os.urandom(4).hex()}"
         try:
             with source.open("rb") as file:
-                self._files.append(temp_name, b"")
+                self._files.append(temp_name, b"")  # creates the file even if it is empty
                 while chunk := file.read(CHUNK_BYTES):
                     self._files.append(temp_name, chunk)
             self._files.rename(temp_name, digest)
@@ -155,7 +155,7 @@ class S3Store:
         self.name = f"{config.url} at {config.endpoint}"
         client_options: Any = {"allow_http": config.endpoint.startswith("http:"), "connect_timeout": "2s"}
         if config.tls_ca:
-            read_certificate_der(config.tls_ca, "store.tls_ca")
+            read_certificate_der(config.tls_ca, "store.tls_ca")  # only to refuse a file without a certificate
             client_options["root_certificate"] = read_credential(config.tls_ca, "store.tls_ca")
 
         def make_client(timeouts: dict[str, str]) -> obstore.store.S3Store:

@@ -41,7 +41,7 @@ class AccessControl:
     def is_allowed_host(self, header: str) -> bool:
         """Whether a Host header names this server. Refusing other names prevents DNS rebinding.
 
-        Any port is accepted, because an SSH tunnel changes it.
+        Any port is accepted, because an SSH tunnel changes it. An allowed name may be a wildcard, as in a certificate.
         """
         if (match := _HOST.fullmatch(header.lower())) is None:
             return False

@@ -109,6 +109,7 @@ def sanitise_evaluation(partial_result: Metrics, job_metrics: JobMetrics | Unset
     known_values = {
         name: value for name, value in partial_result.items() if name in scalar_names or name.startswith(prefixes)
     }
+    # The default count lets a result without `examples` pass.
     if _is_valid_partial_result({EXAMPLES: 1.0, **known_values}) and all(map(is_plausible, known_values.values())):
         return known_values
     return {}
@@ -131,7 +132,7 @@ def _sanitise_partial_result(partial_result: Metrics, job_metrics: JobMetrics) -
     else:  # a loss that is NaN is passed on, so that the user sees it
         scalar_metrics = {name: partial_result[name] for name in ("accuracy", "loss") if name in partial_result}
         is_valid = _is_valid_partial_result(partial_result)
-        if is_valid and class_counts:
+        if is_valid and class_counts:  # each example has one true label, so their counts must add up
             label_count = math.fsum(class_total.labels for class_total in class_totals(class_counts).values())
             is_valid = label_count == partial_result[EXAMPLES]
     if not is_valid:
@@ -141,6 +142,7 @@ def _sanitise_partial_result(partial_result: Metrics, job_metrics: JobMetrics) -
 
 
 def _is_metric_name(name: str) -> bool:
+    """Whether a Learner's evaluation may use this name: it is no built-in column of a round, nor a training metric."""
     return (
         METRIC_NAME_PATTERN.fullmatch(name) is not None and name not in RESERVED and not name.startswith(TRAIN_PREFIX)
     )
@@ -229,9 +231,9 @@ def _mean_by_examples(partial_results: list[Metrics], values: list[float], total
 def evaluation_metrics(partial_result: Metrics) -> Metrics:
     """Convert a pooled result into the metrics for the evaluated round's record.
 
-    `loss` becomes `rated_loss`, to tell it from the training loss. `examples` is left out, because a round counts the
-    examples that it trained on. `rmse` is taken over all targets. `r2` is the mean over the targets of 1 - squared
-    error / variance, and is absent if no target varies.
+    `recorded_name` turns `loss` into `rated_loss`, to tell it from the training loss. `examples` is left out, because a
+    round counts the examples that it trained on. `rmse` is taken over all targets. `r2` is the mean over the targets of
+    1 - squared error / variance, and is absent if no target varies.
 
     The counts, with the examples as one of them, are kept for `JobMetrics.for_round_record`, and a histogram of anomaly
     scores is kept for `RoundLog.record_evaluation`.

@@ -16,9 +16,9 @@ from fog_common.wire.serving.deployment import StoredFile
 
 class Retrain(Struct, frozen=True, forbid_unknown_fields=True):
     model: ModelReference
-    """The version to start from, as `NAME:N` or `NAME:TAG`. The job keeps its scale, columns and classes. A classifier
-    that is trained with `fedavg`, `fog` or `gossip` also gets the labelled examples that each node has captured of
-    NAME, unless the job moves examples.
+    """The version to start from, by number (`NAME:N`) or by tag (`NAME:TAG`). The job keeps its input scaling, columns
+    and classes. A classifier that is trained with the method `fedavg`, `fog` or `gossip` also gets the labelled
+    examples that each node has captured while serving NAME, unless the job moves examples between nodes.
     """
     old_rows: Annotated[float, Meta(ge=0, lt=1)] = 0.5
     """The fraction of each batch that comes from `data`, so that the model does not forget. With `0` the nodes need no

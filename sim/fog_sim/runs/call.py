@@ -41,10 +41,10 @@ def call_identity(value: Any) -> str:
     if ismethod(value):
         return call_identity(partial(value.__func__, value.__self__))
     if callable(value):
-        if "<" in value.__qualname__:
+        if "<" in value.__qualname__:  # <lambda> or <locals>
             raise TypeError(f"{value.__qualname__} cannot be part of a run; use a function at the top of a module")
         return f"{value.__module__}.{value.__qualname__}"
-    msgspec.msgpack.encode(value)  # refuses values whose repr leaves something out
+    msgspec.msgpack.encode(value)  # raises TypeError for values such as arrays, whose repr may be abbreviated
     return repr(value)
 
 

@@ -20,7 +20,7 @@ QUANTISATION_STEPS: Final = 100
 
 
 def pack_pair_matrix(matrix: Sequence[Sequence[float]]) -> bytes:
-    """Pack the lower triangle of a symmetric matrix, rounded to hundredths."""
+    """Pack the lower triangle of a symmetric matrix, rounded to hundredths. The bytes 0 to 200 mean -1 to 1."""
     return bytes(
         QUANTISATION_STEPS + round(QUANTISATION_STEPS * value)
         for slot, row in enumerate(matrix)

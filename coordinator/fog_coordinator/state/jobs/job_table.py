@@ -111,6 +111,7 @@ class JobEntry:
         self.job = job
         self.history = RoundHistory(job.id)
         self.usage = RoundUsage(job.id)
+        """The bytes and joules of each round."""
         self.log = JobLog(job.id)
         self.node_messages = NodeMessageLog(self.log)
         self.worker_counters = WorkerCounters(counters_row)
@@ -133,7 +134,10 @@ class JobEntry:
         None means that all must be examined.
         """
         self.indexed_state: object = None
-        """The job's state, view and moves when it was last indexed which nodes should run it, or None if unknown."""
+        """The job's state, view and moving tasks at the last update of what each node is told to run.
+
+        Another update is needed only if they have changed. None forces one.
+        """
         self.newcomers: set[str] = set()
         """Nodes without a part of the job's data that have announced themselves since the last reconciliation."""
         self.up_to_date_nodes: set[str] = set()
@@ -159,7 +163,7 @@ class JobEntry:
 
     @property
     def last_round(self) -> int:
-        """The last round that is known to be closed."""
+        """The last round that is known to be closed, from the history or from the table of an adopted, paused job."""
         return max(self.history.newest_round, self.job.adopted_round)
 
     def rows(self) -> list[JournalRow]:
@@ -266,7 +270,7 @@ class JobTable:
             (
                 entry
                 for entry in self.live
-                if entry.job.serves and entry.job.pinned_model and entry.job.pinned_model[0] == model
+                if entry.job.serves and entry.job.pinned_model and entry.job.pinned_model[0] == model  # (name, version)
             ),
             None,
         )
@@ -301,7 +305,8 @@ class JobTable:
             job = decode_job(body)
             entry = self._entries[job.id] = JobEntry(job, self._check_job, counters_rows.get(job.id))
             if job.state not in ENDED_STATES:
-                # Rows written by version 0.1 lack `max_incarnations`, and the fields that follow from the job file.
+                # Rows written by version 0.1 lack `max_incarnations` (the highest start number of each node's worker),
+                # and the fields that follow from the job file.
                 job.record_incarnations()
                 try:
                     job.apply_job_file(entry.file, entry.method)
@@ -311,7 +316,7 @@ class JobTable:
         for (name, *_), body in tables.get("rounds", []):
             if name in self._entries:
                 self._entries[str(name)].history.load(body)
-        for (name, page), body in tables.get("usage", []):
+        for (name, page), body in tables.get("usage", []):  # a job's usage takes several numbered rows
             if name in self._entries:
                 self._entries[str(name)].usage.load(int(page), body)
         lines: dict[str, list[bytes]] = {}

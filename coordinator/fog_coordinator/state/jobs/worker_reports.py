@@ -88,6 +88,7 @@ def _may_hold_checkpoint(entry: JobEntry, node: str, task: str) -> bool:
     if assignment is None:
         return False
     last_node, _ = assignment.last_instance
+    # `checkpoint_source` is the node from which a task that has moved fetches its checkpoint.
     expected_holders = (assignment.node, assignment.checkpoint_source, last_node, job.replica_holders.get(task))
     return node in expected_holders or node in job.checkpoints.get(task, {})
 
@@ -101,10 +102,12 @@ def are_counters_plausible(
     `state.counters.flatten_counters`.
     """
     last_values, updated_at = entry.worker_counters.last_values(node, str(worker.incarnation))
+    # The extra second allows growth between two reports that arrive at the same time.
     max_growth = MAX_COUNTER_GROWTH_PER_S * (now - (updated_at or entry.job.submitted_at) + 1.0)
-    meter = entry.job.meters.get(f"{node}/{worker.incarnation}")
-    # Ideal bytes are those of the tensors alone, without headers and retransmissions.
-    sent, ideal = (meter.sent.with_control, meter.ideal_bytes) if meter is not None else (0, 0)
+    last_bytes = entry.job.meters.get(f"{node}/{worker.incarnation}")
+    # `with_control` counts all bytes, including control messages. Ideal bytes are those of the tensors alone, without
+    # headers and retransmissions.
+    sent, ideal = (last_bytes.sent.with_control, last_bytes.ideal_bytes) if last_bytes is not None else (0, 0)
     growths = [value - last_values.get(name, 0.0) for name, value in counters.items() if value > max_growth]
     return max(worker.sent.with_control - sent, worker.ideal_bytes - ideal, *growths) <= max_growth
 

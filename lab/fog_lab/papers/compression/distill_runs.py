@@ -88,7 +88,7 @@ class DistillationSetup(Struct, frozen=True, kw_only=True):
             method |= {"public_per_round": rows_per_round, "distill_steps": rows_per_round // self.batch}
         train = {"rounds": self.rounds, "batch_size": self.batch, "lr": self.lr}
         job = {
-            "name": "lesson",
+            "name": "lesson",  # an arbitrary job name
             "method": method,
             "model": self.model,
             "data": data,
@@ -100,6 +100,7 @@ class DistillationSetup(Struct, frozen=True, kw_only=True):
     def simulate(self, spec_arguments: dict[str, Any], partition: str, seed: int) -> DistillationResult:
         """Run all rounds of the job that `spec` builds from `spec_arguments`."""
         spec = self.spec(partition=partition, seed=seed, **spec_arguments)
+        # Simulates the tasks on fixed nodes. Each has a LAN link to other sites, and no second one within its site.
         fixed_fleet = FixedFleet(spec, star_tasks(spec, self.nodes), links=lambda task: (LAN, None), seed=seed)
         payload: dict[int, int] = {}
 
@@ -114,7 +115,7 @@ class DistillationSetup(Struct, frozen=True, kw_only=True):
             accuracies={number: metrics["accuracy"] for number, metrics in metrics_by_round if "accuracy" in metrics},
             by_slot=list(metrics_by_slot(last_metrics, PER_SLOT_PREFIX).values()),
             payload=[*(payload[round_number] for round_number in range(1, self.rounds + 1)), self._payload_bytes(run)],
-            # In this star, all of a node's traffic passes its "far" network interface.
+            # `far` is each node's traffic on its link to other sites, which here is its only link.
             wire=sum(traffic.total for name, traffic in run.far.items() if name != fixed_fleet.root),
         )
 

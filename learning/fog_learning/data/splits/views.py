@@ -59,8 +59,8 @@ def apply_view(x: Array, ids: Array, view: View, *stream_key: int | str) -> Arra
     draws = _uniform_per_id(ids, 4, *stream_key)
     result = np.empty_like(x)
     for first in range(0, len(x), BLOCK_IMAGES):
-        block = slice(first, first + BLOCK_IMAGES)
-        result[block] = transform(x[block], draws[:, block])
+        rows = slice(first, first + BLOCK_IMAGES)
+        result[rows] = transform(x[rows], draws[:, rows])
     return result
 
 
@@ -70,7 +70,7 @@ def _uniform_per_id(ids: Array, count: int, *stream_key: int | str) -> Array:
     This uses SplitMix64 (Steele et al. 2014), because a numpy generator would make them depend on the order of the
     rows.
     """
-    low, high = stream(*stream_key).randint(0, 2**32, 2, dtype=np.uint64)
+    low, high = stream(*stream_key).randint(0, 2**32, 2, dtype=np.uint64)  # the halves of a 64-bit seed
     step = np.uint64(0x9E3779B97F4A7C15)  # the increment of SplitMix64
     seed = low | high << np.uint64(32)
     state = splitmix64(ids.astype(np.uint64) * step ^ seed)
@@ -137,6 +137,7 @@ def _random_crop(x: Array, draws: Array) -> Array:
     for axis, (size, crop_length) in enumerate(zip(x.shape[2:], crop_size, strict=True), 2):
         source_positions = np.clip((np.arange(size) + 0.5) * crop_length / size - 0.5, 0, crop_length - 1)
         low = source_positions.astype(np.int64)
+        # The trailing axes of length 1 make the weights broadcast along `axis`.
         weight = (source_positions - low).astype(values.dtype).reshape(-1, *(1,) * (3 - axis))
         before, after = values.take(low, axis), values.take(np.minimum(low + 1, crop_length - 1), axis)
         values = before + (after - before) * weight

@@ -1,8 +1,9 @@
 """The root's side of federated evaluation outside the training rounds (`evaluation.where: federated`).
 
-The root is the participant that closes a job's rounds. It sends a model to all peers with data, and each evaluates it
-on its held-out rows. The root does not keep the model, so that its checkpoints stay small. A peer that leaves or does
-not answer is left out. Only the evaluation of the final result waits briefly for it to return.
+The root is the participant that closes a job's rounds. It sends a model to its peers, the participants with data, and
+each evaluates it on its held-out rows. The root does not keep the model, so that its checkpoints stay small. A peer
+that leaves or does not answer is left out. Only for the job's final model does the root wait briefly for a peer that
+has left.
 
 Nothing here does I/O. Methods return the messages to send as commands, and a `Ref` is a reference to tensors.
 """
@@ -102,13 +103,13 @@ class PeerEvaluations(Struct):
             return None
         request = self.pending[max(self.pending)]
         answer_count = len(request.metrics_by_peer)
-        awaited_tasks = (*request.awaited_peers, *request.absent_until)
+        awaited_peers = (*request.awaited_peers, *request.absent_until)
         return Waiting(
             f"the {role}s' evaluations",
             have=answer_count,
-            need=answer_count + len(awaited_tasks),
-            who=awaited_tasks,
+            need=answer_count + len(awaited_peers),
+            who=awaited_peers,
             since=request.started_at,
             until=request.deadline_at,
-            then="ends without them",
+            then="ends without them",  # what happens at the deadline
         )

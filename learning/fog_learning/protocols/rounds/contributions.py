@@ -25,14 +25,17 @@ class ContributionEstimator(Struct):
     """Holds the state of one round's valuation, from `begin` until `take_gains`."""
 
     settings: Contributions = field(name="section")
+    """The job's section `contributions`."""
     aggregation: Aggregation = field(name="rules")
+    """The rule by which the server combines updates."""
     rows: list[dict[int, int]] = field(default_factory=list)
-    """For each update that is being valued, its number of examples by slot."""
+    """For each update that is being valued, its number of examples (rows) by slot."""
     op_metrics: Metrics = field(default_factory=dict, name="values")
     """The result of the op, with the value of update i as `value{i}`."""
 
     @classmethod
     def from_job(cls, job: JobFile) -> ContributionEstimator | UnsetType:
+        """Return UNSET if the job has no section `contributions` (`job.valuation`)."""
         return cls(job.valuation, job.root_averaging) if job.valuation else UNSET
 
     def begin(
@@ -44,10 +47,11 @@ class ContributionEstimator(Struct):
     ) -> list[Command]:
         """Return the op that values the updates, tagged ("valued", round), or nothing if this round is not valued.
 
-        The op takes the same inputs and params (`RunOp.numbers`) as the one that averages the updates.
+        The op takes the same inputs and params (`RunOp.numbers`) as the one that averages the updates. Its param
+        `evaluations` is the most evaluations of a model that the valuation takes.
 
         Args:
-            weights: The weights with which the round began.
+            weights: A reference to the weights with which the round began.
             updates: Each update's model, and its number of examples by slot.
             examples: The weight of each update in the mean. By default it is the sum over its slots.
         """
@@ -62,6 +66,7 @@ class ContributionEstimator(Struct):
         models = [model for model, _ in updates]
         update_examples = examples or [sum(examples_by_slot.values()) for examples_by_slot in self.rows]
         weighted_models = list(zip(models, update_examples, strict=True))
+        # None stands for the running sum, which does not exist because each update is kept.
         merge_op = merge_updates_op(self.aggregation, weighted_models, weights, None, ("valued", round_number))
         params = {**merge_op.numbers, "round": round_number, "evaluations": self.settings.max_evaluations(len(updates))}
         return [replace(merge_op, op="value_updates", numbers=params)]
@@ -73,10 +78,13 @@ class ContributionEstimator(Struct):
         examples, and those slots are marked as pooled.
         """
         metrics: Metrics = {}
-        for index, rows in enumerate(self.rows):
+        for index, slot_examples in enumerate(self.rows):
             if (value := self.op_metrics.get(f"value{index}")) is not None:
-                metrics |= {f"{GAIN_PREFIX}{slot}": value * count / sum(rows.values()) for slot, count in rows.items()}
-                metrics |= {f"{POOLED_PREFIX}{slot}": 1.0 for slot in rows if len(rows) > 1}
+                metrics |= {
+                    f"{GAIN_PREFIX}{slot}": value * count / sum(slot_examples.values())
+                    for slot, count in slot_examples.items()
+                }
+                metrics |= {f"{POOLED_PREFIX}{slot}": 1.0 for slot in slot_examples if len(slot_examples) > 1}
         self.rows = []
         self.op_metrics = {}
         return metrics

@@ -68,11 +68,13 @@ class VectorisedParallelEnv:
     sum over all agents. The global state is the environment's if it has a `state_space`, and otherwise the concatenated
     observations.
 
-    The constructor raises ConfigError if the spaces do not fit the interface.
+    `steps` is the length of the longest episode. The constructor raises ConfigError if the spaces do not fit the
+    interface. The caller puts the environment's name in front of its message.
     """
 
     def __init__(self, make_env: Callable[[], Any], steps: int) -> None:
         first_env = make_env()
+        # `agent_iter` marks PettingZoo's other interface, in which the agents take turns.
         if hasattr(first_env, "agent_iter") or not getattr(first_env, "possible_agents", None):
             raise ConfigError(
                 f"gave a {type(first_env).__name__}, not a parallel environment with possible_agents; "
@@ -91,10 +93,10 @@ class VectorisedParallelEnv:
                     f"has (observation, actions) {sizes[0]} for {self._agent_names[0]} and {size} for {name}; "
                     "pad them to one size with a wrapper"
                 )
-        shape, actions = sizes[0]
-        state = len(sizes) * prod(shape) if self._state_space is None else flatdim(self._state_space)
+        shape, action_count = sizes[0]
+        state_size = len(sizes) * prod(shape) if self._state_space is None else flatdim(self._state_space)
         self.spaces = Spaces(
-            agents=len(sizes), observation=shape, actions=actions, state=state, steps=steps, ends_early=True
+            agents=len(sizes), observation=shape, actions=action_count, state=state_size, steps=steps, ends_early=True
         )
 
     def reset(self, seeds: Sequence[int]) -> Observed:
@@ -130,6 +132,7 @@ class VectorisedParallelEnv:
                 )
             self._terminated[env_index] = all(terminated)
             self._truncated[env_index] = all(ended) and not all(terminated)
+        # The three rewards are the team's, each agent's individual one, and each agent's part of the team's.
         return Stepped(observed, agent_rewards.sum(1), agent_rewards, agent_rewards, self._terminated, self._truncated)
 
     def _space_sizes(self, agent: int) -> tuple[tuple[int, ...], int]:

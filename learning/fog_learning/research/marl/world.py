@@ -43,7 +43,10 @@ from fog_learning.research.marl.messages import (
 )
 
 WORLD_STATE: Final = Handle("~playing")
-"""Refers to the open environment and its episodes, which stay in this process between ops."""
+"""Refers to the open environment and its episodes, which stay in this process between ops.
+
+The `~` declares that the value is never encoded or sent.
+"""
 
 
 class WorldTask(Machine, kw_only=True):
@@ -82,8 +85,8 @@ class WorldTask(Machine, kw_only=True):
                         RunOpOnMessage(
                             "step_episodes",
                             {"playing": WORLD_STATE},
-                            self.attempt,
-                            {"cost": self.step_flops},
+                            self.attempt,  # the tag, which comes back in OpCompleted or OpFailed
+                            {"cost": self.step_flops},  # the op's FLOPs
                             argument=ordered_actions,
                         )
                     ]
@@ -106,13 +109,13 @@ class WorldTask(Machine, kw_only=True):
                         {"playing": WORLD_STATE},
                         attempt,
                         {"round": round_number, "cost": self.step_flops},
-                        into={"playing": WORLD_STATE},
+                        into={"playing": WORLD_STATE},  # where the op's output is kept
                         argument=b"",
                     )
                 ]
             case OpFailed(self.attempt, reason):
                 return [Send(MIXER, TaskFailed(self.attempt, reason))]
-            case Started(roster):
+            case Started(roster):  # the tasks that are running already
                 self.agents = agent_slots(roster)
             case Joined(peer):
                 self.agents |= agent_slots((peer,))
@@ -145,6 +148,10 @@ class WorldTask(Machine, kw_only=True):
         ]
 
     def _send_episode_reports(self, metrics: dict[str, float], reports: tuple[bytes, ...]) -> list[Command]:
+        """Send each agent its rewards and last observations. `reports` has one entry per slot, and then the mixer's.
+
+        The metric `served` is the fraction of requests that were served, in an environment whose users make requests.
+        """
         transitions = int(metrics["transitions"])
         agent_sends = [
             Send(task, EpisodesOver(self.attempt, transitions, reports[slot])) for task, slot in self.agents.items()

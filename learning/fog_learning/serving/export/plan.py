@@ -18,13 +18,15 @@ from fog_learning.job.views import Transform, View
 from fog_learning.serving.exits.choice import MIN_TABLE_ROWS
 
 MAX_METRIC_LOSS: Final = 0.01
-"""An export may lose one point of accuracy, or of r2 for a regression."""
+"""An export may lose one percentage point of accuracy, or of r2 for a regression."""
 MIN_HELD_OUT_ROWS: Final = 100
-"""The fewest rows on which int8 is evaluated. With fewer, a single row counts for more than a point."""
+"""The fewest rows on which int8 is evaluated. With fewer, a single row counts for more than MAX_METRIC_LOSS."""
 MIN_CALIBRATION_ROWS: Final = 100
-"""With fewer calibration rows, the ranges in an int8 file would reveal too much about each row."""
+"""With fewer calibration rows, the activations' ranges in an int8 file would reveal too much about each row."""
 EXIT_ROWS: Final = "exit_rows"
-"""The metric that gives the rows behind an exit table. It is 0 if the model has side heads but the node too few rows.
+"""The name of the metric that counts the rows on which an exit table was measured.
+
+It is 0 if the model has side heads, but the node has too few rows.
 """
 NO_INT8_MESSAGE: Final = "int8 needs rows to calibrate and evaluate it, which only the Learner can read; use float16"
 """The error for a model from a Learner, the user's own training code, which loads its data by itself."""
@@ -53,6 +55,7 @@ def degradation_problem(precision: Precision, degradation: Mapping[str, float], 
 
 
 # The `method` section of an export job's file.
+# A source is a node, such as a camera, that supplies part of each example's input.
 class ExportPlan(Struct, frozen=True, forbid_unknown_fields=True):
     calibration_rows: Annotated[int, Meta(ge=MIN_CALIBRATION_ROWS, le=1 << 31)] = 512
     """The number of training examples, drawn with the job's seed, that calibrate the ranges of the activations for

@@ -183,11 +183,11 @@ class LearnerBackend(BackendDefaults):
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         op_spec = self._method.op(op)
-        if op == "mean" and not self._rounds_to_grid:
+        if op == "mean" and not self._rounds_to_grid:  # `off_grid` turns the rounding of the mean off
             params = {**params, "off_grid": 1.0}
-        # The input `first` holds initial weights from another node. An op that needs those, or the initial weights with
-        # a sidecar, runs on a copy of this backend that has them. `repeated` says that clusters run several rounds of
-        # their own in each round.
+        # Some ops need other initial weights than this backend's, so they run on a copy of it. The input `first` holds
+        # those of another node. An op that gets the user's Strategy (`op_spec.strategy`) needs them with a sidecar. The
+        # param `repeated` says that clusters of nodes run several rounds of their own in each of the job's rounds.
         if "first" in inputs or (op_spec.strategy and op != "aggregate" and "strategy" in inputs):
             backend_copy = copy(self)
             if "first" in inputs:
@@ -248,7 +248,7 @@ class LearnerBackend(BackendDefaults):
             self._process.close()
 
     def complete(self, content: Any) -> bytearray | memoryview | None:
-        """Return the job's result without the strategy's extra arrays, or None if it has none."""
+        """Return the job's encoded final weights without the sidecar, or None if they have no sidecar."""
         if self.job.strategy is UNSET:
             return None
         weights = Arrays.decode(content)
@@ -389,6 +389,7 @@ class LearnerBackend(BackendDefaults):
                 initial_weights = self._load_retrained_weights(self.job.retrain.model, initial_weights)
             self._shared_weights = _describe_shared_weights(initial_weights, reply["buffers"])
             self._initial_weights = Arrays(initial_weights, frozen=True)
+            # `layout` and `weights` are digests that `BackendDefaults` declares.
             self.layout = self._shared_weights.layout
             self.weights = short_digest(reply["base"])  # identifies the frozen weights, on which all nodes must agree
 
@@ -439,7 +440,10 @@ class LearnerBackend(BackendDefaults):
         dry_run_timeout_s: float = 0.0,
         mechanism: object = None,
     ) -> tuple[dict[str, Any], dict[str, Arrays]]:
-        """Return the process's reply and the op's outputs. An interrupted dry run has no outputs."""
+        """Return the process's reply and the op's outputs. An interrupted dry run has no outputs.
+
+        `mechanism` holds the settings of DP-SGD, if the job uses it.
+        """
         model = self._model_tensors(weights)
         input_groups = {"weights": self._in_initial_order(weights), "state": state}
         sidecar = Arrays({name: array for name, array in weights.items() if name not in model})
@@ -482,6 +486,7 @@ class LearnerBackend(BackendDefaults):
         state: Arrays | None = None,
     ) -> dict[str, Any]:
         groups = {"weights": self._in_initial_order(weights), "state": state or Arrays()}
+        # Under differential privacy, a node's own rows are evaluated only by counting the correct predictions.
         request = "count_correct" if self.job.privacy.dp and not central else "evaluate"
         return self._call(request, groups, slot=slot, central=central, trial_s=dry_run_timeout_s)[0]
 
@@ -498,7 +503,10 @@ class LearnerBackend(BackendDefaults):
         )
 
     def _scale_update(self, weights: Arrays, start_weights: Arrays, gain: float) -> float:
-        """Multiply the update by `gain`, in place; returns its norm before that."""
+        """Multiply the change from `start_weights` by `gain`, in place, and return its norm before that.
+
+        The server sets this factor in a job that picks its trainers by importance sampling.
+        """
         squared_norm = 0.0
         for name in sorted(self._model_tensors(weights).keys() - self.untrained_tensors):
             update = weights[name].astype(np.float64) - start_weights[name]
@@ -547,6 +555,7 @@ class LearnerBackend(BackendDefaults):
             costs = LearnerCosts(
                 self.dry_run_seconds.get("train", 0.0), self._process.peak_bytes + MAX_STATE_COPIES * state_bytes
             )
+            # The preflight's report on this node's data and Learner.
             self.examples = ExampleSummary(
                 (),
                 rows=dict(self._examples_by_slot),
@@ -581,7 +590,7 @@ class LearnerBackend(BackendDefaults):
     def _exclude_empty_slot(self, slot: int, all_slots_empty: bool) -> None:
         """Warn that the job trains without a slot that has no examples, or raise OpError if it cannot."""
         job = self.job
-        if job.privacy.dp or job.rounds is not None:
+        if job.privacy.dp or job.rounds is not None:  # that section makes rounds asynchronous
             conflicting_key = "privacy.dp" if job.privacy.dp else "rounds: async"
             self.unfit_slot = None if all_slots_empty else slot
             raise OpError(
@@ -659,7 +668,7 @@ class LearnerBackend(BackendDefaults):
             self._opened_weight_names = self._call("opened_weights")[0]["names"]
             self.close()
         else:
-            self._call("forget", slot=slots[0])
+            self._call("forget", slot=slots[0])  # drops the instance that did the dry run
         for slot in slots:
             self._build_and_describe(slot)
 

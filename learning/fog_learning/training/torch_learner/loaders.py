@@ -1,7 +1,8 @@
 """Counts, seeds and shortens the data loaders that a user passes to a TorchLearner for training in a federated job.
 
-The count of examples is the node's weight in the average. A shortened loader serves for the dry run that a node makes
-before the job starts. `public(...)` marks an error text that reveals no private data.
+A TorchLearner wraps the user's PyTorch model and loaders. The count of examples is the node's weight in the average. A
+shortened loader serves for the dry run that a node makes before the job starts. `public(...)` marks an error text that
+reveals no private data.
 
 This file is also imported by the user's own Python interpreter, which may lack foglearn's dependencies.
 """
@@ -39,6 +40,7 @@ def count_examples(loader: Any) -> int | None:
 
 
 def _count_indices(batches: Any) -> int | None:
+    # A batch sampler that keeps torch's own iteration only groups the indices of its inner sampler.
     if type(batches).__iter__ is BatchSampler.__iter__ and (count := length_or_none(batches.sampler)) is not None:
         return count
     # Opacus draws batches of random sizes from `num_samples` rows.

@@ -52,6 +52,7 @@ class _FileColumns:
         self.numbers = {
             position: bytearray() for position in numeric_candidates if positions[position] in source.numeric_positions
         }
+        # The reader may yield these columns as floats. It sees removals from this set at its next batch.
         numeric_positions = {positions[position] for position in self.numbers}
         positions_to_reread = []
         file_positions = [positions[position] for position in selected_positions]
@@ -62,7 +63,7 @@ class _FileColumns:
                         self.numbers[position] += values.data
                         continue
                     numeric_positions.remove(positions[position])
-                    if self.numbers.pop(position):
+                    if self.numbers.pop(position):  # earlier batches were kept only as numbers
                         positions_to_reread.append(position)
                 self.texts.setdefault(position, []).append(array)
             self.lines.append(batch.lines)
@@ -117,6 +118,7 @@ def read_table(
         if kind == "number" or (kind is None and format.time_format is None)
     ]
     non_word_positions = [position for position, kind in kinds.items() if kind != "word"]
+    # `for_value_columns` keeps a text such as "1,2" in another column from being taken for a decimal comma.
     loaded_files = [
         _FileColumns(
             source.for_value_columns([positions[position] for position in non_word_positions]),
@@ -145,6 +147,7 @@ def read_table(
             columns[position], column_notes = _build_column(loaded_files, position, kind, format)
             _check_not_truncated(loaded_files, position, columns[position])
         except typed.Wrong as error:
+            # `Unclear` is the DataError for files that can be read in several ways, of which the job must choose one.
             raise (Unclear if error.ambiguous else DataError)(
                 f"{locate_row(error.row)}, column {name}: {error.reason}", f"in column {name}, {error.public_message}"
             ) from None
@@ -170,6 +173,7 @@ def _build_column(
 ) -> tuple[Column, list[tuple[_FileColumns, str]]]:
     """Convert one column across all files, inferring its kind if necessary. Return it with notes."""
     if kind is None:
+        # The column is numeric if the fast parser took it in every file, or found numbers in most of all rows.
         numeric_chunks = [np.frombuffer(file.numbers[position]) for file in loaded_files if position in file.numbers]
         rows = sum(file.rows for file in loaded_files)
         if (
@@ -197,7 +201,11 @@ def _build_column(
 def _build_numeric_column(
     loaded_files: Sequence[_FileColumns], position: int, format: TableFormat
 ) -> tuple[Column, list[tuple[_FileColumns, str]]]:
-    """Parse a column of numbers file by file, since each file may use a different decimal mark."""
+    """Parse a column of numbers file by file, since each file may use a different decimal mark.
+
+    `format.decimal` is the mark that the job sets, `source.decimal` the one that the file reveals, if any, and
+    `source.default_decimal` the one that the fast parser uses.
+    """
     chunks: list[Array] = []
     notes = []
     for file in loaded_files:
@@ -233,7 +241,7 @@ def _check_not_truncated(loaded_files: Sequence[_FileColumns], position: int, co
 def _truncation_evidence(column: Column, row: int) -> str | None:
     """Return why the value in this row looks like the beginning of a longer one, or None if it does not."""
     value = column.values[row]
-    if column.kind == "word" and value >= 0:
+    if column.kind == "word" and value >= 0:  # an index into `words`, or -1 if missing
         counts = np.bincount(column.values[column.values >= 0])
         word = column.words[value]
         longer = (
@@ -253,7 +261,11 @@ def _truncation_evidence(column: Column, row: int) -> str | None:
 def _check_no_totals_row(
     loaded_files: Sequence[_FileColumns], columns: Mapping[int, Column], locate_row: _RowLocator
 ) -> None:
-    """Raise `DataError` if a file's last row holds the sums of the rows above, as is common in spreadsheets."""
+    """Raise `DataError` if a file's last row holds the sums of the rows above, as is common in spreadsheets.
+
+    To rule out chance, a total must sum at least 7 nonzero values, and be more than twice as large as each. At least
+    half of the first 20 numeric columns must have one.
+    """
     numeric_columns = [column.values for column in columns.values() if column.kind == "number"]
     for file, end in zip(loaded_files, accumulate(file.rows for file in loaded_files), strict=True):
         if file.rows < 8:
