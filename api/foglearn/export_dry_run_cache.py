@@ -25,16 +25,16 @@ from foglearn.projects import project_files
 class ExportDryRunCache:
     """The cache entry of one job's Learner.
 
-    It is an empty marker file, named by a hash of the foglearn version, the interpreter, the job's `learner` section
-    and the files of its project, the folder with the Learner's code.
+    It is an empty marker file, named by a hash of the foglearn version, the interpreter that runs the Learner
+    (FOGLEARN_PYTHON), the job's `learner` section and the files of its project, the folder with the Learner's code.
+    There is no entry if the dry run is turned off with FOGLEARN_TRY_EXPORT=0 (see `is_enabled`).
     """
 
     def __init__(self, job: JobFile) -> None:
         self._marker: Path | None = None
         if job.learner is not UNSET and job.learner.project and is_enabled():
-            with contextlib.suppress(
-                ConfigError
-            ):  # a folder that is too large to send to real nodes can still be simulated
+            # `project_files` refuses a folder that is too large to send to real nodes, but that can still be simulated.
+            with contextlib.suppress(ConfigError):
                 cache_key = [
                     VERSION,
                     os.environ.get("FOGLEARN_PYTHON"),

@@ -33,12 +33,12 @@ def serving_spec(
     """Build and validate the serving job that these options describe.
 
     `selectors` (--on) choose the nodes that take requests, and `via` those that run the later layers of a split model.
-    `method_keys` are keys of the job's `method` section, named like their options. A ConfigError names the option that
-    is wrong.
+    `method_keys` are keys of the job's `method` section, named like their options. `overrides` are assignments
+    KEY=VALUE to any key of the job. A ConfigError names the option that is wrong.
     """
     from foglearn.submission import serving_job
 
-    document = config.Document(serving_job(model), "")
+    document = config.Document(serving_job(model), "")  # there is no file name for errors to show
     document = document.with_override("--precision", "model.precision", precision)
     for key, value in method_keys.items():
         if value is not None:

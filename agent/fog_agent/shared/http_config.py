@@ -1,7 +1,7 @@
-"""The `http:` section of the configuration of a node's agent.
+"""The `http:` section of the configuration of the agent, the daemon that runs on each node.
 
 It sets up the HTTP server through which the models that the node serves answer inference requests. They also answer
-through the MQTT broker. The agent's daemon reads this module, so it imports no server.
+through the MQTT broker. The daemon itself imports this module, which therefore imports no server code.
 """
 
 from __future__ import annotations
@@ -50,7 +50,8 @@ class HttpConfig(Struct, frozen=True, forbid_unknown_fields=True):
 
     def __post_init__(self) -> None:
         try:
-            address = ipaddress.ip_address(self.host.replace("%", " "))  # rejects an IPv6 zone, which a URL cannot hold
+            # A URL cannot hold an IPv6 zone, as in fe80::1%eth0. Replacing the % makes the parser reject one.
+            address = ipaddress.ip_address(self.host.replace("%", " "))
         except ValueError:
             raise ValueError(
                 f"host: expected an IP address of this machine, such as 127.0.0.1 or 0.0.0.0, got {self.host!r}"

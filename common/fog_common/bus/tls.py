@@ -40,7 +40,10 @@ _ALERT_TEXTS: Final = {
         "needs a client certificate: set broker.tls_cert and tls_key, or the port of its listener for passwords"
     ),
 }
-"""What to tell the user when the broker rejects this client's certificate, by the end of the TLS alert's name."""
+"""What to tell the user when the broker rejects this client's certificate, by the end of the TLS alert's name.
+
+A fleet is one installation: a coordinator and its nodes, with their own CA.
+"""
 
 
 def check_plain_text(config: BrokerConfig) -> None:
@@ -80,6 +83,7 @@ def tls_context(config: BrokerConfig) -> ssl.SSLContext | None:
         raise ConfigError(f"broker.tls_ca: cannot read {config.tls_ca} as a CA file: {error}") from None
     if config.tls_cert:
         try:
+            # With an empty password, an encrypted key fails instead of making OpenSSL prompt on the terminal.
             context.load_cert_chain(config.tls_cert, config.tls_key or None, password="")
         except OSError as error:
             raise ConfigError(

@@ -57,6 +57,7 @@ def frame_bytes(bytes_per_s: int, max_bytes: int, blob_bytes: int = 0) -> int:
     """Return `max_bytes`, or the smaller power of two that fits the rate and a blob of this size."""
     if not bytes_per_s:
         return max_bytes
+    # The last term keeps the blob within MAX_FITTED_CHUNKS. It is doubled because rounding down may nearly halve it.
     fitting_bytes = max(MIN_FRAME_BYTES, int(bytes_per_s * MAX_FRAME_S), 2 * blob_bytes // MAX_FITTED_CHUNKS)
     power_of_two_below = 1 << (fitting_bytes.bit_length() - 1)
     return min(max_bytes, power_of_two_below)

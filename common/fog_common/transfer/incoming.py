@@ -54,7 +54,12 @@ MAX_BITMAP_BYTES: Final = 4096
 
 
 def message_from_offer(route: Route, address: Address, offer: Offer) -> ReceivedMessage:
-    """Return the message that an offer announces. `address` is that of its sender."""
+    """Return the message that an offer announces. `address` is that of its sender.
+
+    `view`, `root_safe_label`, `rollbacks` and `view_lag` say which task placement and which checkpoints of the job the
+    sender knew. They are only passed on to the host.
+    """
+    # If the message did not fit into the offer, the last entry is an extra blob with the rest, the overflow.
     entries = offer.manifest[:-1] if offer.has_overflow else offer.manifest
     content = MessageContent(
         offer.sender, offer.to, offer.body, tuple(BlobMeta(entry.digest, entry.size) for entry in entries)
@@ -150,7 +155,7 @@ class StreamState:
 
 
 class IncomingBlobIndex:
-    """Records which peers are sending which blobs. All `IncomingPeer`s of one endpoint keep it up to date."""
+    """Records which peers are sending which blobs. All `IncomingPeer`s of one receiver keep it up to date."""
 
     __slots__ = ("by_digest", "sources")
 
@@ -192,7 +197,10 @@ class IncomingPeer:
     def __init__(
         self, address: Address, incarnation: int, topic: str, plane: str, blob_index: IncomingBlobIndex
     ) -> None:
-        """`topic` is where the peer's Acks are published, and `plane` is the direction under which they are counted."""
+        """`topic` is where Acks to the peer are published.
+
+        `plane` is their direction in the traffic statistics: "up", "down" or "d2d" (within a local network).
+        """
         self._blob_index = blob_index
         self.address = address
         self.incarnation = incarnation
@@ -283,14 +291,17 @@ class IncomingPeer:
             self._blob_index.sources.discard(self)
 
     def close(self) -> None:
-        """Release all blobs, because the endpoint is forgetting this peer."""
+        """Release all blobs, because the receiver is forgetting this peer."""
         for assembly in [*self.assemblies.values(), *self.by_digest.values()]:
             self.remove_assembly(assembly)
         self.resumable_blobs.clear()
 
     def mark_blob_done(self, number: int, chunks: int = 0) -> None:
-        """Record a complete blob. `chunks` is its number of chunks, or 0 if it arrived by another path."""
-        self.finished_blobs.pop(number, None)
+        """Record a complete blob. `chunks` is its number of chunks.
+
+        It is 0 if the blob did not come from this peer's chunks, because it was already here or another peer sent it.
+        """
+        self.finished_blobs.pop(number, None)  # reinserted as the newest entry, since the oldest is forgotten first
         self.finished_blobs[number] = chunks
         self.changed_blobs[number] = None
         if len(self.finished_blobs) > MAX_REMEMBERED_BLOBS:

@@ -6,8 +6,9 @@ negative one. A *cluster head* aggregates its children's updates, in `layer` 1 o
 
 Rows belong to named groups, and a node always needs whole groups. A node knows
 
-- its own tasks, the root task, and the tasks that its own exchange messages with (`Role.talks_to`). Among the
-  `clustered` roles, a task needs only its parent, siblings and children, unless its role broadcasts (`casts_to`);
+- its own tasks, the root task, and the tasks that its own exchange messages with (`Role.talks_to`). Among the roles
+  that form a tree (`clustered`), a task needs only its parent, siblings and children, unless its role broadcasts
+  (`casts_to`);
 - the nodes that hold replicas of its checkpoints, and those whose replicas it holds (`Placement.buddies`);
 - the tasks that are fetching their checkpoint after a move (`Placement.fetch`), since they may ask any node.
 
@@ -107,23 +108,24 @@ class TableVisibility:
         if peer.role in self._clustered_roles:
             partners = partners - self._clustered_roles
             head = peer.parent or self._table.root
-            groups |= {("task", head), ("cluster", head)}
-            if peer.slot < 0:
+            groups |= {("task", head), ("cluster", head)}  # its parent, and itself with its siblings
+            if peer.slot < 0:  # a cluster head also needs its children
                 groups.add(("cluster", peer.task))
-        elif peer.role not in partners:
+        elif peer.role not in partners:  # otherwise its role's group includes its own row
             groups.add(("task", peer.task))
         groups.update(("role", role) for role in partners)
         return groups
 
     def _is_public(self, peer: Peer) -> bool:
-        """Whether a task deals with all nodes.
+        """Whether a task deals with all nodes, so that it needs every row and every node needs its row.
 
-        The root does, and so does any task without data if samples may be sent to it (see `fog_agent.shared.policy`).
+        The root does, and so does any task without data if training examples may be sent to it
+        (see `fog_agent.shared.policy`).
         """
         return peer.task == self._table.root or (self._shares_samples and peer.slot < 0)
 
     def _witnesses(self) -> list[str]:
-        """Return the nodes other than the root's in the table's order, those with a live task first."""
+        """Return the nodes other than the root's in the table's order, those with a running task first."""
         tasks = self._table.tasks
         root_node = next((peer.node for peer in tasks if peer.task == self._table.root), "")
         live_first = sorted(tasks, key=lambda peer: not peer.live)

@@ -37,8 +37,8 @@ class RecoveryPlan(Struct, frozen=True):
 def available_replicas(job: Job, task: str, node_table: NodeTable, exclude: str = "") -> dict[str, int]:
     """Map each online node that has checkpoints of the task to its newest label.
 
-    If the job's privacy settings forbid repeating a round, only the newest of all replicas will do for the root, even
-    if it has to wait for it.
+    With secure aggregation or differential privacy per node, repeating a round would leak information. The root may
+    then use only the newest of all replicas, and waits if that one is offline.
     """
     newest_labels = {}
     for name, labels in sorted(job.checkpoints.get(task, {}).items()):
@@ -47,8 +47,8 @@ def available_replicas(job: Job, task: str, node_table: NodeTable, exclude: str 
             newest_labels[name] = labels[-1]
     if newest_labels and convert(job.spec.get("privacy") or {}, Privacy).forbids_repeated_rounds:
         top_label = max(labels[-1] for name, labels in job.checkpoints[task].items() if labels and name != exclude)
-        # Two checkpoints are written under each label, and a former holder may have only the first. So the current
-        # holder is preferred.
+        # Two checkpoints are written under each label. A node that used to receive the task's replicas may have only
+        # the first, so the node that receives them now is preferred.
         holder = job.replica_holders.get(task, "")
         if newest_labels.get(holder) == top_label:
             return {holder: top_label}
@@ -75,11 +75,11 @@ def plan_recovery(
 ) -> RecoveryPlan:
     """Plan the recovery of a task whose node has been gone since `gone_since`.
 
-    A cluster head (an inner node of the aggregation tree) may restart from scratch after `move_after_s`, because its
-    members keep the inputs that they gave it. So may the evaluator, which has no state. Any other task that has run
+    An inner node of the aggregation tree (`binding` "tree") may restart from scratch after `move_after_s`, because its
+    children keep the inputs that they gave it. So may the evaluator, which has no state. Any other task that has run
     needs a replica of its checkpoint. If none was ever made it restarts from scratch, a stateful task only after the
     longer `orphan_after_s`. A training task that needs no data set (`dataless_slot`) waits that long even with a
-    replica, because its log stays on its node.
+    replica, because its TaskLog, the data that it stores apart from checkpoints, stays on its node.
     """
     can_restart_fresh = assignment.binding == "tree" or assignment.role == job.evaluator_role
     if assignment.has_run and any(job.checkpoints.get(assignment.task, {}).values()):
@@ -94,5 +94,8 @@ def plan_recovery(
 
 
 def takeover_time(assignment: Assignment, gone_since: float, rules: Rules) -> float | None:
-    """Return when a neighbour takes over a task with data whose node is gone, or None if its samples cannot move."""
+    """Return when another node of the same local network takes over a task with data whose node is gone.
+
+    Return None if the task is not `inheritable`, as when its training examples may not leave their node.
+    """
     return gone_since + rules.orphan_after_s if assignment.inheritable else None

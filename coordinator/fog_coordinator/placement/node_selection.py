@@ -20,7 +20,10 @@ from fog_learning.job.sections import Nodes
 
 
 def matching_nodes(nodes: Nodes, fleet: Iterable[Node]) -> list[Node]:
-    """Return the nodes of `fleet` that the job's `nodes.select` matches, in the order given."""
+    """Return those of the known nodes (`fleet`) that the job's `nodes.select` matches, in the order given.
+
+    If the job lists names, its tiers are ignored.
+    """
     select = nodes.select
     names = set(nodes.select.names)
     return [
@@ -35,7 +38,9 @@ def matching_nodes(nodes: Nodes, fleet: Iterable[Node]) -> list[Node]:
 def choose_roster(nodes: Nodes, usable: Sequence[Node], busy_nodes: Collection[str]) -> tuple[list[str], str | None]:
     """Return (the node of each slot, None), or ([], the reason why there are too few nodes).
 
-    `usable` are the matching nodes that may take a slot. Nodes that the job lists by name need not be known yet.
+    `usable` are the matching nodes that may take a slot. Nodes that the job lists by name need not be known yet. If
+    more are usable than needed, those that are online come first, and then those that no other job occupies
+    (`busy_nodes`).
     """
     if nodes.select.names and nodes.count is None:
         return list(nodes.select.names), None
@@ -113,7 +118,7 @@ def build_assignments(
     """
     assignments: list[Assignment] = []
     root = next(role for role in method.roles if role.name == method.root)
-    if root.bound == "slot":
+    if root.bound == "slot":  # the role has a data task for each slot
         root_task = f"{root.name}-0"
     else:
         root_task = next((task.task for task in tasks if task.role.name == root.name), root.name)
@@ -155,7 +160,7 @@ def data_assignment(
 ) -> Assignment:
     """Build a data task's assignment.
 
-    For a node that was never seen, site and tier are defaults until it announces its own.
+    For a node that was never seen, site and tier are the defaults, "home" and "edge", until it announces its own.
     """
     site, tier = (known_node.profile.site, known_node.profile.tier) if known_node else ("home", "edge")
     return Assignment(data_task_id(role, slot), role, slot, node, site, tier, stateful=stateful, parent=parent)

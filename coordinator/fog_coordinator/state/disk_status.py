@@ -11,7 +11,7 @@ from fog_common.wire.api.requests import ApiRequest, OpenInference, Ping
 
 @dataclass(frozen=True, slots=True)
 class DiskStatus:
-    """The health of the coordinator's storage, as its I/O layer reports it to the core, which makes the decisions."""
+    """The health of the coordinator's storage, as its I/O layer reports it to its core, the decision logic."""
 
     problem: str | None = None
     """What cannot be stored, where, and what to do about it. It is None if all is well."""
@@ -24,7 +24,7 @@ class DiskStatus:
         """Raise `Refused` if a request of this type cannot be answered with the storage in this state.
 
         `OpenInference` lets a user send requests to a served model. It counts as a write, because the user is added to
-        the job's stored state.
+        the job's stored state. So does any request whose `required_role`, the permission that it needs, is not "read".
         """
         if self.writable or request_type is Ping:
             return

@@ -1,6 +1,6 @@
 """Formats a job's progress and its summary, for `fogctl submit --wait`, `job watch`, `job status` and `demo`.
 
-A terminal gets a view that is refreshed. Any other output gets plain lines, one for each round. Everything comes from
+A terminal gets a view that is redrawn in place. Other outputs get plain lines, one per round. Everything comes from
 the job's status, as the coordinator reports it. There, `headline` lists the primary metrics, `line` sums up the job's
 state in a sentence, `why` is the reason for that state, and `waits` says what the job is waiting for. `serving` is set
 for a job that serves a model instead of training one. A round's `numbers` are its metrics, and its `counted` is
@@ -332,7 +332,7 @@ def prediction_rows(plan: PlanReport | None) -> list[tuple[str, str]]:
         text = f"{format_step_time(plan.measured.step_s)} measured, {text}"
     if plan.predicted.dominated_by_messaging:
         text += ", dominated by messaging"
-    elif plan.error is not None:
+    elif plan.error is not None:  # the relative error of the prediction
         text += f" ({round(100 * plan.error):+d} %)"
     return [("plan", plan.predicted.title), ("time per step", text)]
 
@@ -341,6 +341,7 @@ def _step_bytes_rows(step: StepBytes, wall_s: float) -> list[tuple[str, str]]:
     """Return rows that compare the measured bytes of a training step with those that the formulas give.
 
     `step.step` is the method's word for a step, and `step.compared` holds further calculated byte counts by title.
+    `step.error` is (measured - formula) / formula, and `step.tensors` the part of the measured bytes that is tensors.
     """
     text = f"{format_bytes(step.formula)} by formula"
     if step.measured is not None:
@@ -362,7 +363,7 @@ def summary_lines(status: JobStatus, details: bool = True, *extra_rows: tuple[st
     """Return the final summary of a job, with `extra_rows` added to its table."""
     return [
         *align_columns([*summary_rows(status, details), *extra_rows]),
-        *heat_map_lines(status.pairs),
+        *heat_map_lines(status.pairs),  # a value for each pair of nodes, if the method reports one
         *class_metric_lines(status.class_metrics),
     ]
 
@@ -419,7 +420,10 @@ def problem_lines(status: JobStatus) -> list[str]:
 
 
 def _unmentioned_problems(status: JobStatus, shown_lines: Sequence[str]) -> list[str]:
-    """Return the problems whose cause appears in none of `shown_lines`. Each has the form 'NODES: CAUSE (REMARK)'."""
+    """Return the problems whose cause appears in none of `shown_lines`.
+
+    A problem has the form 'NODES: CAUSE', which may be followed by ' (on NODE; similar on the others)'.
+    """
     shown_text = mask_paths_and_numbers("\n".join(shown_lines))
     unmentioned = []
     for problem in status.problems:
@@ -471,6 +475,7 @@ def _wait_line(wait: WaitInfo) -> str:
         elapsed_text = f"for {format_duration(wait.since_s)}"
     if wait.until_s is None:
         return f"{wait.what} {elapsed_text}".rstrip()
+    # Some texts, such as "it moves to another node in", are written to be continued by the time.
     separator = " " if wait.what.endswith(" in") else ", "
     deadline_text = f"{wait.what}{separator}{max(0.0, wait.until_s):.0f} s at the latest"
     return f"{deadline_text} ({elapsed_text} so far)" if elapsed_text else deadline_text

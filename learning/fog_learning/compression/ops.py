@@ -39,7 +39,7 @@ UNION: Final = Scheme("union")
 
 
 def first_reference(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Make the first weights as the op `init` does, and return them as `reference` with their digest."""
+    """Make the initial weights as the op `init` does, and return them as `reference` with their digest."""
     outputs, metrics = init(backend, task, inputs, params)
     return {"reference": outputs["weights"]}, {**metrics, "digest": float(digest_of(outputs["weights"]))}
 
@@ -55,12 +55,14 @@ def code_change(backend: ArrayBackend, task: str, inputs: dict[str, Any], params
     if scheme.codec == "none":
         metrics = {"digest": float(digest_of(weights)), "bytes": float(weights.size_bytes), "left": 0.0}
         return {"reference": weights}, metrics
+    # A layout maps a model's trained tensors to one flat vector. Its `template` is the model that it was made from.
     layout = VectorLayout(inputs["reference"], backend.untrained_tensors)
     target, start = layout.flatten(weights), layout.flatten(layout.template)
     coded = layout.pack(
         target - start, scheme, int(params["seed"]), _decode_last_change(layout, inputs.get("known")), weights
     )
     outputs = _apply_changes(layout, start, inputs.get("known"), [coded], params)
+    # `start` was changed in place, and is now the next reference.
     metrics = {
         "digest": float(digest_of(*outputs.values())),
         "bytes": float(coded.size_bytes),
@@ -70,9 +72,9 @@ def code_change(backend: ArrayBackend, task: str, inputs: dict[str, Any], params
 
 
 def follow_changes(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Add the changes in the bundles page0, page1 … and then change0, change1 … to `reference`.
+    """Add to `reference` the changes in page0, page1 … (see `bind_changes`), and then change0, change1 ….
 
-    Without a `reference`, start from the first weights. If `remember` is 1, also output the last change as `known`.
+    Without a `reference`, start from the initial weights. If `remember` is 1, also output the last change as `known`.
     Raise OpError unless the result has the expected digest.
     """
     if "reference" not in inputs:
@@ -127,9 +129,12 @@ def _apply_changes(
 def code_update(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Compress an update: `coded` = C(weights − reference + scale · rest + Σ sign{i} · back{i}).
 
-    `rest` is the residual, and `back{i}` an earlier compressed update that was made with `known{i}`. The output `rest`
-    is what the codec left out, and the metric `left` is its norm. There is no such output if `feedback` is 0. The
-    metric `mark` is the update's fingerprint, which is computed from `coded` and the digest `base`.
+    `rest` is the error-feedback residual. `back{i}` is an earlier compressed update, made with `known{i}`. It is added
+    if the server did not count it, and subtracted again if the server counted it after all.
+
+    The output `rest` is what the codec left out, and the metric `left` is its norm. There is no such output if
+    `feedback` is 0. The metric `mark` is the update's fingerprint, which is computed from `coded` and from `base`, the
+    digest of the model that was trained from.
     """
     layout = VectorLayout(inputs["reference"], backend.untrained_tensors)
     last_change = _decode_last_change(layout, inputs.get("known"))
@@ -237,6 +242,7 @@ def _numbered_inputs(inputs: Mapping[str, Any], name: str) -> list[Arrays]:
 
 
 def _norm(vector: Array) -> float:
+    """Return the L2 norm, capped at 2**53, the largest value that a message may report for it."""
     return min(float(np.linalg.norm(vector)), 2.0**53)
 
 

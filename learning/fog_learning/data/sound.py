@@ -100,6 +100,7 @@ def decode_sound(content: bytes, sound_input: SoundInput) -> Array:
 
 def read_wav(content: bytes) -> Recording:
     """Read the header, and find the samples. Raise `BadSound` if the file is not a usable WAV file."""
+    # A file that ends within the word WAVE passes this test, and is reported as truncated below.
     if not content.startswith((b"RIFF", b"RF64")) or not b"WAVE".startswith(content[8:12]):
         raise BadSound(_describe_non_wav(content))
     offset = 12  # after the RIFF header
@@ -111,12 +112,12 @@ def read_wav(content: bytes) -> Recording:
         name, size = struct.unpack_from("<4sI", content, offset)
         rest = memoryview(content)[offset + 8 :]
         if name == b"fmt ":
-            header = bytes(rest[: min(size, 40)])
+            header = bytes(rest[: min(size, 40)])  # the longest header, that of EXTENSIBLE, has 40 bytes
         elif name == b"ds64":  # where RF64 keeps the size of its samples
             rf64_size = int.from_bytes(rest[8:16], "little")
         elif name == b"data" and header is not None:
             return _parse_recording(header, _sample_data(rest, rf64_size or size))
-        offset += 8 + size + size % 2
+        offset += 8 + size + size % 2  # chunks are padded to an even length
     raise BadSound("is damaged; save it again")
 
 
@@ -133,8 +134,8 @@ def _describe_non_wav(content: bytes) -> str:
 
 def _sample_data(rest: memoryview, size: int) -> memoryview:
     """Return the sample bytes. `rest` is the file after the data chunk's header, and `size` is what that declares."""
-    only_tags_follow = bytes(rest[:4]).lower() in (b"list", b"id3 ")
-    if size >= UNKNOWN_SIZE or (size == 0 and not only_tags_follow):
+    only_metadata_follows = bytes(rest[:4]).lower() in (b"list", b"id3 ")
+    if size >= UNKNOWN_SIZE or (size == 0 and not only_metadata_follows):
         return rest
     if size > len(rest):
         raise BadSound(f"is truncated: it has {len(rest)} of {size} bytes of samples; copy or send all of it")
@@ -145,7 +146,7 @@ def _parse_recording(header: bytes, data: memoryview) -> Recording:
     if len(header) < 16:
         raise BadSound("is damaged in its header; save it again")
     tag, channels, rate, _, frame_bytes, bits = struct.unpack_from("<HHIIHH", header)
-    if tag == EXTENSIBLE and len(header) >= 26:
+    if tag == EXTENSIBLE and len(header) >= 26:  # the real format is at the start of the subformat GUID
         (tag,) = struct.unpack_from("<H", header, 24)
     if tag not in (PCM, FLOAT):
         raise BadSound(f"is compressed (WAV format {tag}), and only PCM and floats are read; {_CONVERT_HINT}")
@@ -170,7 +171,7 @@ def _mix_to_mono(recording: Recording, frames: int) -> Array:
             raise BadSound(
                 "holds floats that are not finite, or far outside -1 to 1; save it with 16 bits, or scale it"
             )
-    elif width == 1:
+    elif width == 1:  # 8-bit samples are unsigned, with silence at 128
         values = (np.frombuffer(recording.data, np.uint8, count) - np.float32(128)) / 128
     else:  # place each sample in the upper bytes of an int32, which keeps its sign
         padded_bytes = np.zeros((count, 4), np.uint8)

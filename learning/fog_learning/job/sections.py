@@ -11,7 +11,8 @@ name. `fog_learning.validation.job_reader` reads files and checks all sections t
 A slot is one node's numbered part of the training data. A method consists of roles, such as server and trainer, and a
 task is one instance of a role on a node. The root is the task that closes the rounds, such as the server of `fedavg`.
 A node's tier is its class, from a small `thing` to `cloud`, and its site is its local network. A Learner is a user's
-own training code, and a Strategy a user's own code for the server's step.
+own training code, and a Strategy a user's own code for aggregation. Each node runs a daemon, its agent, which starts a
+worker process for each job. The registry is the coordinator's store of models.
 """
 
 from __future__ import annotations
@@ -616,7 +617,7 @@ class PlacementSection(NodeConstraints, frozen=True, forbid_unknown_fields=True)
             raise ValueError(f"objective: expected one of {', '.join(OBJECTIVES)}, got {self.objective!r}")
 
     def hysteresis(self, serves: bool = False) -> tuple[float, float]:
-        """Return `margin` and `hold_s`, or their defaults. Serving moves sooner, because it has no state to move."""
+        """Return `margin` and `hold_s`, or their defaults. A serving task moves sooner, because it has no state."""
         margin, hold_s = (0.15, 30.0) if serves else (0.2, 60.0)
         if self.margin is not None:
             margin = self.margin
@@ -761,14 +762,18 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def valuation(self) -> Contributions | None:
-        """The section `contributions`, whichever way it is written."""
+        """The section `contributions`, which values each node's updates, whichever way it is written."""
         if isinstance(self.contributions, str):
             return Contributions(self.contributions)
         return self.contributions or None
 
     @property
     def root_averaging(self) -> Aggregation:
-        """The root's aggregation rule. It is `averaging`, but a root that computes contributions keeps each update."""
+        """The root's aggregation rule, which is usually `averaging`.
+
+        A streaming rule adds up updates as they arrive, but contributions need the single updates. It is then replaced
+        by "each", which also gives the mean, but keeps them.
+        """
         if self.contributions and self.averaging.is_streaming:
             return replace(self.averaging, rule="each")
         return self.averaging

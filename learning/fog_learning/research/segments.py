@@ -4,9 +4,9 @@ A model is a sequence of blocks (top-level layers). Split learning cuts it into 
 which exchange activations and their gradients at each cut. The functions here are shared by the split-learning methods.
 `backend` gives them the job's settings, model and device.
 
-The backward pass has two halves, which share no work. The previous segment waits only for the gradient of the input, so
-the gradient of the weights can be computed while that one travels. A custom module (a user's own code, which has a
-`spec.factory`) is not taken apart into layers, and its first half does everything.
+The backward pass first computes the gradient of the input, for which the previous segment waits. The gradient of the
+weights is computed while the first is being sent, without repeating any work. A custom module (a user's own code, which
+has a `spec.factory`) is not taken apart into layers, so both of its gradients are computed at once.
 
 In shapes, B is the batch size and Z the shape of an example at the cut. In gradients, l is the loss, w the weights and
 z the segment's input.
@@ -48,7 +48,7 @@ class ForwardGraph:
 
 @dataclass(slots=True)
 class WeightGradients:
-    """The second half of a backward pass. Never leaves the process."""
+    """The part of a backward pass that computes dl/dw, which may be deferred. Never leaves the process."""
 
     computed: Weights = field(default_factory=Weights)
     pending: list[tuple[Tensor, dict[str, Tensor], Tensor]] = field(default_factory=list)
@@ -113,7 +113,7 @@ def backward(
     else:
         gradients = _compute_gradients(output, [*inputs, *graph.parameters.values()], gradient)
         weight_gradients = WeightGradients(_name_gradients(graph.parameters, gradients[input_count:]))
-    graph.layers = []  # free the layers now, because the worker may hold a used graph until the next step
+    graph.layers = []  # free the layers now, because the process may hold a used graph until the next step
     return dict(zip(graph.inputs_by_slot, gradients[:input_count], strict=True)), weight_gradients
 
 
@@ -254,7 +254,7 @@ def _ensure_aligned(tensor: Tensor) -> Tensor:
     """Return the tensor, or a copy of it, at an address that is a multiple of 64 bytes, as torch's own tensors are.
 
     Received and restored tensors can lie anywhere, and MKL then sums in another order. With the copy, training that has
-    moved to another worker continues with the same losses.
+    moved to another process continues with the same losses.
     """
     return tensor if tensor.data_ptr() % 64 == 0 else tensor.clone()
 
@@ -280,6 +280,7 @@ def leaf_parameters(
 
 
 def trained_parameters(backend: TensorBackend, module: nn.Module) -> dict[str, Tensor]:
+    """Return the module's parameters without the frozen ones, which `models.untrained` names."""
     return {name: parameter for name, parameter in module.named_parameters() if name not in backend.models.untrained}
 
 
@@ -297,7 +298,7 @@ def load_untrained_tensors(backend: TensorBackend, module: nn.Module | None) -> 
 def evaluation_segment(backend: TensorBackend, first: int, last: int | None) -> nn.Module:
     """Return the blocks from `first` up to but excluding `last`, for `forward_in_eval_mode`.
 
-    A custom module is cut again for this, because its segments keep the mode (train or eval) in which they were cut.
+    The segment of a custom module is built anew, because it keeps the mode (train or eval) in which it was built.
     """
     if not backend.models.spec.factory:
         return backend.models.module(first, last)

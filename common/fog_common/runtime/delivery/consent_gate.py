@@ -37,7 +37,7 @@ class RowPermissions:
             if allow_list
         ]
         named_nodes = {node for allow_list in allow_lists for node in allow_list.nodes}
-        if isinstance(sharing, tuple):
+        if isinstance(sharing, tuple):  # the job lists by name the nodes to which rows may go
             named_nodes.update(sharing)
         self._sharing = sharing
         self._class_by_slot = {
@@ -94,8 +94,8 @@ class RowConsentGate:
     def __init__(self, node: str = "", sharing: SharingScope = False, policy: RowPolicy = RowPolicy()) -> None:
         """Create the gate of `node`.
 
-        `policy` is this node's policy for the job's data set. It takes precedence over what the placement table says
-        about this node.
+        `policy` has the allow lists that this node is configured with for the job's data set. They take precedence over
+        what the placement table says about this node.
         """
         self._node = node
         self._sharing = sharing
@@ -110,7 +110,7 @@ class RowConsentGate:
             return "one of them has no task in the job"
         if reason := row_refusal(self._sharing, self._sharer(table, sender), self._sharer(table, receiver)):
             return reason
-        if isinstance(message, ForwardedRowMessage):
+        if isinstance(message, ForwardedRowMessage):  # it carries rows of other nodes than the sender
             permissions = self.row_permissions(table)
             if not permissions.all_owners_allow(message.owners, receiver):
                 return "not all owners of the samples allow it"
@@ -128,6 +128,7 @@ class RowConsentGate:
         return permissions
 
     def _sharer(self, table: PlacementTable, node: str) -> SharingNode:
+        """Return what the rules need to know about a node: its name, site and terms."""
         address = table.address_of(node)
         terms = table.placement.terms.get(node, RowTerms())
         if node == self._node:

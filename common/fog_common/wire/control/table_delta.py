@@ -20,7 +20,7 @@ from fog_common.wire.control.peers import Peer
 
 MAX_UNPACKED_BYTES: Final = 32 << 20
 _MAP_FIELDS: Final = ("buddies", "fetch", "places", "terms", "views")
-"""The dictionary fields of a table, which may grow with its rows. This module treats all of them alike."""
+"""The fields of a table that are dictionaries by task or node, and so grow with its rows. All are treated alike."""
 _EMPTY_TABLE: Final = Placement("", 0, "", ())
 
 
@@ -28,9 +28,9 @@ class _Delta(Struct, frozen=True, array_like=True):
     """The difference between two tables. Its values are validated against `Placement` when it is applied."""
 
     order: list[tuple[int, int]]
-    """The rows of the new table, as (start, end) ranges in the old rows followed by the rows in `columns`."""
+    """The rows of the new table, as (start, end) ranges of one list: the old rows, and then those in `columns`."""
     columns: dict[str, list[Any]]
-    """For each field of `Peer`, its values in the new and changed rows. None stands for UNSET."""
+    """For each field of `Peer`, its values in the new and changed rows. None stands for a field that is not set."""
     maps: dict[str, dict[str, Any]]
     """For each of `_MAP_FIELDS`, the entries that differ. None removes an entry."""
 
@@ -70,7 +70,8 @@ def expand_table(job: DesiredJob, previous: DesiredJob | None) -> DesiredJob:
     """Return the job with its delta expanded into a full `placement`.
 
     Args:
-        job: The job as it has arrived.
+        job: The job as it has arrived. Its `delta` applies to the table with the MAC `base_mac`, or to an empty table
+            if it names none.
         previous: The job as this node had it before, if it did.
 
     Raises:

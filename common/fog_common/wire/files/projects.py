@@ -29,7 +29,10 @@ STRATEGY_NOT_ALLOWED: Final = "the job's strategy may not run on this node"
 
 
 class ShippedProject(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The value of `learner.shipped` or `strategy.shipped` in a submitted job, and in the model card of its result."""
+    """The value of `learner.shipped` or `strategy.shipped` in a submitted job.
+
+    The model card, the metadata stored with the job's trained model, has it too.
+    """
 
     file: StoredFile
     """The archive."""
@@ -113,7 +116,7 @@ def learner_files(section: Mapping[str, Any], name: str = "learner") -> LearnerF
 
 
 def pinned_project(section: Mapping[str, Any]) -> ShippedProject | None:
-    """Return the project of a `learner` section, or None if its code is installed on the nodes.
+    """Return the exact archive to which a `learner` section is pinned, or None if its code is installed on the nodes.
 
     Raise ConfigError in the same cases as `learner_files`.
     """
@@ -131,6 +134,7 @@ def job_learner_files(spec: Mapping[str, Any]) -> LearnerFiles:
     model = spec.get("model")
     card = model.get("card") if isinstance(model, dict) else None
     section = card.get("learner") if isinstance(card, dict) else None
+    # The card's roles are those of the training job. Without any, all nodes of the export job get the files.
     return learner_files({**section, "roles": ()}) if isinstance(section, dict) else LearnerFiles()
 
 

@@ -1,7 +1,7 @@
 """The messages with which a new node gets its first certificate from the coordinator, and later renewals (ADR 36).
 
-An operator gives the node a one-time key, with which the command `fog-agent join` proves that the node may join.
-`field(name=…)` gives a field's name on the wire.
+An operator gives the node a one-time key, a secret with which the command `fog-agent join` proves that the node may
+join. `field(name=…)` gives a field's name on the wire.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ EnrolRefusal = Literal["unknown", "altered", "expired", "used", "barred", "canno
 class EnrolRequest(Struct, frozen=True, tag="EnrolRequest"):
     """The request of `fog-agent join` to the coordinator, which is repeated until it is answered.
 
-    A repeat with the same public key is answered again, and one with any other key is refused.
+    A repeat with the same public key is answered again, and one with another public key is refused.
     """
 
     node: Id
     user: Annotated[str, Meta(min_length=1, max_length=128)]
-    """The user to which the one-time key belongs, whichever broker user sends the request."""
+    """The temporary user at the MQTT broker that belongs to the one-time key, even if the node sends as itself."""
     site: Id
     """The node's site (its local network), which is part of the MQTT topic to which the answer goes."""
     public_key: ShortBytes
@@ -72,7 +72,7 @@ class EnrolAnswer(Struct, frozen=True, tag="EnrolAnswer"):
 class Renewal(Struct, frozen=True, tag="Renewal"):
     """A new certificate, which the coordinator repeats until the node announces one that is not about to expire.
 
-    The agent drops a certificate that expires no later than its current one.
+    The node ignores a certificate that expires no later than its current one.
     """
 
     certificate: CertificateBytes

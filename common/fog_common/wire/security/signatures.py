@@ -1,6 +1,7 @@
 """Signatures and encrypted envelopes for operators' requests, the replies, and chunks of stored files (ADR 38).
 
-They protect these messages from the MQTT broker through which they travel.
+They protect these messages from the MQTT broker through which they travel. An operator is a person who manages the
+system by sending requests to the coordinator. `field(name=…)` gives a field's name on the wire.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ class SealedEnvelope(Struct, frozen=True):
 
 
 class CoordinatorTimestamp(Struct, frozen=True):
-    """A moment in the life of one coordinator process. A request that repeats it was signed after that moment."""
+    """A timestamp that the coordinator issues. A request that includes it must have been signed after that time."""
 
     nonce: ShortStr = ""
     """Identifies the coordinator's process."""

@@ -61,7 +61,10 @@ class OperatorRecords:
         return node in self._configured and node not in self._journalled
 
     def inference_clients(self) -> list[str]:
-        """Return all devices, and the nodes that have the right `infer`."""
+        """Return all devices, and the nodes that have the right `infer`, to send inference requests.
+
+        `effective_rights` are those that a record lists, or else the defaults for a device or for the node's tier.
+        """
         return [name for name, record in self._records.items() if record.device or "infer" in record.effective_rights]
 
     @property
@@ -100,7 +103,7 @@ class OperatorRecords:
         return JournalRow("labels", (node,), msgspec.msgpack.encode(labels) if labels else None)
 
     def remove(self, node: str) -> list[JournalRow]:
-        """Remove a node's labels and record, and return the rows that delete them from the journal.
+        """Remove a node's labels and record, and return the journal rows that delete them, by having None as content.
 
         The record of a configured node stays, because without the journal's row it would regain any withdrawn rights.
         """

@@ -2,8 +2,8 @@
 
 As in FedBuff (Nguyen et al. 2022), the server closes a round whenever its buffer of updates is full. The job's history
 lists each round's updates in its `order`, as (slot, local round, base). A slot is one node's numbered part of the
-training data, a local round (or turn) counts that node's trainings, and the base is the number of rounds in the model
-that it trained from.
+training data, a local round (or turn) counts that node's trainings, and the base (or version) is the number of
+rounds that had closed in the model that it trained from.
 
 The oracle runs the job's ops (named tensor computations) in NumPy on a small model. Training is a formula of the slot,
 its local round and the weights, so the job can be replayed from its history.
@@ -39,6 +39,7 @@ class BufferedOracle(StandinBackend):
     """Serves as the job's backend, and checks that replaying the history gives the final weights bit for bit."""
 
     violations: tuple[str, ...] = ()
+    """The errors found while the job runs. This oracle finds all of its errors afterwards, in `verify`."""
     untrained_tensors: frozenset[str] = frozenset()
 
     def initial_arrays(self) -> Arrays:
@@ -77,7 +78,7 @@ class BufferedOracle(StandinBackend):
         return Arrays.decode(content)
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
-        """Compare a finished job with the replay of its history."""
+        """Compare a finished job with the replay of its history. The verdict also says whether all rounds were full."""
         assert self.job.rounds is not None
         orders = [record["order"] for record in status["history"]]
         violations = list(counting_violations(self.job.rounds, orders))
@@ -137,7 +138,7 @@ class CodedBufferedOracle(BufferedOracle):
         if op == "advance":  # the server applies the buffered updates add0, add1 …
             updates = [self._content_key(inputs[f"add{i}"]) for i in range(int(params["updates"]))]
             self._steps[self._content_key(outputs["weights"])] = (self._content_key(inputs["weights"]), updates)
-        if op == "server_opt":
+        if op == "server_opt":  # the server optimiser turns the result of "advance" into the next weights
             self._steps[self._content_key(outputs["weights"])] = self._steps[self._content_key(inputs["mean"])]
         if op == "code_change":
             # The reference is the approximate model that trainers receive. The server continues from it if it is exact,
@@ -153,6 +154,7 @@ class CodedBufferedOracle(BufferedOracle):
             toggled_updates = {self._content_key(update) for name, update in inputs.items() if name.startswith("back")}
             coded_update = self._content_key(outputs["coded"])
             local_round = int(params["round"])
+            # Each toggled update changes sides, into the residual or out of it.
             outside_residual = previous.sent_updates.keys() ^ toggled_updates
             sent_updates = {earlier: self._accounts[earlier].local_round for earlier in outside_residual}
             sent_updates[coded_update] = local_round
@@ -183,15 +185,16 @@ class CodedBufferedOracle(BufferedOracle):
         layout = VectorLayout(self.initial_arrays(), ())
         for slot, coded_updates in counted.items():
             last = self._accounts[coded_updates[0]]
-            # These were made for a server that has since rolled back.
-            undecided = [
+            # These were sent to a server that has since rolled back. They did not count, and the trainer has not yet
+            # returned them to its residual.
+            rolled_back_updates = [
                 coded_update
                 for coded_update, local_round in last.sent_updates.items()
                 if local_round >= last.local_round and coded_update != coded_updates[0]
             ]
             sent = sum(
                 decode_update(layout, self.decode(coded_update))[0].astype(np.float64)
-                for coded_update in [*coded_updates, *undecided]
+                for coded_update in [*coded_updates, *rolled_back_updates]
             )
             error = np.linalg.norm(sent + last.residual - last.computed) / np.linalg.norm(last.computed)
             if error > TOLERANCE:
@@ -217,6 +220,7 @@ def counting_violations(settings: Asynchrony, orders: Sequence[Sequence[Sequence
                     f"round {round_number}: turn {local_round} of slot {slot} from version {base} counts after turn "
                     f"{previous_local_round} in round {counted_in}"
                 )
+            # A skipped update must have been too stale, which takes max_staleness + 1 rounds for each.
             elif base - counted_in < skipped_count * (max_staleness + 1):
                 yield (
                     f"round {round_number}: "

@@ -1,7 +1,7 @@
 """A Learner (a node's training code) and a Strategy (the server's aggregation) for tests under injected faults.
 
-The Learner's state lists its trainings and its metrics identify them, so that a job's history can be checked against
-both. A node is identified by its slot, the number of its part of the training data.
+Each call of `train` (a training) gets an id, which the Learner appends to its state and reports as a metric. The job's
+history can then be checked against the state. A node is identified by its slot, the number of its part of the data.
 """
 
 from __future__ import annotations
@@ -45,9 +45,11 @@ class TracedLearner(Learner):
             f"{slot}/{round.number}".encode() + weights["w"].tobytes() + earlier_trainings.tobytes()
         )
         state["trainings"] = np.vstack([earlier_trainings, np.array([round.number, training_id], np.uint32)])
+        # The server averages metrics over nodes. The id has a name that no other node uses, so it stays intact.
         return {"w": weights["w"] - 0.1 * state["momentum"]}, {f"slot{slot}": training_id, "slot": slot}
 
     def evaluate(self, weights: Arrays) -> tuple[int, dict[str, float]]:
+        """Return an arbitrary number of examples, and the mean magnitude of the weights as the metric `size`."""
         return 5, {"size": float(np.abs(weights["w"]).mean())}
 
 
@@ -64,9 +66,9 @@ class TracedStrategy(Strategy):
         return {"drift": state.get("drift", np.zeros_like(weights["w"]))}
 
     def aggregate(self, weights: Arrays, updates: Updates, state: Arrays) -> Arrays:
-        steps = int(state.get("steps", 0))
-        if steps != updates.round - 1:
-            raise ValueError(f"round {updates.round} begins with the state of round {steps}")
+        last_aggregated_round = int(state.get("steps", 0))
+        if last_aggregated_round != updates.round - 1:
+            raise ValueError(f"round {updates.round} begins with the state of round {last_aggregated_round}")
         mean_gradient = updates.mean_extras()["drift"]
         state["steps"] = np.array(updates.round)
         state["drift"] = mean_gradient

@@ -54,7 +54,7 @@ CODECS: Final = {
 }
 """The ways to compress the activations: not at all, to 8 or 2 bits, or to their largest 5 %."""
 CUTS: Final = ("c1", "c2", "f1", "f2")
-"""The cut points, each named after the last block of LeNet-5 that stays on the node."""
+"""The cut points, each named after the last layer of LeNet-5 on the node: c is convolutional, f fully connected."""
 PIXEL_MEAN, PIXEL_STD = 33.32, 78.57
 """The statistics of MNIST's pixels, on a scale from 0 to 255."""
 
@@ -110,26 +110,28 @@ class CuriousObserver(Struct, frozen=True, kw_only=True):
         secrets = NodeSecrets(job.name, Random(seed).randbytes)
 
         def run(op: str, inputs: dict[str, Any], **params: Any) -> Arrays:
-            """Run the tensor computation named `op` through the guard, which applies the job's DP, if it has any."""
+            """Run the tensor computation named `op` through a PrivacyGuard, which applies any DP of the job."""
             guard = PrivacyGuard(job, backend, len(slots), secrets, lambda name: MemoryLog(), MemoryLedgerStore())
             return as_arrays(guard.run(op, "", inputs, params)[0]["weights"])
 
-        updates = [
+        trained_weights = [
             run("train", {"weights": as_weights(initial_weights)}, slot=slot, round=1, steps=1) for slot in slots
         ]
-        observed = _flatten(initial_weights) - _flatten(updates[0])
+        observed = _flatten(initial_weights) - _flatten(trained_weights[0])
         if scenario == DP_PER_NODE:
             # "like" gives the model from which the updates started.
-            inputs = {"like": initial_weights, **{f"add{slot}": updates[slot] for slot in slots}}
+            inputs = {"like": initial_weights, **{f"add{slot}": trained_weights[slot] for slot in slots}}
             noisy_model = run("combine", inputs, updates=len(slots), rule="clipped", byzantine=0)
             observed = _flatten(initial_weights) - _flatten(noisy_model)
         elif len(slots) > 1:
-            secure = SecureSum(initial_weights, [(update, self.batch_size) for update in updates], seed=seed)
+            # Run secure aggregation. Its messages and result hold references to tensors, which are in `secure.values`.
+            secure = SecureSum(initial_weights, [(update, self.batch_size) for update in trained_weights], seed=seed)
             unmasked = secure.run()
             assert isinstance(unmasked, SumUnmasked)
             observed = _flatten(initial_weights) - _flatten(secure.values[unmasked.weights])
             if scenario == MASKED:
                 masked = next(send.message.masked for _, send in secure.sent if isinstance(send.message, MaskedUpdate))
+                # The message encodes trained minus initial weights, and the gradient points the other way.
                 observed = -torch.from_numpy(secure.values[masked]["values"].astype(np.float32))
                 slots = slots[:1]
         module = backend.models.build_module()
@@ -146,6 +148,7 @@ class CuriousObserver(Struct, frozen=True, kw_only=True):
             self.matching_steps,
         )
         test_images = backend.rows.test().unscaled_inputs(slice(None)) / 255
+        # An image counts as identified if a reconstruction resembles it more than any other private or test image.
         return score_reconstructions(reconstructions, private_images, test_images)
 
     def reconstruct_from_activations(self, cut: str, codec: str, seed: int) -> ReconstructionScore:
@@ -172,12 +175,13 @@ class CuriousObserver(Struct, frozen=True, kw_only=True):
         reconstructions = invert_activations(
             sent_activations(auxiliary_images), auxiliary_images, sent_activations(private_images), self.decoder_steps
         )
+        # `paired` means that reconstruction i can identify only private image i.
         return score_reconstructions(reconstructions, private_images, training[self.cut_images :], paired=True)
 
 
 @lru_cache(maxsize=1)
 def _train_split_model(observer: CuriousObserver, seed: int) -> tuple[Any, Any]:
-    """Train an `fcddt` job, and return its backend and weights. The model is the same wherever it is cut."""
+    """Train an `fcddt` job on two nodes, and return its backend and weights, which do not depend on the cut."""
     sections = {
         "method": {"name": "fcddt"},
         "model": {"name": "lenet5"},

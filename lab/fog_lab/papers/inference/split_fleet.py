@@ -1,4 +1,4 @@
-"""The live testbed of the experiment `split-inference`, which runs real agents on this computer.
+"""The live testbed of the experiment `split-inference`, which runs real agents (the nodes' daemons) on this computer.
 
 The experiment cuts a model in two, so that a device runs the first layers and an edge or cloud node runs the rest. Here
 each agent is slowed to its node's modelled speed by its setting `duty`, the fraction of the time in which it may
@@ -77,6 +77,7 @@ class LiveTestbed:
         time.sleep(seconds)
 
     def set_link(self, link: str) -> None:
+        """Give both devices the latency and bandwidth of the kind of network that `link` names."""
         for proxy_link in self._links:
             proxy_link.shape(LINKS[link].latency_s, LINKS[link].up_bytes_s)
 
@@ -95,7 +96,10 @@ class LiveTestbed:
         self._client.ask(CancelJob(job))
 
     def current_cut(self, job: str) -> ModelSplitInfo | None:
-        """Return how the job splits its model, or None while it does not answer. Connect to it on first use."""
+        """Return where the job's entry node, which takes the requests, cuts the model, or None until it answers.
+
+        Connect to that node on first use.
+        """
         serving = brief_status(self._client, job).serving
         if job not in self._connections:
             servers = serving.nodes if serving is not None else ()
@@ -154,10 +158,10 @@ def measure_machine_flops() -> float:
 
 @contextmanager
 def open_live_testbed(model: str) -> Iterator[Testbed]:
-    """Start a local fleet and yield its testbed. Raise JobFailed if one of the fleet's processes exits.
+    """Start a fleet (a broker, a coordinator and nodes) on this computer, and yield its testbed.
 
     The fleet has an edge node, a cloud node and two devices. The private device's policy lets it send activations, but
-    no raw inputs (`rows_to`).
+    no raw inputs (`rows_to`). Raise JobFailed if one of the fleet's processes exits.
     """
     flops = measure_machine_flops()
     with (
@@ -178,8 +182,8 @@ def open_live_testbed(model: str) -> Iterator[Testbed]:
                     key: msgspec.to_builtins(getattr(PRIVATE_DEVICE_POLICY, key))
                     for key in ("rows_to", "activations_to")
                 }
-            # The agents need torch. The fleet's own backend is "standin" only so that it starts no process that
-            # imports torch in advance.
+            # The agents need torch. The fleet was given "standin", the backend without torch, only so that it starts no
+            # process that imports torch in advance.
             fleet.start_agent(
                 node,
                 backend="torch",

@@ -1,6 +1,6 @@
 """Trains a model according to an offloading plan, for the experiments on network-aware learning (Tu et al. 2020).
 
-In each time interval, rows (training examples, also called points) arrive at the nodes. The plan says how many of them
+In each time interval, rows (training examples, the paper's points) arrive at the nodes. The plan says how many of them
 each node processes, sends to a neighbour or discards. A node is identified by its slot, the number of its part of the
 data set. Training uses the real method's ops, the tensor computations that a backend runs by name and that return
 (tensors, metrics). They run one after another in one process, with exactly the plan's row counts.
@@ -29,6 +29,7 @@ _DISCARDED: Final = -2
 
 
 def build_job(fleet: OffloadingFleet, model: str, seed: int) -> JobFile:
+    """Return the job for `fleet`, the experiment's parameters. A round lasts `fleet.period` intervals."""
     arrive = {"intervals": fleet.intervals, "rate": fleet.arrival_settings.rate, "part": fleet.arrival_settings.part}
     rounds = -(-fleet.intervals // fleet.period)  # rounded up
     spec = {
@@ -50,7 +51,10 @@ class PlannedTraining:
     def __init__(
         self, fleet: OffloadingFleet, model: str, seed: int, problem: MovementProblem, plan: MovementPlan
     ) -> None:
-        """`problem` must have been drawn from the same fleet and seed."""
+        """`problem` has the arrivals, costs and network links for which `plan` was made.
+
+        It must have been drawn from the same fleet and seed.
+        """
         self._fleet = fleet
         self._plan = plan
         self._backend = open_torch_backend(build_job(fleet, model, seed), fleet.nodes)
@@ -67,17 +71,19 @@ class PlannedTraining:
         slot_rows = []
         for slot in range(problem.nodes):
             slot_data = self._backend.rows.train(slot)
-            links = np.flatnonzero(problem.senders == slot)
+            outgoing_links = np.flatnonzero(problem.senders == slot)
+            # Intervals count from 1, so these are the arrivals of all intervals.
             arriving, arrival_interval = arriving_rows(
                 len(slot_data), self._fleet.arrival_settings, seed, slot, 1, problem.intervals
             )
+            # For each interval, the number of rows that go over each link, are discarded, and are kept.
             counts = np.column_stack(
-                [self._plan.moved[:, links], self._plan.discarded[:, slot], self._plan.kept[:, slot]]
+                [self._plan.moved[:, outgoing_links], self._plan.discarded[:, slot], self._plan.kept[:, slot]]
             )
             if len(arriving) != counts.sum():
                 raise ValueError(f"slot {slot}: the plan has {counts.sum()} points, {len(arriving)} arrive")
             destinations = np.repeat(
-                np.tile([*problem.receivers[links], _DISCARDED, _KEPT], problem.intervals), counts.ravel()
+                np.tile([*problem.receivers[outgoing_links], _DISCARDED, _KEPT], problem.intervals), counts.ravel()
             )
             is_local = destinations == _KEPT
             local_rows.append(
@@ -98,7 +104,7 @@ class PlannedTraining:
                 )
             )
         x, y, row_intervals, receiver = (torch.cat(column) for column in zip(*slot_rows, strict=True))
-        scale = self._backend.rows.train(0)
+        scale = self._backend.rows.train(0)  # all slots are normalised alike
         received_rows = []
         for slot in range(problem.nodes):
             is_received = receiver == slot
@@ -118,14 +124,15 @@ class PlannedTraining:
     def run(self) -> None:
         """Train once on all rows, each in the interval in which the plan processes it.
 
-        Rows that are sent in the last interval are processed before the final aggregation.
+        A row is processed one interval after it is sent, so an extra interval follows the last arrivals. The final
+        aggregation waits for it.
         """
         run = self._backend.run
         slots = range(self._fleet.nodes)
-        last_interval = self._fleet.intervals + 1
+        extra_interval = self._fleet.intervals + 1
         trained: list[dict[str, Any]] = [{} for _ in slots]
         metrics: list[dict[str, float]] = [{} for _ in slots]
-        for t in range(1, last_interval + 1):
+        for t in range(1, extra_interval + 1):
             for slot in np.flatnonzero(self._plan.processed[t - 1]).tolist():
                 inputs = {
                     "weights": self._weights,
@@ -134,18 +141,18 @@ class PlannedTraining:
                     "from": self._received_rows[slot],
                 }
                 # Train on the kept rows that arrived in interval t (`first`), and on the received rows that were sent
-                # in the interval before (`since`).
+                # in the interval before (`since`). `last` would exclude rows sent after it, and excludes none here.
                 params = {
                     "slot": slot,
                     "interval": t,
                     "first": t,
                     "since": t - 1,
-                    "last": last_interval,
+                    "last": extra_interval,
                     **metrics[slot],
                 }
                 trained[slot], metrics[slot] = run("train_interval", "", inputs, params)
-            ends_period = t % self._fleet.period == 0 and t < last_interval - 1
-            if t == last_interval or ends_period:
+            ends_period = t % self._fleet.period == 0 and t < extra_interval - 1
+            if t == extra_interval or ends_period:
                 total = None
                 for slot in slots:
                     if metrics[slot]:

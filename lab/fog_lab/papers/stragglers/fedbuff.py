@@ -1,8 +1,8 @@
 """Compares buffered asynchronous rounds (FedBuff, Nguyen et al. 2022) with synchronous rounds that drop stragglers.
 
-The measure is the simulated time to a target accuracy, on nodes of unequal speed. FedBuff's server takes a step
-whenever `buffer` updates have arrived. A result's `curve` has the (seconds, accuracy) of each evaluation, which the
-report also calls a rating.
+The measure is the simulated time to a target accuracy, on nodes of unequal speed. FedBuff's server updates the
+model whenever `buffer` updates have arrived. A result's `curve` has the (seconds, accuracy) of each evaluation. In the
+report's labels, an evaluation is a "rating", and the server's learning rate is its "server step".
 """
 
 from __future__ import annotations
@@ -42,13 +42,14 @@ JOBS: Final[dict[str, dict[str, Any]]] = {
     SYNC: DROP_STRAGGLERS_JOB,
     SYNC_DOUBLE_SERVER_LR: {
         **DROP_STRAGGLERS_JOB,
+        # With `beta1` 0 there is no momentum, so the server only doubles the mean update.
         "method": {"server_optimizer": "momentum", "beta1": 0.0, "server_lr": 2.0},
     },
     BUFFERED: {"rounds": {"mode": "async", "buffer": 4}},
 }
 """The sections that each compared variant adds to the job file."""
 BUFFER_OF_ONE_JOB: Final = {"rounds": {"mode": "async", "buffer": 1, "server_lr": 0.99}}
-"""The server's step is 0.99 because job validation refuses a step of 1 with this buffer."""
+"""The server's learning rate is 0.99 because job validation refuses 1 with this buffer."""
 
 
 def run(
@@ -57,7 +58,10 @@ def run(
     targets: Mapping[str, float] = TARGETS,
     untargeted_evaluations: int = UNTARGETED_EVALUATIONS,
 ) -> ExperimentOutcome:
-    """Run the experiment. Tests override `fleet`, `targets` and `untargeted_evaluations`."""
+    """Run the experiment. `fleet` describes the simulated nodes and what they train.
+
+    Tests override `fleet`, `targets` and `untargeted_evaluations`.
+    """
     fleet = fleet or StragglerFleet()
     seeds = settings.seed_range(full=5, quick=1)
     cases = {
@@ -123,7 +127,7 @@ def time_row(row: str, column: str, results: Sequence[TimeToAccuracy]) -> TableR
     return TableRow(
         row=row,
         column=column,
-        ours=mean,
+        ours=mean,  # our measurement, as opposed to a figure from the paper
         std=std,
         unit="s",
         note=note,
@@ -165,9 +169,9 @@ def _verdict(
         f"asynchronous rounds reach {target:g} in at most {MAX_TIME_RATIOS[partition]:g} of the synchronous time"
     )
     ratios = [
-        ours.seconds / other.curve[-1][0]
-        for ours, other in zip(buffered, synchronous, strict=True)
-        if ours.seconds is not None
+        async_run.seconds / sync_run.curve[-1][0]
+        for async_run, sync_run in zip(buffered, synchronous, strict=True)
+        if async_run.seconds is not None
     ]
     if len(ratios) < len(buffered):
         return format_verdict(claim, False, f"{len(buffered) - len(ratios)} seeds miss the target")

@@ -22,7 +22,10 @@ MARGIN_COPIES: Final = 0.2
 PENDING_UPDATE_BYTES: Final = 500_000
 """The memory that a server needs for each update that waits in a file."""
 MIXING_COPIES: Final = 12
-"""The copies on a node that averages with two neighbours: their values and its own, in float64, for two iterations."""
+"""The copies on a node that mixes (averages) its model with those of two neighbours.
+
+It holds three models, in float64 at two copies each, for two iterations.
+"""
 MASKING_COPIES, UNMASKING_COPIES, NOISE_COPIES = 2.5, 1.5, 8
 """What privacy adds: for secure aggregation at a trainer and at the unmasking server, and wherever differential privacy
 adds noise.
@@ -39,7 +42,10 @@ def large_model_bytes(job: JobFile, spec: ModelSpec) -> int:
 
 
 def large_shared_bytes(job: JobFile, spec: ModelSpec) -> int:
-    """Return the size of the part of the model that is sent and checkpointed, or 0 if that is not large."""
+    """Return the size of the part of the model that is sent and checkpointed, or 0 if that is not large.
+
+    If the method has `layers`, only those are sent.
+    """
     size = shared_parameter_count(spec, job.method.get("layers") or []) * value_bytes(job)
     return size if is_large(size) else 0
 
@@ -49,7 +55,9 @@ def training_copies(job: JobFile, spec: ModelSpec) -> float:
     train = job.train
     largest_tensor_share = _largest_tensor_share(spec)
     momentum_copies = 1 if train.momentum else 0
+    # Adam keeps two moments, and a temporary copy of one tensor.
     optimizer_copies = momentum_copies if train.optimizer == "sgd" else 2 + largest_tensor_share
+    # Clipping, and weight decay that is added to the gradient, each count as a further copy of the gradient.
     gradient_copies = 1 if train.clip_norm else 0
     if train.weight_decay and train.optimizer != "adamw":
         gradient_copies += 1
@@ -57,6 +65,7 @@ def training_copies(job: JobFile, spec: ModelSpec) -> float:
     if job.privacy.per_row_dp:
         privacy_copies += NOISE_COPIES
     fedprox_copies = 1 + largest_tensor_share if job.method.get("prox_mu") else 0
+    # The 2 stands for the parameters and their gradients.
     return 2 + MARGIN_COPIES + privacy_copies + optimizer_copies + gradient_copies + fedprox_copies
 
 
@@ -68,6 +77,7 @@ def averaging_copies(job: JobFile, spec: ModelSpec, updates: int = 0, is_root: b
     privacy_copies = UNMASKING_COPIES if job.privacy.secure else 0.0
     if job.privacy.per_node_dp:
         privacy_copies += NOISE_COPIES
+    # The float64 sum takes 2 copies, and the next model 1.
     copies = 3 + MARGIN_COPIES + privacy_copies + updates * PENDING_UPDATE_BYTES / large_model_bytes(job, spec)
     if not is_root:
         return copies
@@ -78,6 +88,7 @@ def averaging_copies(job: JobFile, spec: ModelSpec, updates: int = 0, is_root: b
         server_step_copies = 2 + moments + (1 + moments) * _largest_tensor_share(spec)
     else:
         server_step_copies = 0.0
+    # The root builds the model in torch if it evaluates, or if the model is a user's module.
     torch_model_copies = 1.5 if job.evaluation.at_root or spec.factory else 0.0
     checkpoint_copies = 1 if job.checkpoint_every_s else 0
     return copies + server_step_copies + torch_model_copies + checkpoint_copies

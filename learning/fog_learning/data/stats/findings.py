@@ -92,6 +92,10 @@ def build_stats_report(
 
 
 def _node_stats(name: str, summary: DatasetSummary, columns: Sequence[PooledColumn]) -> NodeStats:
+    """Return a node's part of the report.
+
+    A column's `distance` says how far the node's values are from those of the others, from 0 (alike) to 1 (no overlap).
+    """
     node_columns = tuple(column.nodes[name] for column in columns if name in column.nodes)
     distances = [(stats.distance, stats.name) for stats in node_columns if stats.distance is not None]
     distance, farthest_column = max(distances, default=(None, ""))
@@ -119,6 +123,7 @@ def _group_findings(node_findings: Sequence[NodeFinding], node_count: int) -> tu
 
 
 def _node_findings(answers: SummariesByNode, min_rows: int) -> Iterator[NodeFinding]:
+    """Find the nodes that could not give statistics, or whose privacy policy withholds those of some columns."""
     for node, summary in sorted(answers.items()):
         if summary.problem:
             yield NodeFinding("unreadable", node, "", f"the files cannot be read: {summary.problem}")
@@ -227,31 +232,31 @@ def _rare_word_findings(column: PooledColumn, summaries: SummariesByNode) -> Ite
 
 def _unit_findings(column: PooledColumn) -> Iterator[NodeFinding]:
     """Find outliers and different units by comparing each node with the median, which a few outliers do not move."""
-    spreads = {
-        node: spread
+    moments_by_node = {
+        node: moments
         for node, node_column in column.nodes.items()
-        if (spread := _mean_and_deviation(node_column)) is not None
+        if (moments := _mean_and_deviation(node_column)) is not None
     }
-    if len(spreads) < 2:
+    if len(moments_by_node) < 2:
         return
     name = column.overall.name
-    if len(spreads) == 2:  # either may be the odd one
-        (other, typical), *rest = spreads.items()
-        spreads = dict(rest)
+    if len(moments_by_node) == 2:  # either may be the odd one
+        (other, typical), *rest = moments_by_node.items()
+        moments_by_node = dict(rest)
         reference_text = f"on {other}"
     else:
-        means, deviations = zip(*spreads.values(), strict=True)
+        means, deviations = zip(*moments_by_node.values(), strict=True)
         typical = MeanAndDeviation(median_low(means), median_low(deviations))
         reference_text = "on a typical node"
-    for node, node_spread in spreads.items():
-        ratio = node_spread.deviation / typical.deviation
-        larger_deviation = max(node_spread.deviation, typical.deviation)
-        is_far = abs(node_spread.mean - typical.mean) > OUTLIER_DEVIATIONS * larger_deviation
-        deviation_differs = max(ratio, 1 / max(ratio, 1e-300)) >= OUTLIER_DEVIATION_RATIO
+    for node, node_moments in moments_by_node.items():
+        ratio = node_moments.deviation / typical.deviation
+        larger_deviation = max(node_moments.deviation, typical.deviation)
+        is_far = abs(node_moments.mean - typical.mean) > OUTLIER_DEVIATIONS * larger_deviation
+        deviation_differs = max(ratio, 1 / max(ratio, 1e-300)) >= OUTLIER_DEVIATION_RATIO  # never divides by 0
         if not (is_far or deviation_differs):
             continue
-        comparison = f"{node_spread}, but {typical} {reference_text}"
-        if _is_unit_conversion(node_spread, typical) or _is_unit_conversion(typical, node_spread):
+        comparison = f"{node_moments}, but {typical} {reference_text}"
+        if _is_unit_conversion(node_moments, typical) or _is_unit_conversion(typical, node_moments):
             yield NodeFinding("unit", node, name, f"{name} looks like another unit ({comparison})")
             continue
         if is_far:
@@ -262,14 +267,18 @@ def _unit_findings(column: PooledColumn) -> Iterator[NodeFinding]:
 
 
 def _mean_and_deviation(column: ColumnStats) -> MeanAndDeviation | None:
-    """Return a column's mean and standard deviation, or None if they cannot reveal its unit."""
+    """Return a column's mean and standard deviation, or None if they cannot reveal its unit, as for times and ids."""
     if column.mean is None or not column.deviation or not is_comparable(column):
         return None
     return MeanAndDeviation(column.mean, column.deviation)
 
 
 def _is_unit_conversion(small: MeanAndDeviation, large: MeanAndDeviation) -> bool:
-    """Whether a constant factor, or converting Celsius to Fahrenheit or Kelvin, roughly maps `small` to `large`."""
+    """Whether a constant factor, or converting Celsius to Fahrenheit or Kelvin, roughly maps `small` to `large`.
+
+    A conversion without an offset must at least double the values. It fits if the standard deviation of `large` is 0.6
+    to 1.6 times the converted one, and the converted mean lies within two standard deviations of the mean of `large`.
+    """
     ratio = large.deviation / small.deviation
     celsius_to_fahrenheit = (1.8, 32.0)  # (factor, offset)
     celsius_to_kelvin = (1.0, 273.15)

@@ -21,7 +21,10 @@ from fog_learning.serving.export.zoo import write_blocks
 def build_side_heads(
     spec: ModelSpec, cut_points: Mapping[str, ValueInfoProto], weights: Mapping[str, Array]
 ) -> dict[str, BlockModel]:
-    """Return the side heads in float32, keyed by the block that each follows."""
+    """Return the side heads in float32, keyed by the block that each follows.
+
+    A BlockModel is an ONNX model (`proto`) together with its cut points and FLOPs.
+    """
     models = {}
     for head in spec.exits:
         writer = GraphWriter()
@@ -38,9 +41,9 @@ def head_model(model: BlockModel, block: str) -> ModelProto:
     cut_point = model.cut_points[block]
     proto = deepcopy(model.heads[block].proto)
     head_input = proto.graph.input[0]
-    if cut_point.name != head_input.name:
+    if cut_point.name != head_input.name:  # the cut point is now the output of a quantising node
         quantiser = next(node for node in model.proto.graph.node if cut_point.name in node.output)
-        quantisation_params = quantiser.input[1:]
+        quantisation_params = quantiser.input[1:]  # the names of its scale and zero point
         proto.graph.initializer.extend(
             tensor for tensor in model.proto.graph.initializer if tensor.name in quantisation_params
         )

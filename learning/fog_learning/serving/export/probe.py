@@ -41,8 +41,8 @@ _DATATYPES: Final[dict[str, Datatype]] = {
 """The datatypes, keyed by onnxruntime's type names."""
 PROBE_ROWS: Final = 5
 PROBE_LENGTHS: Final = {1: 32, 32: 64, 224: 256}
-"""The keys are the lengths tried for free axes, in order. Each value is a second length, which shows the output axes
-that vary too.
+"""The keys are the lengths tried for free axes, in order, until the model runs. Its value is the length for a second
+run, and comparing the two shows which output axes vary with the input.
 """
 TOLERANCE: Final = 1e-4
 """The largest allowed difference from torch's outputs."""
@@ -127,7 +127,7 @@ def infer_signature(session: ProbeSession) -> Signature:
         trial_length=length,
     )
     signature = _with_media(session, _with_windows(session, signature))
-    if classes:
+    if classes:  # the class scores are taken as logits, to which a softmax is applied
         signature = replace(signature, probabilities=False)
     return _with_columns(session, signature)
 
@@ -203,7 +203,10 @@ def _observed_spec(spec: TensorSpec, results: list[Array], supports_batches: boo
 
 
 def random_inputs(session: ProbeSession, rows: int, seed: int, length: int = 1) -> dict[str, Array]:
-    """Return random inputs. Floats are positive and grow with the seed. Integers are 0 or 1, as they may be indices."""
+    """Return random inputs. Integers are 0 or 1, as they may be indices.
+
+    Floats are positive and grow with the seed, so that batches from different seeds also differ in their statistics.
+    """
     rng = np.random.default_rng(seed)
     values: dict[str, Array] = dict(zip(SCALE_INPUTS, (np.zeros(1), np.ones(1)), strict=True))
     for spec in session.inputs:
@@ -260,7 +263,8 @@ def _with_windows(session: ProbeSession, signature: Signature) -> Signature:
 def _with_media(session: ProbeSession, signature: Signature) -> Signature:
     """Add the preprocessing that the file's metadata describes.
 
-    A user's declaration must fit the model's only input. Preprocessing recorded by a training job is ignored if it does
+    A user can declare that the model takes images or sound, and that must fit its only input.
+    Preprocessing recorded by a training job is ignored if it does
     not fit.
     """
     if (declaration := read_media_declaration(session.metadata, signature.inputs)) is not None:

@@ -1,9 +1,9 @@
-"""Declares the ops of serving, the computations that a node's state machine requests by name.
+"""Declares the ops of serving, the computations that a node's serving logic requests by name.
 
 It requests one with the command RunOpOnMessage, passing an `argument` and getting a `result`. A session is a loaded
-model, which stays in the worker and is passed by a ref (a handle). A Release is one version of a model as this node
-must run it. The last three ops serve a model that is split between nodes into blocks of layers, and PackedRows are the
-encoded rows (examples) that enter a block.
+model, which stays in the job's worker process and is passed by a ref (a handle). A Release is one version of a model as
+this node must run it, and a Signature describes its inputs and outputs. The last three ops serve a model that is split
+between nodes into blocks of layers, and PackedRows are the encoded rows (examples) that enter a block.
 
 | op          | input refs      | argument               | new ref | result                            |
 |-------------|-----------------|------------------------|---------|-----------------------------------|
@@ -17,7 +17,7 @@ encoded rows (examples) that enter a block.
 
 `shadow` compares the version that answers requests (active) with another loaded one (standby). `advance` runs rows
 through this node's blocks. `interrupt` takes a session and the number of a batch, and ends that batch before its next
-operator.
+ONNX operator.
 
 A model's errors are returned as results and never raised, because the worker logs exceptions and a runtime's message
 may quote an input.
@@ -60,6 +60,7 @@ class AdvanceResult(Struct, frozen=True, gc=False):
     """The outcomes of rows after one node's blocks, and the activations of those that need further blocks."""
 
     outcomes: RowOutcomes
+    """The status of each row, and the model's outputs for those that have finished."""
     pending_rows: PackedRows
     byte_inputs: bool | None = None
     """Whether the inputs can be sent as uint8 without loss, or None if that was not checked."""

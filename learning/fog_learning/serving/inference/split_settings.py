@@ -30,13 +30,13 @@ ALL: Final = "all"
 INPUT: Final = "input"
 """The cut before the first block."""
 SESSION_MEMORY_FACTOR: Final = 4
-"""The memory that a session needs while it loads, as a multiple of its file size."""
+"""The memory that an ONNX model needs while it loads, as a multiple of its file size."""
 
 Coding = Literal["plain", "float16", "int8", "bytes", "coded"]
 """How rows are encoded for sending.
 
 - `plain` and `float16` send the values in their own type or as float16.
-- `int8` sends each row's minimum and step as float32, and then one byte per value.
+- `int8` sends each row's minimum and quantisation step as float32, and then one byte per value.
 - `bytes` sends integers from 0 to 255 without loss.
 - `coded` uses the codec that `activations` names (see `fog_learning.compression.codecs.activations`).
 """
@@ -115,12 +115,13 @@ class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         """
         if export.signature.has_strings:
             raise ConfigError("method.cut, method.exits: a model that takes words cannot be split; serve it whole")
+        # Free axes are input axes of variable length, apart from the batch axis.
         if not export.borders or has_free_axes(export.signature):
             raise ConfigError(
                 "method.cut, method.exits: only a chain of blocks with one input can be split, "
                 "such as the result of training on one source; a pushed ONNX file is served whole"
             )
-        cut_points = [INPUT, *export.borders][:-1]
+        cut_points = [INPUT, *export.borders][:-1]  # a cut after the last block would leave nothing to compute
         for name in self.cuts:
             if name not in cut_points:
                 raise ConfigError(
@@ -129,7 +130,7 @@ class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         starts = tuple(map(cut_points.index, self.cuts))
         if list(starts) != sorted(set(starts)):
             raise ConfigError(f"method.cut: name each cut once, in the model's order: {', '.join(cut_points)}")
-        if 0 in starts and export.signature.own_scale:
+        if 0 in starts and export.signature.own_scale:  # each node normalises inputs with its own statistics
             raise ConfigError(
                 "method.cut: the model scales its inputs by each node's own numbers, "
                 "so its first block stays on the entry"
@@ -168,17 +169,17 @@ def row_bytes(tensor: TensorSpec, coding: Coding = "plain", activations: CutCode
         return values * ITEM_BYTES[tensor.datatype]
     if coding == "coded":
         return 0 if isinstance(activations, str) or not values else coded_row_bytes(activations.scheme, values)
-    header_bytes = 2 * SCALE_BYTES if coding == "int8" else 0  # the row's minimum and step
+    header_bytes = 2 * SCALE_BYTES if coding == "int8" else 0  # the row's minimum and quantisation step
     return values * BYTES_PER_VALUE.get(coding, 1) + header_bytes
 
 
 def block_flops(export: Export) -> list[float]:
-    """Return each block's FLOPs per row. Where they are unknown, guess two for each weight of four bytes."""
+    """Return each block's FLOPs per row. If unknown, guess 2 per weight, at 4 bytes of the block's file per weight."""
     return [cut_point.flops or export.blocks[name].size_bytes / 2 for name, cut_point in export.borders.items()]
 
 
 def blocks_memory_bytes(export: Export, blocks: Iterable[int]) -> int:
-    """Estimate the memory that these blocks need in a worker."""
+    """Estimate the memory that these blocks need in the process that runs them."""
     files = list(export.blocks.values())
     sizes = [files[index].size_bytes for index in blocks]
     if not sizes:

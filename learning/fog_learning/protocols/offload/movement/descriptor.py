@@ -83,15 +83,15 @@ class Movement(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         return FlowPlanner(self.way, self.error_cost, self.discard, self.load, self.prices, intervals)
 
     def build_row_queue(self, slot: int, intervals: int, rounds: int) -> RowQueue:
-        """Return the row queue of the trainer with this slot, the number of its part of the data.
+        """Return the part of a trainer's state that routes, holds and trains on its rows.
 
-        `intervals` is the number of intervals in a round.
+        `slot` is the number of the trainer's part of the data, and `intervals` the number of intervals in a round.
         """
         return RowQueue(slot, intervals, rounds, self.prices, self.window)
 
 
 def check_movement(job: JobFile, plan: Movement) -> None:
-    """Raise ConfigError if the job's settings do not allow its rows to move."""
+    """Raise ConfigError if the job's settings do not allow its rows to move. `plan` is its `method.movement`."""
     if job.stragglers.late == "accept":
         raise ConfigError(
             "stragglers.late: moved examples count in the round in which they are processed; expected drop, got accept"
@@ -111,7 +111,7 @@ def check_movement(job: JobFile, plan: Movement) -> None:
 
 
 def example_limit(job: JobFile) -> Literal["all", "any"]:
-    """Return how many examples the server lets one update claim.
+    """Return the server's limit on the number of examples that one update may report having trained on.
 
     "all" allows the rows of all nodes together. "any" sets no limit, because the nodes' files keep growing.
     """

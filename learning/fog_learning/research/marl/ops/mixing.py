@@ -61,8 +61,9 @@ def mix(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Argum
 
     The input `argument` has an array (2, B) for each agent, in the order of their numbers (slots): the values q of its
     chosen actions, and its target network's best values for the next observations. The output `result` has each agent's
-    dloss/dq, (B,). The update with `index` 0 begins the round's UpdateSession, which later updates get as the input
-    `practice`. Without `weights`, the session starts from the initial weights.
+    dloss/dq, (B,). A round has several steps, numbered by the param `index`. Step 0 creates an UpdateSession, which
+    holds the round's batches, the network, its target network and the optimiser. Later steps get it as the input
+    `practice`.
     """
     session: UpdateSession = inputs["practice"] if params["index"] else _begin_session(backend, inputs, params)
     train = session.train
@@ -71,7 +72,7 @@ def mix(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Argum
         for slot, content in enumerate(inputs["argument"])
     ]
     chosen_q, max_next_q = torch.from_numpy(np.stack(agent_values, axis=2))
-    state, next_state, _, rewards, discounts = session.next_batch()
+    state, next_state, _actions, rewards, discounts = session.next_batch()  # the discount is 0 after a terminal step
     td_target = rewards + discounts * team_value(session.target, max_next_q, next_state)
     loss = (td_target - team_value(session.trained_parameters, chosen_q.requires_grad_(), state)).square().mean()
     q_gradients, *gradients = torch.autograd.grad(loss, [chosen_q, *session.trained_parameters.values()])
@@ -81,8 +82,9 @@ def mix(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Argum
 
 
 def _begin_session(backend: TensorBackend, inputs: dict[str, Any], params: Arguments) -> UpdateSession:
-    plan = team_plan(backend.job)
+    """Start from the input `weights`, or else from the initial ones. `replay` is the mixer's replay buffer."""
+    settings = team_plan(backend.job)
     weights = inputs.get("weights") or initial_mixer_weights(
-        backend.job.seed, plan.agents, inputs["replay"].observation_size, plan.mixer_width, backend.dtype
+        backend.job.seed, settings.agents, inputs["replay"].observation_size, settings.mixer_width, backend.dtype
     )
     return UpdateSession(backend, {**inputs, "weights": weights}, params)
