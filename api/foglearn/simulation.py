@@ -1,8 +1,8 @@
 """Runs a job on a simulated fleet in virtual time, for `foglearn.simulate` and `fogctl sim`.
 
-The protocols, the transfers, the coordinator and the training are real. Only machines and links are modelled. As on a
-live fleet, a job starts with a preflight, in which each node checks its data, code and resources. A job may bring its
-own training code, a Learner, in a folder called its project.
+A fleet is a coordinator and its nodes. The protocols, the transfers, the coordinator and the training are real. Only
+machines and network links are modelled. As on a live fleet, a job starts with a preflight, in which each node checks
+its data, code and resources. A job may bring its own training code, a Learner, in a folder called its project.
 """
 
 from __future__ import annotations
@@ -163,6 +163,7 @@ def simulate(
     reporter = ProgressReporter(progress, costs=not local)
 
     def on_progress(world: Simulation, closed_rounds: int, rounds: int) -> None:
+        # `core` is None while the simulated coordinator is down.
         if progress and not local and closed_rounds > reporter.last_round and world.coordinator.core is not None:
             reporter.report(world.coordinator.ask(ReadJob(setting.spec["name"], reporter.last_round)))
 
@@ -199,6 +200,8 @@ def run_simulation(
         The simulation, the job's full status, and the real seconds that the run took.
     """
     refuse_registry_models(setting.spec, simulated=True)
+    # Adapt the job to a fleet without node labels or a model registry: drop its label selector, and use local files for
+    # its weights and its pretrained model.
     spec = with_pretrained_base(with_local_weights(without_labels(setting.spec)))
     parent = None
     parent_options: dict[str, Any] = {}
@@ -207,16 +210,18 @@ def run_simulation(
 
         parent = ParentVersion.find(spec["retrain"]["model"])
         spec["retrain"] = {**spec["retrain"], "model": parent.name}
+        # The job starts from the parent's weights, and inherits its input shape, scaling and classes.
         parent_options = {"weights": parent.weight_files, "inherited": parent.inputs}
     started_at = time.perf_counter()
     job = job_from(spec, "the job")
+    # The fleet's "shape" is its list of nodes, each with a tier (such as edge or cloud) and a site (local network).
     if setting.topology:
         node_profiles = load_shape(Path(setting.topology))
     else:
         node_profiles = shape_for(job, setting.nodes or job.nodes.count or DEFAULT_NODES)
     check_groups_match_fleet(job, {profile.name: (profile.tier, profile.site) for profile in node_profiles})
     fault_schedule = load_schedule(Path(setting.faults)) if setting.faults else None
-    link_models = fleet(setting.links)
+    link_and_machine_models = fleet(setting.links)
     _check_code(job, setting.allow_models)
     _check_packages(job)
     on_start()
@@ -230,7 +235,8 @@ def run_simulation(
             """Open the backend, which performs the job's tensor computations, and return it with their costs."""
             run_options = {"allow_models": setting.allow_models, "try_export": try_export}
             backend, op_costs = costs.torch_backend(*arguments, **(options | parent_options | run_options))
-            # Only a backend that has data (`examples`) can have tested the export.
+            # Only a backend that has data (`examples`) can have tested the export, and it has passed if there are no
+            # warnings. A backend without that attribute never counts as passed.
             if try_export and backend.examples is not None and not getattr(backend, "warnings", True):
                 dry_run_cache.record_pass()
             # End a Learner's process with the run, instead of leaving that to the garbage collector.
@@ -238,33 +244,33 @@ def run_simulation(
             return backend, op_costs
 
         def on_round(closed_rounds: int, rounds: int) -> None:
-            on_progress(world, closed_rounds, rounds)
+            on_progress(simulation, closed_rounds, rounds)
 
         if setting.local:
-            world = fleet_for(job, node_profiles, make_backend)
+            simulation = fleet_for(job, node_profiles, make_backend)
             if parent is not None:
-                parent.register(world.coordinator)
-            submit_result(world, job, run_on(world, job, on_round))
-            return world, full_status(world.coordinator, job.name), time.perf_counter() - started_at
-        world = Simulation(
+                parent.register(simulation.coordinator)
+            submit_result(simulation, job, run_on(simulation, job, on_round))
+            return simulation, full_status(simulation.coordinator, job.name), time.perf_counter() - started_at
+        simulation = Simulation(
             node_profiles,
-            link_models,
+            link_and_machine_models,
             make_backend,
             seed=setting.seed,
             trace=trace,
             chunk_bytes=CHUNK_BYTES[setting.level],
         )
-        world.start(setting.limit_s)
+        simulation.start(setting.limit_s)
         if parent is not None:
-            parent.register(world.coordinator)
-        name = world.submit(spec, after_s=0.0)
+            parent.register(simulation.coordinator)
+        name = simulation.submit(spec, after_s=0.0)
         if fault_schedule is not None:
-            world.inject(fault_schedule)
-        world.run(name, setting.limit_s, on_progress=on_round)
-    status = full_status(world.coordinator, name)
+            simulation.inject(fault_schedule)
+        simulation.run(name, setting.limit_s, on_progress=on_round)
+    status = full_status(simulation.coordinator, name)
     if status.state not in ENDED_STATES:
         raise TimedOut(f"{name} is {status.state} after {setting.limit_s:g} simulated seconds: {status.line}")
-    return world, require_finished(status), time.perf_counter() - started_at
+    return simulation, require_finished(status), time.perf_counter() - started_at
 
 
 def _check_packages(job: JobFile) -> None:
@@ -305,8 +311,8 @@ def simulated_results(world: Simulation, job: str) -> tuple[dict[str, JobResult]
     The key of a result is a round's number, "best", or an empty string for the last round.
     """
     assert world.coordinator.core is not None
-    # In the coordinator's entry for a job, `job` is its record and `file` its job file.
     files = world.coordinator.files.contents
+    # In the coordinator's entry for a job, `job` is its record and `file` its job file.
     entry = world.coordinator.core.job_table[job]
     kept_rounds = map(str, sorted(entry.job.kept_digests))
     results = {key: world.coordinator.ask(FetchResult(job, key)) for key in ("", *kept_rounds)}

@@ -1,8 +1,8 @@
-"""Decides on which thread each op (tensor computation) of a worker runs.
+"""Decides on which thread each op (tensor computation) runs in a worker, the process of one job on one node.
 
 Ordinary ops run in order on one thread. Ops that are marked `concurrent`, such as loading a model, run on a second one,
 named "aside". A very short op runs inline, on the thread that received the request, because waking another thread and
-being woken by it takes longer than running a small model (ADR 32).
+being woken by it takes longer than running a small model (architecture decision record 32).
 """
 
 from __future__ import annotations
@@ -60,6 +60,7 @@ class OpExecutor:
         `inline_runner` is the current thread, if it may run the op itself. Pass it only for a task that has one
         ordinary op at a time.
         """
+        # The time per FLOP is known only for the inputs of the last timed op. An op that declares no FLOPs is queued.
         if (
             inline_runner is not None
             and compute.refs == self._timed_refs

@@ -108,17 +108,20 @@ class ShiftScenario:
         self.wait_for_servers()
 
     def start_loop(self, labels: int = LABELS_PER_CYCLE, **trigger: float) -> None:
-        """Start a loop that retrains after `labels` new labels, without a pause between cycles or manual approval."""
-        file = {
+        """Start a loop that retrains after `labels` new labels, without a pause between cycles or manual approval.
+
+        `trigger` adds conditions, such as `accuracy_below` for the accuracy of the served version.
+        """
+        loop_settings = {
             "model": self.model,
             "job": self.training_job,
             "trigger": {"labels": labels, "rest_s": 0, **trigger},
             "gate": {"promote": "auto"},
         }
-        submit_loop(self.client, read_loop(Document(file, "")))
+        submit_loop(self.client, read_loop(Document(loop_settings, "")))
 
     def wait_for_servers(self, windows: int = 0) -> tuple[ServingNodeInfo, ...]:
-        """Wait until every node answers, captures rows and has measured at least `windows` drift windows."""
+        """Wait until every serving node answers, captures rows and has measured at least `windows` drift windows."""
 
         def is_ready(status: JobStatus) -> bool:
             nodes = status.serving.nodes if status.serving else ()
@@ -189,6 +192,7 @@ class ShiftScenario:
 
 
 def _is_unusable(server: ServingNodeInfo) -> bool:
+    """Whether a node is up but has no URL or cannot capture rows, so that waiting for it would not help."""
     return server.state == "answering" and (not server.url or bool(server.capture and server.capture.problem))
 
 
@@ -211,7 +215,10 @@ class DemoResult(Struct, frozen=True):
 
 
 def run_loop_demo(folder: Path, agents: int, seed: int, log: Callable[[str], None]) -> DemoResult:
-    """Run the scenario on a local fleet. Raise JobFailed if a process exits or no version is promoted."""
+    """Run the scenario with a coordinator and `agents` serving nodes, all as processes on this machine.
+
+    Raise JobFailed if a process exits or no version is promoted.
+    """
     data = demo_data()
     if data.name != "mnist":
         log("MNIST is not in $FOGLEARN_DATA/mnist, so this uses the built-in digits of 8x8 pixels")
@@ -219,7 +226,7 @@ def run_loop_demo(folder: Path, agents: int, seed: int, log: Callable[[str], Non
         LocalFleet(folder, agents, agent_options=capture_options(data.name)) as fleet,
         fleet.client_without_timeout(log) as client,
     ):
-        fleet.wait_for_nodes(client, agents + 1, math.inf, log)
+        fleet.wait_for_nodes(client, agents + 1, math.inf, log)  # there is also a cloud node; no timeout
         scenario = ShiftScenario(client, data, seed)
         log(f"training {data.name}:1, and serving it on {agents} nodes")
         scenario.train_and_serve()
@@ -259,6 +266,7 @@ def run_loop_demo(folder: Path, agents: int, seed: int, log: Callable[[str], Non
 
 
 def _format_drift(servers: Sequence[ServingNodeInfo]) -> str:
+    """Summarise the drift. `distance` is the total variation between a node's last window and its reference data."""
     states = [server.drift for server in servers if server.drift]
     return (
         f"distance up to {max(drift.distance for drift in states):.2f}, "

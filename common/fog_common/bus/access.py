@@ -16,7 +16,7 @@ MQTT_MAX_PAYLOAD: Final = 268_435_455 - HEADER_RESERVE_BYTES
 def payload_limit(config: BrokerConfig, packet_bytes: int | None = None) -> int:
     """Return the largest payload in bytes, which is the smaller of the broker's limit and the configured one.
 
-    `packet_bytes` is the packet limit that the broker has announced, if any.
+    `packet_bytes` is the packet limit that the broker has announced, if any. A configured limit of 0 means none.
     """
     if packet_bytes is None:
         broker_limit = MQTT_MAX_PAYLOAD

@@ -20,14 +20,13 @@ class Rapl:
     The counters wrap around at `max_energy_range_uj`. Only root may read them, unless access has been granted.
     """
 
-    # What every energy reader declares. `period_s` is the longest time between two readings, `interval_open` would mean
-    # that a reading is not final yet, and "board" says that GPUs are not included.
+    # Every energy reader has these attributes.
     name = "rapl"
-    source = "measured"
-    period_s = 30.0
-    interval_open = False
+    source = "measured"  # the readings are used as they are, without a fitted correction
+    period_s = 30.0  # the longest time between two readings
+    interval_open = False  # True would mean that the last reading brought no new information
     failure_reason: str | None = None
-    covers: SensorCoverage = "board"
+    covers: SensorCoverage = "board"  # GPUs are not included
 
     def __init__(self, domains: list[Path]) -> None:
         self._domains = domains
@@ -37,6 +36,7 @@ class Rapl:
 
     @classmethod
     def detect(cls, config: EnergyConfig, root: Path) -> Self | None:
+        """Return a reader, or None if no counter is readable. `root` is the root of the file system."""
         domains = []
         for domain in sorted((root / "sys/class/powercap").glob("intel-rapl:*")):
             name = read_string(domain / "name") or ""

@@ -1,9 +1,8 @@
 """Builds the `Deployment` with which the coordinator tells one node of a serving job which model versions to load.
 
-An *entry* task takes inference requests. If the model is split across nodes, *helpers* (also called *segments*) compute
-its later blocks; their assignments have a negative `slot`. A *chain* is the tasks that one request passes through, and
-`links` are the helpers to which a task may send activations. A *release* is one version of the model as a node serves
-it, and its `export` is its ONNX files. This module does no I/O.
+An *entry* task takes inference requests. If the model is split across nodes, each *helper* task computes a *segment*,
+a run of its later layers. `links` are the helpers to which a task may send activations. A *release* is one version of
+the model as a node serves it, and its `export` is its ONNX files. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -27,8 +26,9 @@ def deployment_of(job: Job, node: str) -> Deployment | None:
     if serving.split_state is None or assignment is None:
         unsplit = _entry_deployment(serving, node, "" if assignment is None else assignment.task)
         memory = serving.memory.get(node)
+        # A node that lacks the memory for full batches gets a lower limit.
         return replace(unsplit, max_batch=memory.max_batch) if memory and memory.max_batch else unsplit
-    if assignment.slot < 0:
+    if assignment.slot < 0:  # only helpers have no slot number
         return _segment_deployment(serving, serving.split_state, assignment.task)
     split_state = serving.split_state
     unsplit = _entry_deployment(serving, node, assignment.task)
@@ -46,11 +46,12 @@ def deployment_of(job: Job, node: str) -> Deployment | None:
 
 
 def _entry_deployment(serving: ServingJobState, node: str, task: str) -> Deployment:
-    """Return the deployment of an entry, with the versions that a rollout gives it but without any split.
+    """Return the deployment of an entry, as if the model were not split.
 
-    `active` answers requests. `standby` is loaded too, as the rollout's candidate or its rollback target. With `shadow`
-    it gets copies of the requests, and with `falls_back` it answers if `active` cannot be loaded. `stable` is the job's
-    version, if this node runs another one. A new `attempt` number makes the node retry versions that have failed.
+    `active` answers requests. During a rollout (the job's switch to another version), `standby` is loaded too, as the
+    candidate or the rollback target. With `shadow` it gets copies of the requests, and with `falls_back` it answers if
+    `active` cannot be loaded. `stable` is the job's version, if this node runs another one. A new `attempt` number
+    makes the node retry versions that have failed.
     """
     if serving.rollout is None:
         return Deployment(serving.model, serving.active.release(node), task=task)
@@ -62,6 +63,7 @@ def _entry_deployment(serving: ServingJobState, node: str, task: str) -> Deploym
     deployment = Deployment(
         serving.model, active, standby, versions.falls_back, versions.shadow, serving.rollout.attempt, stable, task
     )
+    # The rollout's policy may judge the candidate on the node's labelled examples instead of on copied requests.
     if versions.shadow and serving.rollout.policy.labels:
         return replace(deployment, shadow=False, compare_on_labels=True)
     return deployment
@@ -71,8 +73,10 @@ def _segment_deployment(serving: ServingJobState, split_state: SplitState, task:
     """Return the deployment of a helper: the job's version, and every other version that its entries use it for."""
 
     def with_split(served: ServedVersion) -> Release:
+        # `release` takes a node's name to look up that node's input scaling, which a helper does not need.
         return replace(served.release(""), split=split_state.segment_split(task, served.version, served.export))
 
+    # For each helper and version, `index.chains` has the sequences of tasks that send requests through that helper.
     other_releases = tuple(
         with_split(served)
         for version, served in serving.other_versions.items()

@@ -70,7 +70,8 @@ class BudgetUsage(Struct, frozen=True):
 def enforce_budgets(now: float, entry: JobEntry, fleet_state: FleetState, *reporters: str) -> None:
     """Warn when `WARNING_RATIO` of a budget is used, and stop the job with its current model when all of it is.
 
-    `reporters` are the nodes that have just reported new usage. Only their per-node budgets are checked.
+    `reporters` are the nodes that have just reported new usage. Only their per-node budgets are checked. `entry`
+    holds the job's state (`job`) and its job file (`file`). `fleet_state` logs events and writes jobs to the database.
     """
     job = entry.job
     if job.state != RUNNING or job.stop_reason or entry.file.budgets == NO_BUDGETS:
@@ -85,7 +86,7 @@ def enforce_budgets(now: float, entry: JobEntry, fleet_state: FleetState, *repor
                 f"according to this node's reports alone, the job used {usage.text}",
             )
             fleet_state.write_job(job)
-            fleet_state.schedule_reconcile(now, job)
+            fleet_state.schedule_reconcile(now, job)  # updates which nodes run the job's tasks
             return
         if usage.ratio >= 1.0:
             fleet_state.stop_job(now, job, f"stopped, it used {usage.text}")
@@ -135,9 +136,9 @@ def nearly_spent_budgets(
 def find_overspending_node(job: Job, usage: BudgetUsage) -> str:
     """Return the node with data whose reports alone exhaust a budget, if the job can continue without it.
 
-    The result is '' if the job has to stop. Only one node may be removed from a job in this way: if two nodes report
-    that a budget is exhausted, one of them is taken to be right. A `lockstep` job, whose tasks must all advance
-    together, cannot lose any node.
+    The result is '' if the job has to stop. A single node's reports may be faulty, but if a second node also exhausts a
+    budget, the usage is believed. So only one node may be removed from a job in this way. A `lockstep` job, whose tasks
+    must all advance together, cannot lose any node.
     """
     # A slot is a task's numbered part of the data. A movable task, such as an aggregator, has no data.
     slot_nodes = {assignment.node for assignment in job.assignments if assignment.slot >= 0}

@@ -40,7 +40,7 @@ from fog_learning.serving.inference.split_settings import (
 ENVELOPE_BYTES: Final = 266
 """The overhead of one message, including its acknowledgement.
 
-It was measured as half of `cut_bytes` in `python -m bench --only cut`, less the bytes of the scores.
+It was derived from the result `cut_bytes` of `python -m bench --only cut`: half of it, less the bytes of the scores.
 """
 MAX_UTILISATION: Final = 0.95
 """Caps the queueing factor 1 / (1 - utilisation), so that a fully busy helper has a finite cost."""
@@ -59,7 +59,7 @@ class ServingTask(Struct, frozen=True):
     block_s: Mapping[int, float] = {}
     """The seconds of each block that the task has timed."""
     links: Mapping[str, LinkMeasurement] = {}
-    """The links to other tasks that it has measured."""
+    """The round-trip time and bandwidth to other tasks, where it has measured them."""
     battery: float | None = None
     utilisation: float = 0.0
     """The fraction of its time that it computes for other entries."""
@@ -102,11 +102,12 @@ class ChainCostModel:
         self._entry = tasks[0]
         self._blocks = len(export.borders)
         self._fixed_boundaries = [0, *plan.segment_starts(export), len(export.borders)] if plan.cuts else []
-        self._links = links_of(task.profile for task in tasks)
+        self._links = links_of(task.profile for task in tasks)  # the network links, for pairs without a measurement
         exit_fractions = {early_exit.block: early_exit.share for early_exit in exits}
         *exited_before, _ = accumulate((exit_fractions.get(name, 0.0) for name in export.borders), initial=0.0)
         self._reach_fractions = [*(max(0.0, 1.0 - fraction) for fraction in exited_before), 0.0]
         """The fraction of rows that reach each block."""
+        # How the input of each block is encoded for sending. The scores come last, and are not compressed.
         codings: list[Coding] = [
             *(coding_before(export, block, plan.activations, byte_inputs) for block in range(self._blocks)),
             "plain",
@@ -121,10 +122,12 @@ class ChainCostModel:
 
     def best_chain(self) -> SegmentChain | None:
         """Return the cheapest chain, or None if none satisfies the fixed cuts and the nodes' memory and policies."""
+        # Each task is one stage of the search, which a chain may skip. Several of the cheapest chains are kept, because
+        # the best one may have too many hops.
         priced_chains = best_chains(
             self._blocks, [[task] for task in self._tasks], self._allowed_price, keep=len(self._tasks)
         )
-        # Stage 0 is the entry, and each later segment is a hop to a helper.
+        # Stage 0 is the entry, and each later segment is a hop to the helper that its `location` names.
         chains = (
             tuple(Hop(segment.location, segment.start) for segment in priced_chain.segments if segment.stage)
             for priced_chain in priced_chains

@@ -46,6 +46,7 @@ def radio_lines(report: RadioReport) -> list[str]:
     rounds = report.rounds
     granted_updates = sum(round_report.granted for round_report in rounds)
     counted_updates = sum(round_report.counted for round_report in rounds)
+    # The message names the simulated cell's settings that can keep a node from sending.
     if not granted_updates:
         return [
             "",
@@ -80,8 +81,9 @@ def radio_lines(report: RadioReport) -> list[str]:
 def _over_the_air_rows(report: RadioReport) -> list[tuple[str, str]]:
     """Return table rows for over-the-air aggregation, in which all nodes send at once and the channel adds the signals.
 
-    A node is silent if its channel is too weak. `error` is the squared error of the received sum relative to the exact
-    sum, and `formula` is the expected value of that error.
+    A node is silent if its channel's gain is below the setting `air.cutoff`. Updates travel as analogue signals, so the
+    job's byte counts include only the short report that a node sends with each. `error` is the squared error of the
+    received sum relative to the exact sum, and `formula` is the expected value of that error.
     """
     air_rounds = [round_report.air for round_report in report.rounds if round_report.air is not None]
     if not air_rounds:

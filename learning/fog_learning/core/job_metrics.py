@@ -1,7 +1,8 @@
 """Computes the metrics that a job chooses in `learner.metrics` or `evaluation.metrics`, for the record of a round.
 
 They are computed from an evaluation, a dict of numbers that has been pooled over all nodes. A name with a `/` in it is
-a count or a breakdown, such as the value for one class. A Learner is a user's own training code.
+a breakdown, such as the value for one class, or a count, which has COUNT_PREFIX and was summed instead of averaged. A
+Learner is a user's own training code.
 """
 
 from __future__ import annotations
@@ -86,6 +87,7 @@ class JobMetrics(Struct, frozen=True):
             name: evaluate_formula(formula, values) if formula else values.get(name)
             for name, formula in self.formulas.items()
         }
+        # RESERVED names are the built-in columns of a round's record. Of those, an evaluation may set only its loss.
         returned_names = sorted(
             {name for name in (*evaluation, *counts) if "/" not in name} - (RESERVED - {EVALUATION_LOSS})
         )
@@ -95,7 +97,7 @@ class JobMetrics(Struct, frozen=True):
             if name in values and name not in configured_values
         )
         metrics = {name: value for name, value in configured_values.items() if value is not None}
-        max_other_metrics = MAX_METRICS_PER_CALL + 2  # the two derived ones, and those that the evaluation returned
+        max_other_metrics = MAX_METRICS_PER_CALL + 2  # as many as one evaluation may return, plus the two derived ones
         metrics |= {name: values[name] for name in islice(dict.fromkeys(other_names), max_other_metrics)}
         return metrics | {
             name: value for name, value in evaluation.items() if "/" in name and not name.startswith(COUNT_PREFIX)

@@ -1,8 +1,8 @@
 """Find a data set by its name, and read it with the loader for its format.
 
-A name is looked up in the agent's `datasets:` mapping, then in $FOGLEARN_DATA/NAME. `digits` and `diabetes` come with
-scikit-learn. A path may hold idx files (MNIST and its relatives), npz files, tables, or one folder of images per class.
-The file names decide which loader is used.
+A name is looked up in the `datasets:` mapping of the agent (the node's daemon), then in $FOGLEARN_DATA/NAME. `digits`
+and `diabetes` come with scikit-learn. A path may hold idx files (MNIST and its relatives), npz files, tables, or one
+folder of images per class. The file names decide which loader is used.
 
 Rows are returned unscaled, because the normalisation is part of the model (see the module `scaling`). It is fixed for
 well-known data sets such as MNIST, and is measured on the training rows of all nodes for the others.
@@ -100,7 +100,10 @@ def load_dataset(
 
 
 def _with_dataset_name(name: str, error: DataError) -> DataError:
-    """Prefix the error's public message, which names no file, with the name of the data set."""
+    """Prefix the error's public message, which names no file, with the name of the data set.
+
+    The full message is unchanged, and so is `unsealed`, the form that a job which is not private may send unencrypted.
+    """
     problem = problem_of(error)
     title = f"data set {name}"
     return type(error)(
@@ -114,12 +117,12 @@ def _with_dataset_name(name: str, error: DataError) -> DataError:
 
 def _read_dataset(name: str, path: Path, options: LoadOptions) -> Dataset:
     folder = innermost_folder(path)
-    if options.windows is not None:
+    if options.windows is not None:  # the examples are sliding windows over a time series
         _refuse_image_section(name, options)
         return load_windows(name, folder, options)
-    for reader in _READERS:
-        if (dataset := reader(name, folder, options)) is not None:
-            if reader is not load_image_folders:
+    for loader in _READERS:
+        if (dataset := loader(name, folder, options)) is not None:
+            if loader is not load_image_folders:
                 _refuse_image_section(name, options)
             return replace(dataset, scale=_known_scale(dataset))
     contents_text = (

@@ -2,7 +2,7 @@
 much each node's update improves the model, for example as a Shapley value.
 
 `job.valuation` is that key in its parsed form. Each `Conflict` gives a setting that cannot be combined with it, the
-reason that the user is shown, and optionally the test that detects it.
+reason that the user is shown, and optionally the test that detects it. To value an update is to measure its gain.
 """
 
 from __future__ import annotations
@@ -39,6 +39,7 @@ def contribution_metric(job: JobFile) -> PrimaryMetric:
     By default it is the held-out loss, or the first metric of a job with a Learner (the user's own training code).
     """
     assert job.valuation is not None
+    # Training metrics are left out. LOSS is the training loss, so the name "loss" is given to the held-out loss below.
     metrics = {
         metric.name: metric
         for metric in evaluation_metrics_of(job)
@@ -77,16 +78,19 @@ FEATURE: Final = Feature(
         Conflict(
             "method.name",
             "only the roots of fedavg and fog value updates; choose one of them",
-            is_neither_fedavg_nor_fog,
+            is_neither_fedavg_nor_fog,  # `fog` is hierarchical federated averaging
         ),
         Conflict(
             "evaluation",
             "the root must evaluate subsets of the updates; set where: central and by: root",
             lambda job: not job.evaluation.at_root,
         ),
+        # The section `rounds` makes the rounds asynchronous.
         Conflict("rounds", "the updates of a round must begin from the same model; remove the section"),
         Conflict("stragglers.late: accept", "the updates of a round must begin from the same model; set late: drop"),
+        # `method.deep` names blocks of layers that are sent only every few rounds.
         Conflict("method.deep", "most updates would lack some blocks; remove the key"),
+        # With signSGD, the server takes a majority vote on the signs of the updates.
         Conflict("compression.up: sign", "a vote is no model that could be evaluated; name a codec"),
         Conflict(
             "nodes",

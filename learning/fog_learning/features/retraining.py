@@ -1,9 +1,11 @@
 """Validates the job file's section `retrain`, with which a job starts from a model version in the registry.
 
 Captured rows are requests that a node has stored while serving the model, and old rows are those of the job's data set.
-Each node decides for itself whether the job also trains on its captured rows, so no job ever moves one. Each `Conflict`
-gives a setting that cannot be combined with it, the reason that the user is shown, and optionally the test that detects
-it. A Learner is a user's own training code.
+`retrain.old_rows` is the fraction of old rows in a batch. Each node decides for itself whether the job also trains on
+its captured rows, and they never leave that node.
+
+A `Feature` is something that a job can ask for. Each of its `Conflict`s gives a setting that cannot be combined with
+it, the reason that the user is shown, and optionally the test that detects it. A Learner is a user's own training code.
 """
 
 from __future__ import annotations
@@ -26,7 +28,8 @@ FEATURE: Final = Feature(
         Conflict(
             "method.name",
             _ONE_MODEL_REASON,
-            # A method with `branches` gives each node a different part of the model.
+            # Without `gives_model`, a method's result is not an ordinary model. With `branches`, each node has a
+            # different part of it. A job with `models`, one for each group of nodes, gets the next error instead.
             lambda job: (not method_of(job).gives_model or method_of(job).branches) and not job.models,
         ),
         Conflict("models", _ONE_MODEL_REASON),
@@ -41,7 +44,9 @@ _CAPTURED_ROW_CONFLICTS: Final = (
         # The methods that can run a Learner are just those that meet this condition.
         lambda job: not method_of(job).learners,
     ),
+    # These settings are for jobs in which nodes send examples to other nodes.
     *(Conflict(key, _STAY_ON_NODE_REASON) for key in ("privacy.share_samples", "data.shared", "data.arrive")),
+    # `data.views` gives each node its own view of an example, and `method.layers` averages only some layers.
     Conflict("data.views", "requests are whole examples; remove the section"),
     Conflict("method.layers", "the result must be a whole model; remove the key"),
     conflict_unless_default("loss", "only the requests of a classifier get labels"),

@@ -31,10 +31,10 @@ class TableFormat(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
     time_format: Annotated[str, Meta(min_length=2, max_length=100)] | None = None
     """The spelling of timestamps in the codes of `strptime`, such as `%Y%m%d %H%M`, for one that is not recognised."""
     not_missing: tuple[str, ...] = ()
-    """Words such as `NA` that are real classes, ids or values of a column of words, and do not mark a missing value.
+    """Words such as `NA` that are real classes, ids or values of a text column, and do not mark a missing value.
     Letter case is ignored.
     """
     multiline: bool = False
-    """Whether a quoted field over several lines is one text even if its lines look like rows. Otherwise that is refused
-    as a stray quote.
+    """Whether a quoted field that spans several lines is read as one value even if those lines look like rows of the
+    table. By default such a file is refused, because a stray quote is the likely cause.
     """

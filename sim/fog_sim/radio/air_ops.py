@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 REPORT_TENSOR: Final = "#report"
 """The name of the tensor in a report that holds the slot, the signal's serial number and its Euclidean norm."""
 MAX_KEPT_SIGNALS: Final = MAX_SPOOLED_PER_TYPE + 1
-"""How many signals a node keeps: one for each report that it may still resend, and one newer signal."""
+"""How many signals a node keeps: one for each report that it stores (spools) for resending, and a newer one."""
 
 
 class NodeSignal(Struct, frozen=True):
@@ -81,7 +81,7 @@ class AirOps:
                 reports = inputs.get("sum") or Reports(inputs["like"], [])
                 reports.parts.append(part)
                 return {"sum": reports}, {}
-            case "accumulate_all":  # all reports are added, or none
+            case "accumulate_all":  # collect the batch separately, so that a bad report leaves the sum unchanged
                 batch = accumulate_each(partial(self.run, "accumulate", task), None, inputs, params)
                 reports = inputs.get("sum") or Reports(inputs["like"], [])
                 reports.parts.extend(batch.parts)
@@ -96,10 +96,12 @@ class AirOps:
         return outputs, metrics
 
     def _make_report(self, slot: int, round_number: int, before: Any, after: Any) -> Any:
-        base, trained = self._to_arrays(before), self._to_arrays(after)
-        analog_names = self._analog_names(base)
-        deltas = [(to_float64(trained[name]) - to_float64(base[name])).reshape(-1) for name in analog_names]
-        values = np.concatenate(deltas, dtype=np.float64 if base[analog_names[0]].dtype == np.float64 else np.float32)
+        round_model, trained = self._to_arrays(before), self._to_arrays(after)
+        analog_names = self._analog_names(round_model)
+        deltas = [(to_float64(trained[name]) - to_float64(round_model[name])).reshape(-1) for name in analog_names]
+        values = np.concatenate(
+            deltas, dtype=np.float64 if round_model[analog_names[0]].dtype == np.float64 else np.float32
+        )
         slot_signals = self._signals.setdefault(slot, {})
         serial = max(slot_signals, default=0) + 1
         slot_signals[serial] = NodeSignal(slot, round_number, values)
@@ -120,18 +122,18 @@ class AirOps:
         return n, signal, report
 
     def _mean(self, reports: Reports) -> OpResult:
-        base = self._to_arrays(reports.base_model)
+        round_model = self._to_arrays(reports.base_model)
         parts = sorted(reports.parts, key=lambda part: part[1].slot)
         examples = sum(n for n, _, _ in parts)
         _, first_signal, _ = parts[0]
         signals = {signal.slot: (n, signal.values) for n, signal, _ in parts}
         received, self.pending_transmission = self._channel.superpose(first_signal.round, signals)
-        analog_names = self._analog_names(base)
-        tensor_ends = np.cumsum([base[name].size for name in analog_names])
+        analog_names = self._analog_names(round_model)
+        tensor_ends = np.cumsum([round_model[name].size for name in analog_names])
         deltas = dict(zip(analog_names, np.split(received, tensor_ends[:-1]), strict=True))
         reported = {name: tensor for _, _, report in parts for name, tensor in report.items() if name != REPORT_TENSOR}
         weights = Arrays()
-        for name, tensor in (base | reported).items():
+        for name, tensor in (round_model | reported).items():
             if name in deltas:
                 mean = to_float64(tensor) + deltas[name].reshape(tensor.shape) / examples
             else:
@@ -140,7 +142,7 @@ class AirOps:
                     / examples
                 )
             weights[name] = cast_to(mean, tensor.dtype)
-        # Like the ordinary mean, the result is rounded to a fixed-point grid.
+        # Like the ordinary mean, the result is rounded to multiples of 2^-32.
         outputs = {"weights": self._to_backend_value(round_to_grid(weights))}
         return outputs, {"n": examples, "bytes": float(weights.size_bytes)}
 

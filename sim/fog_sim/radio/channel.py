@@ -33,10 +33,10 @@ class Channel:
 
     def __init__(self, model: CellModel) -> None:
         self.block_hz = model.bandwidth_hz / model.blocks
-        self.max_power_w = dbm_to_watts(model.up_dbm)
+        self.max_power_w = dbm_to_watts(model.up_dbm)  # a node's uplink power on one resource block
         self.noise_w = dbm_to_watts(model.noise_dbm_hz) * self.block_hz
         """The noise power on one block, without interference."""
-        self._path_loss = model.path_loss
+        self._path_loss = model.path_loss  # the exponent of the distance
         gains_and_weights = [(1.0, 1.0)] if model.expectation == "inside" else RAYLEIGH_QUADRATURE
         self._fading, self._weights = np.array(gains_and_weights).T
 
@@ -76,7 +76,7 @@ class Channel:
 
         high = np.full(np.broadcast(unit_sinr, size_bytes, joules).shape, self.max_power_w)
         low = np.where(fits(high), high, 0.0)
-        if low.all():
+        if low.all():  # the maximum power fits everywhere
             return low
         for _ in range(BISECTION_STEPS):
             middle = (low + high) / 2

@@ -33,9 +33,10 @@ _encoder = msgspec.msgpack.Encoder()
 class ReplayLog:
     """A snapshot of a machine and the events since, from which the state before a failed step can be rebuilt.
 
-    A machine is deterministic, so replaying the events leads to the same state. The number of events between two
-    snapshots is proportional to the snapshot's size, so the cost per event does not grow with the state. A snapshot is
-    taken earlier if the logged messages are large, because they come from other nodes and stay in memory until then.
+    A step is the handling of one event. A machine is deterministic, so replaying the events leads to the same state.
+    The number of events between two snapshots is proportional to the snapshot's size, so the cost per event does not
+    grow with the state. A snapshot is taken earlier if the logged messages are large, because they come from other
+    nodes and stay in memory until then.
     """
 
     def __init__(self, machine: Machine) -> None:
@@ -87,13 +88,13 @@ class RunningTask:
         self.pending_writes: list[CheckpointRecord] = []
         """The checkpoints that are being written."""
         self.deferred_checkpoint: CheckpointRecord | None = None
-        """For the root, its newest checkpoint while that waits for `Program.checkpoint_interval_s` to pass."""
+        """For the root, its newest checkpoint while that waits for the minimum time between two writes to pass."""
         self.held_commands: list[tuple[int, Send | Broadcast | Finish]] = []
         """The commands that wait for a checkpoint, each with the value that `writes_done` must reach first."""
         self.writes_begun = 0
         self.writes_done = 0
         self.checkpoint_label = -1
-        """The round or step number of the newest checkpoint whose write has begun, or -1 before the first."""
+        """The round or training step of the newest checkpoint whose write has begun, or -1 before the first."""
         self.pending_result: Finish | None = None
         """For the root, the job's result. It goes to the coordinator once the last checkpoint is safe, which means
         replicated to another node, or just written if the job keeps no replica.

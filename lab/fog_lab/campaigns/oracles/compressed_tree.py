@@ -6,7 +6,7 @@ A residual is lost if the sender loses its disk.
 
 Each amount is a change of the weights multiplied by its number of examples, `n`. The oracle runs the ops (named tensor
 computations) of all tasks, and traces the final weights back through them, so the check trusts nothing that a task
-reports. A sender's account ends with its last update that was counted.
+reports. For each sender, the equation covers everything up to its last update that was counted.
 """
 
 from __future__ import annotations
@@ -79,7 +79,9 @@ class Balance(NamedTuple):
 class CodedTreeOracle(VectorOracle):
     """Serves as the job's backend, records how each update and mean was made, and checks the balance.
 
-    A reference is the approximate model that a head's members receive in place of its exact weights.
+    A reference is the approximate model that a head's members receive in place of its exact weights. The
+    inherited `form` converts between a model's tensors and one flat vector. In the names of ops, to code means to
+    compress.
     """
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
@@ -182,6 +184,11 @@ class CodedTreeOracle(VectorOracle):
         return rounds[::-1]
 
     def balance(self, weights: bytes) -> Balance:
+        """Add up the terms of the equation over the rounds that led to these encoded weights.
+
+        From each counted update, this follows the sender's residuals back to its last counted update. The updates on
+        the way were not counted, but have arrived through the residual. If the trail ends early, a residual was lost.
+        """
         counted, lost, computed = np.zeros((3, len(self.form.flatten(self.form.template))))
         last_counted: dict[str, tuple[TracedCodedUpdate, float]] = {}
         lost_norms: list[float] = []
@@ -207,7 +214,7 @@ class CodedTreeOracle(VectorOracle):
         return Balance(counted, residuals, lost, computed, lost_norms, returned)
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
-        """Check a finished job, given its status and its final weights."""
+        """Check a finished job, given its status, its final weights and the numbers (`slots`) of its trainers."""
         balance = self.balance(weights)
         history = status["history"]
         violations = list(self.violations)
@@ -224,6 +231,7 @@ class CodedTreeOracle(VectorOracle):
                 f"residuals of the norms {balance.lost_norms} are lost, and the history says {reported_norm}"
             )
         slot_count = len(list(slots))
+        # The second value says whether every round counted the updates of all trainers.
         return Verdict(violations, all(record["slots"] == slot_count for record in history))
 
 

@@ -3,7 +3,7 @@
 In the paper (Malandrino and Chiasserini 2021), five sources see the same images, each through its own distortion (its
 view). Its text gives no numbers, so the verdicts check the order of the arms, the compared methods:
 
-- JOINT_ARMS are FPL, in which a junction layer J merges the sources' features before the layer F1 or F2.
+- JOINT_ARMS are FPL, in which a junction layer J merges the sources' features before the dense layer F1 or F2.
 - SL is split learning.
 - AVERAGED_ARMS (gFL) give each source its own model, and average only some layers.
 - "transfer images" is centralised training.
@@ -50,12 +50,13 @@ ACCURACY_DEFINITIONS: Final[dict[str, Callable[[LearningCurve], float]]] = {
 """Two ways to define the accuracy of a method in which each source makes its own prediction."""
 PER_SOURCE_ARMS: Final = ("transfer images", *AVERAGED_ARMS)
 NETWORK_NOTE: Final = (
-    "Bytes, seconds and joules are those of epochs in the simulator: five sources in an LTE cell with "
-    "a radius of 500 m (see `fogctl docs wireless`), the junction and all that follows it at the eNB; "
-    "sources of 4 GFLOP/s, the eNB's server 50 GFLOP/s. Places differ by seed. "
-    "There, ops repeat their first results, because only sizes matter, and evaluations are left out."
+    "Bytes, seconds and joules come from simulated epochs. The five sources are in an LTE cell with a radius of 500 m "
+    "(see `fogctl docs wireless`), at positions that depend on the seed. The junction and all later layers run on a "
+    "server at the base station (eNB). A source computes 4 GFLOP/s, and the server 50 GFLOP/s. "
+    "Only sizes matter for these costs, so the simulation runs each computation once and reuses its result. "
+    "Evaluations are left out."
 )
-"""The report's description of the simulated network. The eNB is the LTE base station."""
+"""The report's description of the simulated network."""
 
 
 def run(settings: ExperimentSettings, setup: FiveSourceSetup | None = None) -> ExperimentOutcome:
@@ -92,7 +93,7 @@ def _report_accuracy(outcome: ExperimentOutcome, results: FiveSourceRuns) -> Non
         for (arm, definition), values in per_source_accuracies.items()
     ]
     per_source_rows = [
-        [arm, *(f"{fmean(curve.best.alone[slot] for curve in results.curves[arm]):.3f}" for slot in SOURCES)]
+        [arm, *(f"{fmean(curve.best.alone[source] for curve in results.curves[arm]):.3f}" for source in SOURCES)]
         for arm in PER_SOURCE_ARMS
     ]
     outcome.tables.append(ResultTable("Accuracy of each source alone", ["method", *VIEWS], per_source_rows))
@@ -128,7 +129,11 @@ def _report_accuracy(outcome: ExperimentOutcome, results: FiveSourceRuns) -> Non
     ]
     outcome.findings += [
         verdict_accuracy_above(
-            f"accuracy: {arm} is at most 1 point below SL", joint_accuracies[arm], joint_accuracies["SL"], -1.0
+            # The last argument is the margin, in percentage points.
+            f"accuracy: {arm} is at most 1 point below SL",
+            joint_accuracies[arm],
+            joint_accuracies["SL"],
+            -1.0,
         )
         for arm in JOINT_ARMS
     ]
@@ -190,6 +195,11 @@ def _format_width(setup: FiveSourceSetup) -> str:
 
 
 def _report_time_and_bytes(outcome: ExperimentOutcome, settings: ExperimentSettings, results: FiveSourceRuns) -> None:
+    """Add the simulated training time and traffic, and the verdicts on their order.
+
+    A simulated cost has a one-off part (`start`) and a part per `epoch`. `computing_s` is the time that the same work
+    would take if the network had no limits.
+    """
     setup = results.setup
     rows = []
     seconds: dict[str, list[float]] = {}
@@ -234,7 +244,12 @@ def _report_time_and_bytes(outcome: ExperimentOutcome, settings: ExperimentSetti
     for joint_arm, arm in product(JOINT_ARMS, (*AVERAGED_ARMS, "transfer images")):
         outcome.findings.append(
             verdict_above(
-                f"network overhead: {joint_arm} < {arm}", total_bytes[arm], total_bytes[joint_arm], " MB", 1e-6
+                # The last argument scales bytes to megabytes.
+                f"network overhead: {joint_arm} < {arm}",
+                total_bytes[arm],
+                total_bytes[joint_arm],
+                " MB",
+                1e-6,
             )
         )
 
@@ -269,6 +284,7 @@ def _report_published_width(outcome: ExperimentOutcome, settings: ExperimentSett
     """Time one epoch of the LEAF model on this machine."""
     published_setup = replace(setup, **PUBLISHED_WIDTHS)
     timings = {arm: partial(_epoch_cpu_s, published_setup, arm) for arm in ("FPL J→F2", "SL")}
+    # `run_all` calls each function, and returns the results under the same keys.
     for arm, cpu_s in settings.run_all(timings, _format_width(published_setup)).items():
         outcome.rows.append(
             TableRow(

@@ -31,17 +31,18 @@ def run(
     fleet: OffloadingFleet | None = None,
     periods: Sequence[int] = (2, 5, 10, PAPER_BEST_PERIOD, 50),
 ) -> ExperimentOutcome:
-    """Run the experiment. Tests override `fleet` and `periods`."""
+    """Run the experiment. `fleet` describes the nodes, their costs and their data. Tests override it and `periods`."""
     fleet = replace(fleet or OffloadingFleet(), process_within_period=True)
     seeds = settings.seed_range(full=5, quick=1)
     outcome = new_outcome(fleet, settings, seeds)
     outcome.setting["aggregation every"] = list(periods)
     outcome.assumptions.append(
-        "As stated, the paper's costs do not depend on the period. Here each point is processed "
-        "before the aggregation of its period, so that none is sent in its last interval. "
-        "Without this rule, which the other experiments lack, the cost is the same for all periods."
+        "The costs as the paper defines them do not depend on the period. This experiment alone therefore adds a rule: "
+        "each point is processed before the aggregation that ends its period, so no point is sent in a period's last "
+        "interval. Without this rule the cost is the same for all periods."
     )
     fleets = {str(period): replace(fleet, period=period) for period in periods}
+    # Each sweep runs all its cases, adds their results to `outcome`, and returns them by case.
     costs = sweep_costs(
         outcome,
         settings,

@@ -64,8 +64,9 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
     else:
         penalty_weights = _tune_penalty_weights(settings, runs)
     cases = {
-        (split_name, model, seed): partial(runs[split_name].fit_and_evaluate, model, weight, False, seed)
-        for (split_name, model), weight in penalty_weights.items()
+        # False selects the test set instead of the validation set.
+        (split_name, model, seed): partial(runs[split_name].fit_and_evaluate, model, penalty_weight, False, seed)
+        for (split_name, model), penalty_weight in penalty_weights.items()
         for seed in (seeds if model == MOCHA else seeds[:1])
     }
     results = settings.run_all(cases, "test")
@@ -79,21 +80,21 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
         },
         assumptions=[
             FEATURES_NOTE,
-            "A split is named by its test part, "
-            "which is cut from the windows of each person and activity in the order of time; "
-            "one window between two parts is dropped. 10 windows: only the first 10 of each activity train.",
-            "Each model's weight is the best of three on a validation slice: "
-            "the nearest sixth of the windows on the longer side of the test part. Quick: the middle one.",
-            "Each quarter in turn: each person's mean over the four splits.",
+            "The windows of each person and activity are ordered by time, and a split is named after the part of them "
+            "that is the test set. One window between two parts is dropped. "
+            "In the split with 10 windows, only the first 10 of each activity are used for training.",
+            "Each model's penalty weight is the best of three candidates on a validation set. Of the windows on the "
+            "longer side of the test part, that set is the sixth nearest to it. A quick run uses the middle candidate.",
+            "The rows named 'each quarter in turn' use each person's mean error over those four splits.",
             (
-                "Errors are means over persons, ± the standard error over persons; "
-                "MOCHA's are means over the seeds of its batches."
+                "Errors are means over the persons, ± their standard error. "
+                "MOCHA draws random batches, so its errors are also averaged over seeds."
             ),
         ],
         simulated=[
             (
-                "MOCHA runs the real state machines and ops on modelled links. "
-                "The other models, and all for the validation, are found by L-BFGS."
+                "MOCHA runs its real protocol and training code over a simulated network. "
+                "The baselines are fitted by L-BFGS, and so is MOCHA's model during validation."
             )
         ],
     )
@@ -111,7 +112,7 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
             },
             **errors,
         }
-    gains = []
+    error_reduction_rows = []
     for split_name, split_errors in errors.items():
         outcome.rows += [
             _row(split_name, model, penalty_weights.get((split_name, model)), split_errors[model])
@@ -121,7 +122,7 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
             model: split_errors[model].mean(0) - split_errors[MOCHA].mean(0)
             for model in (GLOBAL, LOCAL, MEAN_REGULARISED)
         }
-        gains.append(
+        error_reduction_rows.append(
             [
                 split_name,
                 *("{:+.2f} ± {:.2f}".format(*_mean_and_standard_error(each)) for each in error_reduction.values()),
@@ -132,12 +133,12 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
         ResultTable(
             "Points of error that MOCHA saves, ± paired standard error",
             ("test part", GLOBAL, LOCAL, MEAN_REGULARISED),
-            gains,
+            error_reduction_rows,
         )
     )
-    # A result's `pairs` is Ω, with one value for each pair of persons.
+    # A result's `pairs` is Ω, with one value for each pair of persons. A method's `pairs` is the title of its plot.
     omega = unpack_pair_matrix(results[JUDGED_SPLITS[0], MOCHA, seeds[0]].pairs)
-    persons = tuple(f"person {slot + 1}" for slot in range(len(omega)))
+    persons = tuple(f"person {index + 1}" for index in range(len(omega)))
     outcome.plots.append(
         HeatMap("omega", PairMatrixInfo(title=METHODS["fmtl"].pairs, round=rounds, nodes=persons, values=omega))
     )
@@ -147,6 +148,7 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
 def _tune_penalty_weights(settings: ExperimentSettings, runs: dict[str, HarRun]) -> dict[tuple[str, str], float]:
     """Return, for each (split, model), the penalty weight with the lowest validation error."""
     cases = {
+        # True selects the validation set instead of the test set.
         (name, model, weight): partial(runs[name].fit_and_evaluate, model, weight, True)
         for name in runs
         for model in PENALTY_WEIGHTS

@@ -1,4 +1,4 @@
-"""Define, find and read the file that holds a base, which is a pretrained network without a head.
+"""Define, find and read the file that holds a base, which is a pretrained network without its output layer.
 
 A job that fine-tunes a Hugging Face model sends it to the nodes as this one file. It is a safetensors file with the
 checkpoint's tensors under their original names. One extra tensor holds a `BaseDescription` as JSON. This module does
@@ -80,7 +80,8 @@ def find_base(section: Pretrained, files: Mapping[str, str]) -> Path:
     """Find the exact base file with which a job was submitted.
 
     Args:
-        section: The job's `model` section. Its `pinned` holds the digest that was recorded at submission.
+        section: The job's `model` section. Its `source` is a name on the Hugging Face Hub, a folder, or NAME:VERSION in
+            the coordinator's model registry. Its `pinned` holds the digest that was recorded at submission.
         files: The paths of weight files that the caller supplies, by model name.
 
     Raises:

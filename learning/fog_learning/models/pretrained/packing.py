@@ -46,7 +46,7 @@ def pack_base(checkpoint: HubCheckpoint, title: str, provenance: Provenance | Un
     """
     with translate_transformers_errors(title):
         is_image_model = takes_images(checkpoint.config)
-        config = safe_config(checkpoint.config)
+        config = safe_config(checkpoint.config)  # without keys that could make transformers fetch or open files
     files = checkpoint.weight_files()
     with translate_transformers_errors(title):
         description = _describe_image_model(checkpoint) if is_image_model else _describe_text_model(checkpoint, config)
@@ -69,13 +69,13 @@ def pack_base(checkpoint: HubCheckpoint, title: str, provenance: Provenance | Un
 
 
 def _measure_feature_width(backbone: Backbone, shape: tuple[int, ...]) -> int:
-    """Count the features of one example.
+    """Count the features that the pretrained encoder outputs for one example.
 
     Raise `ConfigError` if two runs differ, since nodes compute each example's features only once.
     """
     with torch.no_grad(), torch.random.fork_rng(devices=[]):
         torch.manual_seed(0)
-        example = torch.randint(256, (1, *shape))
+        example = torch.randint(256, (1, *shape))  # serves as pixels or as token ids
         first, second = backbone(example), backbone(example)
     if not torch.allclose(first, second, atol=1e-4, equal_nan=True):
         raise ConfigError("its features are random, as those of a masked autoencoder are; choose another model")
@@ -83,6 +83,7 @@ def _measure_feature_width(backbone: Backbone, shape: tuple[int, ...]) -> int:
 
 
 def _describe_image_model(checkpoint: HubCheckpoint) -> BaseDescription:
+    # `fetch_file` downloads a file if necessary, and returns None if the checkpoint does not have it.
     if not any(map(checkpoint.fetch_file, ("preprocessor_config.json", "processor_config.json"))):
         raise ConfigError("it has no preprocessor_config.json; save its image processor beside it")
     return BaseDescription(checkpoint.config, infer_preprocessing(_image_processor(checkpoint.folder)))

@@ -34,7 +34,10 @@ class Contributor(NamedTuple):
 
 
 def safe_metrics(groups: Sequence[Sequence[Contributor]]) -> tuple[str, ...]:
-    """Return the metrics whose sums over exactly these members may be revealed, the most common first."""
+    """Return the metrics whose sums over exactly these members may be revealed, the most common first.
+
+    The result is cut to MAX_ITEMS, the longest list that a message may hold.
+    """
     by_group = [Counter(name for member in group for name in sorted(member.metrics)) for group in groups]
     rare = {name for counts in by_group for name, count in counts.items() if count < MIN_GROUP_SIZE}
     if not all(_hides_class_counts(group, CLASS_TABLES - rare) for group in groups):
@@ -52,5 +55,6 @@ def _hides_class_counts(group: Sequence[Contributor], tables: frozenset[str]) ->
     if not all(member.metrics & tables for member in evaluators):
         return False
     holders_by_class = Counter(label for member in evaluators for label in member.classes)
+    # A member that has not declared its classes may have any of them, so it counts as a holder of each.
     undeclared_count = sum(not member.classes for member in evaluators)
     return all(count + undeclared_count >= MIN_GROUP_SIZE for count in holders_by_class.values())

@@ -1,11 +1,12 @@
-"""The server's end of a channel, the layer of federated averaging that sends models and receives updates (ADR 82).
+"""The server's end of a channel, the layer of federated averaging that sends models and receives updates.
 
 A channel is plain, compressed or secure. The server decides which trainers are called (asked for an update) and which
 updates count. The channel builds those calls, and sees every event first so that it can handle its own messages. A
 trainer has a task name, to which messages are sent, and a slot, the number of its part of the data.
 
-Like the server's state machine, a channel does no I/O and only returns commands. It holds tensors as references
-(`Ref`), and works on them through ops, computations that it requests by name.
+Like the server, a channel does no I/O. It takes events, and returns commands for the runtime to execute. It holds
+tensors as references (`Ref`), and works on them through ops, computations that it requests by name. The design is
+explained in architecture decision record (ADR) 82.
 """
 
 from __future__ import annotations
@@ -154,14 +155,15 @@ class PlainStarServerChannel(PlainServerChannel):
 class CompressedStarServerChannel(CompressedServerChannel, PlainStarServerChannel):
     """The channel that sends compressed changes to a *reference model*, of which the trainers keep a copy.
 
-    Calls also carry receipts, which say which updates have counted. A trainer that has fallen behind sends a
-    CatchUpRequest, and gets a CatchUp.
+    Its calls and updates are "coded", which means compressed, and `up_scheme` says how updates are. Calls also carry
+    receipts, which say which updates have counted. A trainer that has fallen behind sends a CatchUpRequest, and gets a
+    CatchUp. The base class's methods call the trainers clients.
     """
 
     repeats_updates = True
 
     event_sender: str = field(default="", name="heard_from")
-    """The trainer that has joined or sent a message in this step. The server cannot know which model it holds."""
+    """The trainer whose arrival or message is being handled. The server cannot know which model it holds."""
 
     @property
     def takes_late_updates(self) -> bool:
@@ -177,6 +179,7 @@ class CompressedStarServerChannel(CompressedServerChannel, PlainStarServerChanne
         return weights
 
     def rebuild(self, weights: Ref | None, layers: str = "") -> tuple[Ref | None, list[Command]]:
+        """Recompute the reference models after a restore from a replicated checkpoint, which lacks them."""
         rebuilt = super().rebuild(weights, layers)
         self.assign_new_clients()
         return rebuilt
@@ -207,7 +210,11 @@ class CompressedStarServerChannel(CompressedServerChannel, PlainStarServerChanne
         return [Broadcast("trainer", coded_call, latest=True)]
 
     def repeat_call(self, task: str, slot: int, call: RoundCall) -> list[Command]:
-        """Repeat a call only with `up: auto`, where a replicated checkpoint keeps one of several reference models."""
+        """Repeat the call only with `compression.up: auto`.
+
+        There are several reference models then, and a replicated checkpoint keeps only one. After a restore, the first
+        call may thus have named a model that is lost.
+        """
         return [self.call(task, slot, call)] if self.chooser else []
 
     def receive(self, event: Event, live: Mapping[str, int], template: Ref | None, now: float) -> ReceiveResult:
@@ -276,7 +283,7 @@ class SecureStarServerChannel:
                 return [], [Delivered(sender, update.as_ready_notice())]
             case Joined(peer) if self.secure_sum.busy:
                 return self.secure_sum.on_joined(peer.task), events
-            case Left(peer, False) if self.secure_sum.busy:
+            case Left(peer, False) if self.secure_sum.busy:  # False: no new instance of the trainer is live yet
                 return self._with_outcome(self.secure_sum.on_left(peer.task, now), events)
             case TimerFired() if self.secure_sum.busy:
                 return self._with_outcome(self.secure_sum.on_timer(now), events)
@@ -316,6 +323,7 @@ class SecureStarServerChannel:
 
     @property
     def round_metrics(self) -> Metrics:
+        """The inner channel's metrics, and how many values of the updates were clipped to fit the secure sum."""
         training = self.state.summed_metrics.training if self.state.summed_metrics else {}
         clipping = {CLIPPED_COUNT_METRIC: training[CLIPPED_COUNT_METRIC]} if CLIPPED_COUNT_METRIC in training else {}
         return self.inner.round_metrics | clipping
@@ -329,7 +337,7 @@ _PLAIN_CHANNEL: Final = PlainStarServerChannel()
 
 
 class ServerWithChannel(Machine, kw_only=True):
-    """The base of a star's server, which stores the state of its channel."""
+    """The base of a server to which trainers connect directly (a star). It stores the state of its channel."""
 
     compressed: CompressedStarServerChannel | None = field(default=None, name="coding")
     secure: SecureServerChannel | UnsetType = UNSET

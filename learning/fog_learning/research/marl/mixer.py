@@ -8,12 +8,12 @@ The other tasks (participants) of the job are the agents and the world. Each age
 replay buffer, and is known by its slot, its number in the team. The world runs the environment. This is one attempt at
 a round, with batches of B transitions. Indented messages repeat.
 
-    mixer -> agents    PrepareRound       go to the end of the last round
+    mixer -> agents    PrepareRound       return to the state at the end of the last round
     agents -> mixer    AgentReady         the ids of the transitions in the replay buffer
-    mixer -> agents    StartUpdates       the ids that all hold, if these fill a batch
+    mixer -> agents    StartUpdates       the ids that all agents hold, if these fill a batch
       agents -> mixer    QValues          for each update: B values with vdn, 2 B with qmix, otherwise no message
       mixer -> agents    QGradients       B values
-    agents -> mixer    UpdatesDone        with `share`, their weights; SharedNetwork comes back
+    agents -> mixer    UpdatesDone        with the setting `share`, their weights; the mean comes back as SharedNetwork
     mixer -> world     PlayEpisodes
       world -> agents    Observations     for each step of the parallel episodes
       agents -> world    Actions
@@ -119,7 +119,7 @@ class MixerTask(Machine, kw_only=True):
     """
 
     plan: TeamPlan
-    """The method's settings."""
+    """The method's settings. `slots` is the number of agent tasks and `updates` that of a round's updates."""
     batch_size: int
     mixer_flops: int = 0
     """The FLOPs of one transition's forward pass through the mixing network of QMIX."""
@@ -158,7 +158,7 @@ class MixerTask(Machine, kw_only=True):
     waiting_since: float = field(default=0.0, name="since")
 
     def step(self, event: Event, now: float) -> list[Command]:
-        if self.round_log.over:
+        if self.round_log.over:  # the job has finished or failed
             return []
         commands = self._handle_event(event, now)
         if commands:
@@ -215,8 +215,8 @@ class MixerTask(Machine, kw_only=True):
             ):
                 self.episode_results = episode_results
                 if self.plan.mix == "qmix":
-                    cursor_and_report = (self._cursor_after(episode_results), episode_results.report)
-                    return [self._start_op("remember", {"replay": REPLAY}, argument=cursor_and_report)]
+                    cursor_and_transitions = (self._cursor_after(episode_results), episode_results.report)
+                    return [self._start_op("remember", {"replay": REPLAY}, argument=cursor_and_transitions)]
                 return self._advance_if_ready(now)
             case Delivered(sender, answer) if sender in self.agents and self._is_expected_answer(answer):
                 self.answers.setdefault(self.agents[sender], answer)
@@ -230,6 +230,8 @@ class MixerTask(Machine, kw_only=True):
                 self._set_roster(roster, 0)
                 return [self._start_op("init")] if self.plan.share else self._checkpoint_round(now)
             case Restored(_, roster, reason):
+                # After a rollback, `reason` is the attempt number that `_on_task_joined` passed. It is empty after a
+                # crash.
                 self._set_roster(roster, int(reason or 0))
                 return self._begin_attempt()
             case TimerFired():
@@ -250,7 +252,8 @@ class MixerTask(Machine, kw_only=True):
         """
         self.agents |= agent_slots(roster)
         self.absent_tasks = {*self.agents, WORLD} - {peer.task for peer in roster}
-        # A restart changes the worker's `incarnation` number, and a move changes the node.
+        # A restart changes the worker's `incarnation` number, and a move changes the node. `since` is the version of
+        # the job's placement from which the task has been live.
         mixer_instance = next(
             (f"{peer.node}.{peer.incarnation}.{peer.since}" for peer in roster if peer.role == MIXER), ""
         )
@@ -369,6 +372,10 @@ class MixerTask(Machine, kw_only=True):
     # -- a round -----------------------------------------------------------------------
 
     def _start_updates(self, answers: list[AgentReady]) -> list[Command]:
+        """Start the updates on the transitions that all replay buffers hold, or skip them if these are too few.
+
+        Tasks that have lost their replay buffer or their newest network are noted for the user.
+        """
         round_number, end_id = self.cursor[:2]
         tasks_without_replay = [MIXER] if round_number and self.first_transition_id == end_id else []
         tasks_without_replay += [
@@ -393,6 +400,7 @@ class MixerTask(Machine, kw_only=True):
     def _mixing_op(self, values: tuple[bytes, ...]) -> Command:
         if self.plan.mix == "vdn":
             return self._start_op("add_errors", argument=values)
+        # "done" counts the updates before this round, and "cost" is in FLOPs.
         params = {
             "index": self.update_index,
             "round": self.round_log.round,
@@ -414,6 +422,7 @@ class MixerTask(Machine, kw_only=True):
             return self.round_log.fail(
                 f"the loss is not finite in round {self.round_log.round}; lower train.lr, or scale the rewards"
             )
+        # The op's `result` has the gradients for each agent, and its `numbers` are its metrics.
         gradient_sends: list[Command] = [
             Send(task, QGradients(self.attempt, self.update_index, completed.result[slot]))
             for task, slot in self.agents.items()
@@ -464,6 +473,7 @@ class MixerTask(Machine, kw_only=True):
         round_number = self.round_log.round
         assert episode_results is not None
         metrics = {"return": episode_results.mean_return}
+        # Some environments have users with requests, and report the fraction that was served.
         if episode_results.served_ratio is not None:
             metrics["served"] = episode_results.served_ratio
         if self.update_index:

@@ -12,7 +12,7 @@ This is one step with p sources, B examples, and activations z, of which an exam
 
     source   -> junction   Forward    the features of the B rows in the source's view   up    p B Z
     junction -> segment    Forward    features and targets, once per further segment    up    B Z'
-    segment  -> below      Backward   dl/dz of its input, after its optimiser step      down  B Z'
+    segment  -> previous   Backward   dl/dz of its input, after its optimiser step      down  B Z'
     junction -> source     Backward   dl/dz of the source's features                    down  p B Z
 
 Within a round the junction sends Backward first, and updates its own weights while the sources work. Every task
@@ -170,7 +170,9 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
     """Slots whose examples are those of the job."""
     weights: Ref | None = None
     opt: Ref | None = None
+    """The optimiser state."""
     graph: Handle | None = None
+    """The autograd graph of the forward pass, kept until the next segment's gradient arrives."""
     features: dict[int, Forward] = field(default_factory=dict)
     """The features of the running step, by slot."""
     batch_examples: int = field(default=0, name="batch")
@@ -188,7 +190,7 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         return (self.waiting_since + self.wait_s if self.phase in ("calling", "features", "parameters") else None,)
 
     def handle_event(self, event: Event, now: float) -> list[Command]:
-        if self.round_log.over:
+        if self.round_log.over:  # the job has finished or failed
             return []
         match event:
             case Started(roster):
@@ -238,7 +240,7 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
             case TimerFired():
                 return self._on_source_timeout(now)
             case OpCompleted(("aligned",), refs, metrics):
-                self.labelled_examples = refs["rows"]
+                self.labelled_examples = refs["rows"]  # in the ops, "rows" are examples' ids with their targets
                 self.example_ids = refs["ids"]
                 self.examples_by_slot = {}
                 self.held_out_examples = refs.get("held")
@@ -250,6 +252,7 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
                 self.batch_examples = int(metrics["examples"])
                 self.phase = "above"
                 self.waiting_since = now
+                # 0 is the junction's segment number. With `once`, the tensor is sent without being hashed or stored.
                 return [Send(self.segments[0], Forward(*self._step_key(), 0, refs["features"]), once=True)]
             case OpCompleted(("stepped", *step_key), refs, metrics) if self._is_current_step(step_key):
                 return self._on_step_computed(refs, metrics, now)
@@ -362,7 +365,8 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
     def _set_roster(self, roster: tuple[Peer, ...]) -> None:
         """Record the sources in `roster`, the job's live tasks, and derive an id for this process."""
         self.sources |= {peer.slot: peer.task for peer in roster if peer.role == "source"}
-        # A restart changes the worker's `incarnation` number, and a move changes the node.
+        # A restart changes the worker's `incarnation` number, and a move changes the node. `since` is the version of
+        # the job's placement from which the task has been live.
         junction_peer = next((peer for peer in roster if peer.role == "junction"), None)
         if junction_peer is None:
             self.junction_instance = ""
@@ -373,7 +377,7 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         return sorted(slot for slot in self.sources if slot not in self.absent_slots)
 
     def _is_valid_sender(self, sender: str, member_index: int) -> bool:
-        """Whether `sender` is the source with this slot, or the segment with this number (from 1)."""
+        """Whether `sender` is the source whose slot is `member_index`, or the segment with that number (from 1)."""
         return self.sources.get(member_index) == sender or (
             0 < member_index <= len(self.segments) and self.segments[member_index - 1] == sender
         )
@@ -438,6 +442,11 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         return report.last_learned_step < self.last_learned_steps.get(report.member_index, 0)
 
     def _begin_if_all_reported(self, now: float) -> list[Command]:
+        """End the roll call once all tasks have answered.
+
+        If a task has lost steps but has one of the two checkpoints before the current one, all roll back to that.
+        Otherwise training continues, after matching the sources' examples if that has not been done yet.
+        """
         active_slots = self._active_slots()
         if not active_slots and not self.rejoining_slots:
             return []
@@ -470,6 +479,7 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
                     "align",
                     {f"rows{slot}": self.examples_by_slot[slot] for slot in active_slots},
                     ("aligned",),
+                    # "own" takes the targets from this node's data, and "holdout" is the fraction to hold out.
                     {"own": int(self.has_local_labels), "holdout": self.schedule.holdout},
                 )
             ]
@@ -621,11 +631,12 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         record = self.step_sums.round_record(self.round_log.round, now, slots.bits())
         self.step_sums = StepSums()
         return self._defer_unsafe_closes(
+            # With `rate`, the round waits for its evaluation.
             self.round_log.close(record, rate=self.schedule.is_evaluation_step(self.completed_steps))
         )
 
     def _defer_unsafe_closes(self, commands: list[Command]) -> list[Command]:
-        """Hold rounds back until their label is safe."""
+        """Hold back the `CloseRound` of each round until its label is safe, and pass the other commands on."""
         self.pending_records += [command.record for command in commands if isinstance(command, CloseRound)]
         safe_records = [record for record in self.pending_records if record.round <= self.safe_label]
         self.pending_records = [record for record in self.pending_records if record.round > self.safe_label]
@@ -674,6 +685,7 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         self.phase = "computing"
         active_slots = self._active_slots()
         refs = {f"local{slot}": self.parameters[f"branch{slot}"].weights for slot in active_slots}
+        # The op calls each branch, and their mean, "local". All branches get the same weight of one example.
         return [RunOp("split_mean", refs, ("mean", *self._step_key()), {f"examples{slot}": 1 for slot in active_slots})]
 
     def _on_branches_averaged(self, mean: Ref, now: float) -> list[Command]:

@@ -54,6 +54,7 @@ def keep_exact_cut_points(model: BlockModel) -> BlockModel:
     def is_exact(candidate: BlockModel) -> bool:
         values = example
         for _, block in block_models(candidate):
+            # The block is empty, or needs more than the output of the block before it.
             if not block.graph.node or any(info.name not in values for info in block.graph.input):
                 return False
             values = {block.graph.output[0].name: ProbeSession(block.SerializeToString()).run(values)[0]}

@@ -46,12 +46,13 @@ def dry_run(process: LearnerProcess, private: bool) -> list[Problem]:
     from fog_learning.serving.export.learner import write_and_check_export, write_in_process
 
     try:
+        # No weights are passed ({}), because `initial` selects the Learner's own.
         files = write_and_check_export(
             partial(write_in_process, process, {}, initial=True, synthetic=private), sizes=BATCH_SIZES
         )
     except FogError as error:
         problem = problem_of(error)
-        if NO_MODULE_MESSAGE in problem.public:
+        if NO_MODULE_MESSAGE in problem.public:  # the Learner offers no model for export, which is allowed
             return []
         if problem.public.startswith(MISSING_PACKAGE_PREFIX):
             return [wrap_problem(NOT_TRIED_PREFIX, problem)]

@@ -132,20 +132,22 @@ def write_and_check_export(
         report = msgspec.convert(raw_report, ExportReport)
     if report.library == "torch":
         strip_source_info(proto)
-    remove_zip_maps(proto)
+    remove_zip_maps(proto)  # ONNX's ZipMap outputs a dict of scores for each row, which becomes a matrix here
     _fix_class_axis(proto, report, arrays)
     session = _open_session(proto)
     check_against_module(proto, session, _unpack_test_cases(report, arrays))
     classes, notes = assign_classes_to_output(report.classes, session.outputs)
     notes += _write_feature_names(proto, report.features, session.inputs[0])
-    declared = apply_declarations(
+    # If the Learner declares an image or sound input, the declared range of values is compared with real inputs. A
+    # mismatch is an error for its example input, but only a note for a training batch.
+    declared_media_input = apply_declarations(
         proto, classes=classes, image=report.image, sound=report.sound, example=arrays.get(f"{REAL_ROWS_PREFIX}example")
     )
-    batch = arrays.get(f"{REAL_ROWS_PREFIX}batch")
-    if declared is not None and batch is not None:
-        notes += batch_notes(declared, batch)
+    training_batch = arrays.get(f"{REAL_ROWS_PREFIX}batch")
+    if declared_media_input is not None and training_batch is not None:
+        notes += batch_notes(declared_media_input, training_batch)
     if precision == "float16":
-        proto = with_float16(BlockModel(proto, {})).proto
+        proto = with_float16(BlockModel(proto, {})).proto  # {}: the model has no points at which it can be split
     with _mark_errors_public():
         files = check_learner_file(proto.SerializeToString(deterministic=True))
     notes = [*report.notes, *notes, *(files.export.notes or ())]

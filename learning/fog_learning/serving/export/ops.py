@@ -1,4 +1,4 @@
-"""The two ops (computations that a state machine requests by name) of a job that exports a model to ONNX.
+"""The two ops (computations that are requested by name) of a job that exports a model to ONNX.
 
 `convert_model` writes and evaluates the files on a node with data, and `hand_in_files` then turns them into the job's
 result. Each returns its outputs, which are bytes, and its metrics. Torch is imported only if the model needs it.
@@ -46,8 +46,9 @@ from fog_learning.serving.export.sample_inputs import calibration_and_test_rows,
 def convert_model(backend: ExportBackend, task: str, inputs: Mapping[str, Any], params: Arguments) -> OpResult:
     """Convert the version to the job's precision, and return its files as `converted`.
 
-    `params["node"]` is this node's name. If the node's rows allow an evaluation, the metrics say how much was lost and
-    on how many `examples`. For a model with side heads they also include EXIT_ROWS.
+    `params["node"]` is this node's name. If the node's rows allow an evaluation, the metrics say how much worse the
+    converted model is than the float32 one, and on how many `examples`. For a model with side heads they also include
+    EXIT_ROWS, the number of rows on which the exit table was measured.
     """
     card = backend.card
     precision = backend.precision
@@ -75,7 +76,9 @@ def convert_model(backend: ExportBackend, task: str, inputs: Mapping[str, Any], 
         raise ConfigError(f"int8 needs rows to calibrate and evaluate it, but {reason}; use float16")
     elif precision == "float16":
         model = with_float16(model)
-    # A float32 model with side heads keeps them all, because the coordinator compares its files with its own.
+    # Cut points are normally tested, and dropped if cutting there changes the output. That test needs a model with one
+    # input (no `sources`) and a cut before the end. A float32 model with side heads also keeps all cut points, because
+    # the coordinator compares these files with those that it has made itself.
     keep_all_cut_points = (
         bool(card.sources) or len(model.cut_points) < 2 or (precision == "float32" and bool(model.heads))
     )
@@ -96,8 +99,8 @@ def convert_model(backend: ExportBackend, task: str, inputs: Mapping[str, Any], 
 def hand_in_files(backend: ExportBackend, task: str, inputs: Mapping[str, Any], params: Arguments) -> OpResult:
     """Return the export's description and files as the named parts of the job's result.
 
-    `params` are the metrics of `convert_model`. They have passed through the state machine, so the node's privacy
-    policy has been applied to them.
+    `params` are the metrics of `convert_model`. The node's privacy policy has been applied to them on their way from
+    that op to this one. The export records the degradation of each metric under `lost`.
     """
     files = msgspec.msgpack.decode(inputs["converted"], type=ExportFiles)
     degradation = {name: float(value) for name, value in params.items() if name not in (EXAMPLES, EXIT_ROWS)}
@@ -128,7 +131,7 @@ def _build_float32_model(backend: ExportBackend, source: bytes) -> BlockModel:
 
 def _measure_exit_table(backend: ExportBackend, files: ExportFiles, node: str) -> ExitTable | None:
     """Measure the early exits on held-out rows. Return None if there are so few that it would reveal too much."""
-    held_out = backend.held_out
+    held_out = backend.held_out  # a data set whose `train_y` covers only the rows set aside for tuning the exits
     data = backend.job.data
     min_rows = max(MIN_TABLE_ROWS, data.min_rows if data.local else 0)
     if held_out is None or min(len(held_out.train_y), backend.plan.exit_rows) < min_rows:
@@ -148,6 +151,7 @@ def _reason_not_to_evaluate(backend: ExportBackend) -> str | None:
     if backend.card.sources and data.local:
         return "each source of the model has its data on a different node"
     rows = min(len(backend.dataset.train_y), backend.plan.calibration_rows)
+    # An int8 model stores the ranges of its activations on the calibration rows.
     if backend.precision == "int8" and rows < MIN_CALIBRATION_ROWS:
         return f"the ranges of fewer than {MIN_CALIBRATION_ROWS} training examples would reveal too much about each"
     if data.local and rows < data.min_rows:

@@ -1,7 +1,8 @@
 """Runs an ONNX Runtime execution provider (an accelerator such as CUDA) in a child process of a serving worker.
 
-This isolates the worker from the provider's crashes, hangs and slow model loads (ADR 58). The worker sends commands
-over a socket, each a dict with the action (`load`, `run` or `drop`) under `do`, together with named arrays.
+This isolates the worker from the provider's crashes, hangs and slow model loads (architecture decision record 58). The
+worker sends commands over a socket, each a dict with the action (`load`, `run` or `drop`) under `do`, together with
+named arrays. A graph is an ONNX model. A test run checks a loaded graph, whereas other runs answer a client's request.
 """
 
 from __future__ import annotations
@@ -101,6 +102,7 @@ class ProviderProcess:
         A run for a request passes `is_awaited`. The result is then None as soon as that returns False, or if the
         process is busy with a long command.
         """
+        # The first try does not block, so that a request gives up at once if the process is busy with a long command.
         while not self._command_lock.acquire(blocking=False):
             if is_awaited is not None and (self._is_busy_for_long or not is_awaited()):
                 return None
@@ -126,9 +128,9 @@ class ProviderProcess:
     def _receive_reply(self) -> Outputs:
         """Read the reply to the current command, and release the command lock."""
         try:
-            values, groups = pipe.receive(self._socket)
-            child_process.add_child_cpu_time(values["cpu_s"] - self._cpu_s)
-            self._cpu_s = values["cpu_s"]
+            reply, array_groups = pipe.receive(self._socket)
+            child_process.add_child_cpu_time(reply["cpu_s"] - self._cpu_s)
+            self._cpu_s = reply["cpu_s"]
         except (EOFError, OSError):
             self._hung_up.set()
             self._ended.wait()
@@ -137,9 +139,9 @@ class ProviderProcess:
             self._reply_deadline = (inf, 0.0)
             self._is_busy_for_long = False
             self._command_lock.release()
-        if values["error"]:
-            raise ProviderError(values["error"])
-        return list(groups["arrays"].values())
+        if reply["error"]:
+            raise ProviderError(reply["error"])
+        return list(array_groups["arrays"].values())
 
     def _discard_reply(self) -> None:
         with suppress(ProviderError):

@@ -1,7 +1,8 @@
-"""Finds out what the server side (ServerApp) of an app for the Flower framework asks for (ADR 80).
+"""Finds out what the server side (ServerApp) of an app for the Flower framework asks for.
 
-A job can run a Flower app's clients, but aggregates with its own server. So the worker asks the child process that runs
-the user's code (the Learner's process) for the ServerApp's settings, such as its aggregation strategy.
+A job can run a Flower app's clients, but aggregates with its own server. So this module asks the child process that
+runs the user's code (the Learner's process) for the ServerApp's settings, such as its aggregation strategy. The design
+is explained in architecture decision record 80.
 """
 
 from __future__ import annotations
@@ -47,12 +48,13 @@ class FlowerServer:
         """
         if self._server_side is not None or self._job.learner is UNSET or not self._job.learner.flower:
             return
-        client = self._job.learner.flower.partition(":")[0]
+        client_module = self._job.learner.flower.partition(":")[0]
+        # Have the process run the named function, which takes no arrays.
         reply, _ = call(
             "function",
             {"arrays": {}},
             function="fog_learning.training.flower.client:server_side",
-            arguments={"client": client},
+            arguments={"client": client_module},
         )
         try:
             self._server_side = read_server_app_info(self._job, reply["value"], node_count)

@@ -72,6 +72,7 @@ def split_rows(lines: list[str], first_line: int, separator: str) -> Iterator[tu
             fields = line.split(None if separator == SPACE else separator)
         else:
             following = (lines[next_index] + "\n" for next_index in range(line_index + 1, len(lines)))
+            # The reader reaches the extra empty line only if a quote is still open at the end.
             reader = csv.reader(chain([line + "\n"], following, [""]), delimiter=separator, skipinitialspace=True)
             try:
                 fields = next(reader)
@@ -117,6 +118,7 @@ def find_separator(lines: list[str], expected_names: Collection[str]) -> str:
         width = most_common_width(rows)
         if width < 2:
             first_row_splits = bool(rows) and len(rows[0].fields) > 1
+            # In a very short file, a comma in the first row is enough to keep it as a candidate, with the lowest score.
             if separator == "," and first_row_splits and len(rows) < 4 and not is_comment(rows[0].fields[0]):
                 scores[separator] = (0, 0, 0)
             continue
@@ -128,6 +130,7 @@ def find_separator(lines: list[str], expected_names: Collection[str]) -> str:
             max(len(set(expected_names).intersection(row.fields)) for row in rows) if expected_names else 0
         )
         if separator == SPACE:
+            # Spaces also occur inside one value, such as a sentence, a date with a time, or a column's name.
             has_several_values = all(sum(map(is_number, fields)) > 1 for fields in matching_rows[-1:]) or (
                 typed_value_count and len(matching_rows) == len(rows)
             )
@@ -177,6 +180,7 @@ class DelimitedSource(TableSource):
         )
         self.names = layout.names
         self.has_header = bool(layout.header)
+        # True if the header cannot be a data row that was mistaken for one.
         self.names_certain = layout.names_certain
         if separator is None and self._separator != "," and len(self.names) > 1:
             notes.append(f"the fields are separated by {SEPARATORS.get(self._separator, 'spaces')}")
@@ -197,13 +201,14 @@ class DelimitedSource(TableSource):
         # Where commas separate the fields, a point is a decimal point unless a number shows otherwise. Beside
         # semicolons it may group thousands.
         self.default_decimal = self.decimal or ("," if self._separator == ";" else ".")
+        # While the decimal mark is open, columns with a point or a comma (`punctuated_positions`) are read as text.
         decimal_is_certain = self.decimal is not None or self._separator != ";"
         self.numeric_positions = (
             layout.numeric_positions if decimal_is_certain else layout.numeric_positions - layout.punctuated_positions
         )
 
     def for_value_columns(self, positions: Collection[int]) -> TableSource:
-        """Ignore decimal commas that occur only outside these columns.
+        """Ignore decimal commas if none of these columns is among the numeric ones that contain a comma.
 
         In a comma-separated file, a text such as "1,2" in another column must not turn 12.345 into 12345.
         """
@@ -368,11 +373,11 @@ class DelimitedSource(TableSource):
         return cells
 
     def _check_quotes(self, row: Row, lines: list[str], cells: Callable[[], set[tuple[int, str]]]) -> None:
-        """Raise `Unclear` if a stray quote has joined lines that are really separate rows.
+        """Raise `Unclear`, which asks the user to decide, if a stray quote seems to have joined separate rows.
 
         Genuine multi-line text contains separators too. The lines therefore count as rows only if most have numbers
-        where the table does, or if the quotes enclose a value of another row. `cells` returns the values of the block's
-        other rows.
+        where the table does, or if the quotes enclose a value of another row. `cells` returns the (position, text) of
+        the block's single-line fields.
         """
         layout = self._layout
 

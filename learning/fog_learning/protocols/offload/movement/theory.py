@@ -25,25 +25,31 @@ def cheapest_uncapacitated_plan(problem: MovementProblem) -> MovementPlan:
     """
     if problem.error != "linear":
         raise ConfigError("the closed form needs error: linear")
-    compute = np.where(problem.compute_capacity > 0, problem.compute_cost, np.inf)
-    move_costs = np.where(problem.transfer_capacity > 0, problem.transfer_cost, np.inf) + compute[1:, problem.receivers]
+    # The nodes' costs have one row more than there are intervals, for the points that are sent in the last one. So
+    # [:-1] gives the costs in a point's own interval, and [1:] those in the next.
+    processing_costs = np.where(problem.compute_capacity > 0, problem.compute_cost, np.inf)
+    move_costs = (
+        np.where(problem.transfer_capacity > 0, problem.transfer_cost, np.inf) + processing_costs[1:, problem.receivers]
+    )
     best_move_cost = np.full(problem.arrivals.shape, np.inf)
     best_link = np.zeros_like(problem.arrivals)
     if len(problem.senders):
+        # Group the links by sender, and find each sender's cheapest link in each interval.
         order = np.argsort(problem.senders, kind="stable")
         senders, starts = np.unique(problem.senders[order], return_index=True)
         best_move_cost[:, senders] = np.minimum.reduceat(move_costs[:, order], starts, axis=1)
         intervals, links = np.nonzero(move_costs == best_move_cost[:, problem.senders])
         best_link[intervals, problem.senders[links]] = links
-    min_cost = np.minimum(compute[:-1], np.minimum(best_move_cost, problem.error_cost[:-1]))
+    min_cost = np.minimum(processing_costs[:-1], np.minimum(best_move_cost, problem.error_cost[:-1]))
     if (np.isinf(min_cost) & (problem.arrivals > 0)).any():
         interval, node = np.argwhere(np.isinf(min_cost) & (problem.arrivals > 0))[0]
         raise ConfigError(f"points of node {node} in interval {interval} can neither be processed nor discarded")
-    stays = compute[:-1] == min_cost
-    moved = np.zeros_like(problem.transfer_capacity)
+    stays = processing_costs[:-1] == min_cost
+    points_per_link = np.zeros_like(problem.transfer_capacity)
     intervals, nodes = np.nonzero(~stays & (best_move_cost == min_cost))
-    moved[intervals, best_link[intervals, nodes]] = problem.arrivals[intervals, nodes]
-    return build_plan(problem, moved, np.where(~stays & (best_move_cost > min_cost), problem.arrivals, 0))
+    points_per_link[intervals, best_link[intervals, nodes]] = problem.arrivals[intervals, nodes]
+    # The last argument is the points that are discarded.
+    return build_plan(problem, points_per_link, np.where(~stays & (best_move_cost > min_cost), problem.arrivals, 0))
 
 
 def capacity_for_wait(rate: ArrayLike, wait: float) -> Floats:

@@ -1,13 +1,13 @@
 """The consensus of federated distillation: how the server combines the nodes' outputs, and how a node reads it.
 
 In federated distillation, nodes send their models' outputs instead of weights, and learn from the combination, the
-consensus. The server makes it with the ops here. An op is a function that a state machine requests by name, and maps
+consensus. The server makes it with the ops here. An op is a function that is called by name, and maps
 named tensor `inputs` and scalar `params` to named output tensors and metrics. A node is known by its slot, the number
 of its part of the data. Public examples are those that all nodes have.
 
-An update holds OUTPUTS (rows, classes). It has one distribution for each public example of the round, or one for
-each label, with zeros for a label that the node lacks. In a regression it has the scaled predictions for each public
-example.
+A node's update holds the tensor OUTPUTS, whose `backend.outputs` columns are the classes. It has one distribution for
+each public example of the round, or one for each label, with zeros for a label that the node lacks. In a regression it
+has the scaled predictions for each public example.
 
 A consensus holds CONSENSUS_ROUND, the number of rounds that have gone into it, and from round 1 on OUTPUTS. With
 outputs per label, these are the sum of the updates, so that one broadcast serves all nodes, and SLOTS says whose
@@ -168,4 +168,5 @@ def mean_of_other_nodes(consensus: Mapping[str, Array], slot: int, local_update:
     own_contribution = to_float64(local_update) if is_counted and local_update is not None else 0.0
     sum_of_others = np.maximum(to_float64(consensus[OUTPUTS]) - own_contribution, 0.0)
     node_counts = sum_of_others.sum(1, keepdims=True)  # each distribution adds 1
+    # The counts are whole numbers up to rounding errors, so more than 0.5 means at least one node.
     return np.where(node_counts > 0.5, sum_of_others / np.maximum(node_counts, 0.5), 0.0)
