@@ -163,7 +163,7 @@ def simulate(
     reporter = ProgressReporter(progress, costs=not local)
 
     def on_progress(world: Simulation, closed_rounds: int, rounds: int) -> None:
-        # `core` is None while the simulated coordinator is down.
+        # `core`, the coordinator's logic, is None until the simulated coordinator has started.
         if progress and not local and closed_rounds > reporter.last_round and world.coordinator.core is not None:
             reporter.report(world.coordinator.ask(ReadJob(setting.spec["name"], reporter.last_round)))
 
@@ -244,15 +244,15 @@ def run_simulation(
             return backend, op_costs
 
         def on_round(closed_rounds: int, rounds: int) -> None:
-            on_progress(simulation, closed_rounds, rounds)
+            on_progress(world, closed_rounds, rounds)
 
         if setting.local:
-            simulation = fleet_for(job, node_profiles, make_backend)
+            world = fleet_for(job, node_profiles, make_backend)
             if parent is not None:
-                parent.register(simulation.coordinator)
-            submit_result(simulation, job, run_on(simulation, job, on_round))
-            return simulation, full_status(simulation.coordinator, job.name), time.perf_counter() - started_at
-        simulation = Simulation(
+                parent.register(world.coordinator)
+            submit_result(world, job, run_on(world, job, on_round))
+            return world, full_status(world.coordinator, job.name), time.perf_counter() - started_at
+        world = Simulation(
             node_profiles,
             link_and_machine_models,
             make_backend,
@@ -260,17 +260,17 @@ def run_simulation(
             trace=trace,
             chunk_bytes=CHUNK_BYTES[setting.level],
         )
-        simulation.start(setting.limit_s)
+        world.start(setting.limit_s)
         if parent is not None:
-            parent.register(simulation.coordinator)
-        name = simulation.submit(spec, after_s=0.0)
+            parent.register(world.coordinator)
+        name = world.submit(spec, after_s=0.0)
         if fault_schedule is not None:
-            simulation.inject(fault_schedule)
-        simulation.run(name, setting.limit_s, on_progress=on_round)
-    status = full_status(simulation.coordinator, name)
+            world.inject(fault_schedule)
+        world.run(name, setting.limit_s, on_progress=on_round)
+    status = full_status(world.coordinator, name)
     if status.state not in ENDED_STATES:
         raise TimedOut(f"{name} is {status.state} after {setting.limit_s:g} simulated seconds: {status.line}")
-    return simulation, require_finished(status), time.perf_counter() - started_at
+    return world, require_finished(status), time.perf_counter() - started_at
 
 
 def _check_packages(job: JobFile) -> None:

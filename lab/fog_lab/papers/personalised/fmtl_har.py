@@ -83,8 +83,9 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
             "The windows of each person and activity are ordered by time, and a split is named after the part of them "
             "that is the test set. One window between two parts is dropped. "
             "In the split with 10 windows, only the first 10 of each activity are used for training.",
-            "Each model's penalty weight is the best of three candidates on a validation set. Of the windows on the "
-            "longer side of the test part, that set is the sixth nearest to it. A quick run uses the middle candidate.",
+            "Each model's penalty weight is the best of three candidates on a validation set. "
+            "That set adjoins the test part on its longer side, and has one sixth of the windows there. "
+            "A quick run uses the middle candidate.",
             "The rows named 'each quarter in turn' use each person's mean error over those four splits.",
             (
                 "Errors are means over the persons, ± their standard error. "

@@ -253,7 +253,7 @@ class MixerTask(Machine, kw_only=True):
         self.agents |= agent_slots(roster)
         self.absent_tasks = {*self.agents, WORLD} - {peer.task for peer in roster}
         # A restart changes the worker's `incarnation` number, and a move changes the node. `since` is the version of
-        # the job's placement from which the task has been live.
+        # the job's placement in which the task began its run on this node.
         mixer_instance = next(
             (f"{peer.node}.{peer.incarnation}.{peer.since}" for peer in roster if peer.role == MIXER), ""
         )

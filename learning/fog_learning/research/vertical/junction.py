@@ -366,7 +366,7 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         """Record the sources in `roster`, the job's live tasks, and derive an id for this process."""
         self.sources |= {peer.slot: peer.task for peer in roster if peer.role == "source"}
         # A restart changes the worker's `incarnation` number, and a move changes the node. `since` is the version of
-        # the job's placement from which the task has been live.
+        # the job's placement in which the task began its run on this node.
         junction_peer = next((peer for peer in roster if peer.role == "junction"), None)
         if junction_peer is None:
             self.junction_instance = ""
