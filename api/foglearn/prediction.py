@@ -96,6 +96,7 @@ class Prediction:
         """
         if (scores := self._scores()) is None:
             return None
+        # `signature.label` is set if one of the model's outputs is the predicted class.
         if self.signature and (label := self.signature.label):
             return label.class_names(self.outputs[label.output].ravel().tolist(), self.classes)
         return [self.classes[index] for index in scores.argmax(1).tolist()]
@@ -127,7 +128,8 @@ class Prediction:
 def input_arrays(rows: Any, signature: Signature) -> list[Array]:
     """Convert `rows` into one array for each input of the model, or raise ConfigError if they do not fit.
 
-    `rows` is a single array, a dict of arrays by input name, a DataFrame, or a dict of columns.
+    `rows` is a single array, a dict of arrays by input name, a DataFrame, or a dict of columns. For a model that takes
+    media (texts, or image or sound files), it may also be the texts, or the files' paths or contents.
     """
     if (media := media_array(rows, signature)) is not None:
         return [media]
@@ -138,7 +140,7 @@ def input_arrays(rows: Any, signature: Signature) -> list[Array]:
         has_named_columns = bool(signature.features) and hasattr(rows, "columns")
     if has_named_columns:
         rows = _from_columns(rows, signature)
-    elif inputs_are_columns(signature) and hasattr(rows, "columns"):
+    elif inputs_are_columns(signature) and hasattr(rows, "columns"):  # the model has a separate input for each column
         rows = {name: rows[[name]] for name in names if name in rows.columns}
     inputs_by_name = rows if isinstance(rows, Mapping) else {names[0]: rows}
     if set(inputs_by_name) != set(names):
@@ -257,7 +259,8 @@ def predict(model: ServedModel, arrays: list[Array], id: str, deadline_s: float,
     replies: list[tuple[str, InferAnswer]] = []
     expected_signature = model.signature_of(version) if version else model.signature
     is_media = expected_signature.takes_media and arrays[0].dtype == object
-    # Each request is an iterator over its possible encodings. Only media can have a second one, as a fallback.
+    # Each request is an iterator over its possible encodings. Only media (texts, or image or sound files) can have a
+    # second one, as a fallback.
     if is_media:
         requests = media_requests(arrays[0], expected_signature)
     else:
@@ -275,6 +278,7 @@ def predict(model: ServedModel, arrays: list[Array], id: str, deadline_s: float,
         version = first_answer.version  # during a rollout, too, one version answers for all rows
         if is_media:
             actual_signature = model.signature_of(version)
+            # `declared_input` is the image or sound format that the model's author has declared.
             if actual_signature.declared_input != expected_signature.declared_input and actual_signature.takes_files:
                 # Start again, because the files may have been decoded with another version's preprocessing.
                 return predict(model, arrays, f"{id}-v{version}" if id else id, deadline_s, version)

@@ -65,6 +65,7 @@ def validate_job(
     for key, value in (("name", name), ("seed", seed)):
         if value is not None:
             document = document.with_override(f"--{key}", key, value)
+    # Also reject now what the coordinator or the nodes would refuse when the job is submitted.
     job = job_from_document(document, require_startable=True)
     warnings = collect_warnings(document, job, flat_fleet)
     for text in warnings:

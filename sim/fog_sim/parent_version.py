@@ -56,4 +56,5 @@ class ParentVersion(Struct, frozen=True):
         return None if self.card.inputs is None else replace(self.card.inputs, frozen=UNSET)
 
     def register(self, coordinator: SimCoordinator) -> None:
+        """Add the weights to the simulated registry, without any exports (ONNX files for serving)."""
         coordinator.add_model(self.name, self.file.read_bytes(), card=self.card, exports={})

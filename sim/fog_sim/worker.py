@@ -76,6 +76,7 @@ OUTSIDE_CELL_REASON: Final = (
 AIR_PRIVACY_REASON: Final = public(
     "cell.air: updates that add up in the air cannot be masked or accounted; remove the job's section `privacy`"
 )
+"""`public` declares that the text reveals nothing about the training data, so that it may leave the node."""
 DISK_FULL_ERROR: Final = "[Errno 28] No space left on device"
 
 
@@ -140,8 +141,11 @@ class WorkerNode(Protocol):
     name: str
     profile: Profile
     model: NodeModel
+    """The speed of the node's processor and disk."""
     board: Board
+    """The power figures of its computer."""
     port: Port
+    """Its network interface. `port.local` is a second one, to the broker of its local network, if it has that."""
     disk: SimDisk
     slowness: float
     """The factor by which computations take longer than `model` says."""
@@ -149,9 +153,13 @@ class WorkerNode(Protocol):
     chunk_bytes: int
     keys: IdentityKeys | None
 
-    def speed_gauges(self) -> dict[str, float]: ...
+    def speed_gauges(self) -> dict[str, float]:
+        """Return the figures for the node's speed that a real worker would measure."""
+        ...
 
-    def when_awake(self, worker: SimWorker | None, action: Callable[..., None], *arguments: Any) -> None: ...
+    def when_awake(self, worker: SimWorker | None, action: Callable[..., None], *arguments: Any) -> None:
+        """Run the action now, or once an injected freeze of the node is over. Drop it if the worker has ended."""
+        ...
 
     def schedule(self, seconds: float, worker: SimWorker, action: Callable[[], None]) -> None: ...
 
@@ -219,6 +227,7 @@ class SimWorker:
     # -- life ------------------------------------------------------------------------------
 
     def assign(self, desired: DesiredJob) -> None:
+        # Swap the job file's sections for equal ones that all nodes share, to save memory.
         desired.spec.update(_shared_spec(msgspec.msgpack.encode(desired.spec)))
         is_first = self._assigned is None
         self._assigned = desired
@@ -278,7 +287,10 @@ class SimWorker:
         self._perform_effects()
 
     def _report_contacts(self) -> None:
-        """If nodes move, tell the tasks which other nodes are in radio range, before they act."""
+        """If nodes move, tell the tasks which other nodes are in radio range, before they act.
+
+        Only methods that set `contacts` are told. They also get the figures (`facts`) of this node's own link.
+        """
         mobility = self.node.world.broker.mobility
         host = self.core.host
         port = self.node.port
@@ -352,6 +364,7 @@ class SimWorker:
         try:
             shared = self._shared = node.world.prepare_backend(desired)
         except FogError as error:
+            # The error cannot quote training data (`reads_rows`), so its text need not be redacted.
             self.core.on_prepare_failed(now, (problem_of(error, reads_rows=False),))
             return
         # If the shared backend's problems come from one slot, only the node that has this slot fails.
@@ -379,7 +392,7 @@ class SimWorker:
                 desired.placement.slots,
                 secrets,
                 partial(node.disk.log, self.job),
-                node.disk.ledgers,
+                node.disk.ledgers,  # the privacy budget that has been spent
             )
             if problems := self._guard.preflight(self._local_slots(desired)):
                 self.core.on_prepare_failed(now, tuple(problems))

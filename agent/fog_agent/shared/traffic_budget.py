@@ -53,7 +53,7 @@ class Traffic(Struct, frozen=True):
     day_bytes: Annotated[int, Meta(ge=0, le=1 << 52)] = 0
     month_bytes: Annotated[int, Meta(ge=0, le=1 << 52)] = 0
     date_before_clock_jump: Date | None = field(default=None, name="abandoned")
-    """The date from which the clock has jumped back into an earlier month."""
+    """The date from which the clock has jumped back into an earlier month. `name` is its key when serialised."""
 
 
 class TrafficCounter:

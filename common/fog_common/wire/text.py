@@ -29,7 +29,10 @@ def printable(text: str, max_length: int = MAX_TEXT_LENGTH) -> str:
 
 
 def mask_paths_and_numbers(text: str) -> str:
-    """Mask the paths and numbers in a worker's error, so that the same mistake reads the same on every node."""
+    """Replace absolute paths and numbers by '#', so that an error message reads the same on every node.
+
+    Digits that are part of a name, as in 'pi-1', are kept.
+    """
     return re.sub(r"(?<![\w/])/[^\s,;:]+|(?<![\w.-])\d[\d.,]*", "#", text)
 
 

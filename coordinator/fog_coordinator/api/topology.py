@@ -54,9 +54,10 @@ def read_tree(core: Core, now: float, request: ReadTree) -> TreeReply:
 def job_tree(core: Core, job: Job) -> list[TreeEntry]:
     """Return one entry per task, parents first. A job that is not placed yet is shown as it would be placed now."""
     if job.assignments:
+        # Only the note is taken from each task's status, so the last argument, a round to show, does not matter.
         notes = {assignment.task: task_info(core, job, assignment, 0).note for assignment in job.assignments}
         return [replace(entry, note=notes[entry.id]) for entry in assignment_tree(core, job.assignments)]
-    entry = core.job_table[job.id]
+    entry = core.job_table[job.id]  # has the parsed job file and its learning method
     if job.state in ENDED_STATES:
         return []
     return assignment_tree(core, _dry_run(core, entry.file, entry.method, job.roster).assignments)
@@ -79,6 +80,7 @@ def fleet_tree(core: Core) -> list[TreeEntry]:
     Nodes that would have no part in that job are listed under the root.
     """
     nodes_by_name = {node.node: node for node in core.node_table}
+    # `Nodes()` and `Topology()` are those sections of a job file, with their defaults.
     data_nodes = [node.node for node in node_selection.matching_nodes(Nodes(), core.node_table)]
     lowest_rank = min((tree.tier_rank(nodes_by_name[name].profile.tier) for name in data_nodes), default=0)
     data_nodes = [name for name in data_nodes if tree.tier_rank(nodes_by_name[name].profile.tier) == lowest_rank]
@@ -86,13 +88,14 @@ def fleet_tree(core: Core) -> list[TreeEntry]:
     if root is None:
         return []
     plan = tree.plan_tree(Topology(), data_nodes, nodes_by_name, nodes_by_name.keys(), root.node)
+    # `head.parent` and the items of `plan.parents`, one for each data node, are indices into `plan.heads`, or ROOT.
     entries = [_tree_entry("root", None, "root", root.node, nodes_by_name)]
-    names = [f"cluster-{number}" for number in range(1, len(plan.heads) + 1)]
-    for name, head in zip(names, plan.heads, strict=True):
-        parent = names[head.parent] if head.parent != tree.ROOT else "root"
+    head_names = [f"cluster-{number}" for number in range(1, len(plan.heads) + 1)]
+    for name, head in zip(head_names, plan.heads, strict=True):
+        parent = head_names[head.parent] if head.parent != tree.ROOT else "root"
         entries.append(_tree_entry(name, parent, "aggregator", head.node, nodes_by_name))
     for name, head_index in zip(data_nodes, plan.parents, strict=True):
-        parent = names[head_index] if head_index != tree.ROOT else "root"
+        parent = head_names[head_index] if head_index != tree.ROOT else "root"
         entries.append(_tree_entry(name, parent, "data", name, nodes_by_name))
     listed_nodes = {entry.node for entry in entries}
     entries += [

@@ -193,6 +193,7 @@ class StoredFiles:
         opener = None
         if keys is not None and operator is not None:
             opener = ChunkOpener(keys, (operator.name, operator.kind))  # decrypts the chunks
+        # `seals_jobs` means that this coordinator encrypts new jobs end to end.
         policy = ChunkPolicy(allow_plaintext=opener is None and not self._credentials.seals_jobs, opener=opener)
         self.uploads.begin(now, peer, file, policy)
         self._expires_at[file.digest] = now + UNCLAIMED_TTL_S
@@ -241,13 +242,14 @@ class StoredFiles:
     def sweep(self, now: float) -> None:
         """Emit `EraseFiles` for the expired files. A file that has lost its claim since the last sweep expires now."""
         lifetime_s = ORPHAN_TTL_S if self._sweep_at is None else UNCLAIMED_TTL_S
+        # A file's name is its digest, with a suffix while the file is incomplete.
         names = self.store.names()
         digests = {*map(digest_from_name, names)}
         claimed = self._claimed_digests() if names else set[str]()
         self._expires_at = {
             digest: now if digest in claimed else self._expires_at.get(digest, now + lifetime_s) for digest in digests
         }
-        self.uploads.retain_unclaimed(digests - claimed)
+        self.uploads.retain_unclaimed(digests - claimed)  # only these still count against the limits on uploads
         if expired := self._expired_names(now, names, claimed):
             self._effects.emit(EraseFiles(expired))
 

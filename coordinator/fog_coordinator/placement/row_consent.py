@@ -22,7 +22,10 @@ MAX_NAMED_RECEIVERS: Final = 20
 
 
 def row_terms(job: Job, node_table: NodeTable) -> dict[str, RowTerms]:
-    """Return the terms of each of the job's nodes that has any, or {} if the job moves no rows."""
+    """Return the terms of each of the job's nodes that has any, or {} if the job moves no rows.
+
+    `job.shared_dataset` names the data set whose rows may move, and is empty if there is none.
+    """
     if not job.shared_dataset:
         return {}
     terms_by_node: dict[str, RowTerms] = {}
@@ -46,6 +49,7 @@ def row_move_refusals(job: Job, node_table: NodeTable) -> tuple[RowMoveRefusal, 
     """
     sharing = msgspec.convert(job.spec.get("privacy", {}), Privacy).share_samples
     terms = row_terms(job, node_table)
+    # True allows all nodes. The setting can also be False, a scope such as `site`, or a list of nodes.
     if not job.shared_dataset or (sharing is True and not terms):
         return ()
     nodes = {

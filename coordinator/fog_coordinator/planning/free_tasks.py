@@ -18,7 +18,7 @@ from fog_learning.core.registry import plan_of
 from fog_learning.job.sections import JobFile
 
 MAX_EXACT_ASSIGNMENTS: Final = 1024
-"""Up to this many combinations of tasks and nodes are searched exhaustively."""
+"""Placement tries every way of assigning the free tasks to nodes if there are at most this many."""
 
 
 class FreeTask(Struct, frozen=True):

@@ -82,6 +82,7 @@ def _row_share_refusals(job: Job, file: JobFile, node_table: NodeTable) -> Itera
         size = group_size(file, len(cluster))
         for name, limit in limits.items():
             largest_others = sorted((count for other, count in rows.items() if other != name), reverse=True)[: size - 1]
+            # The smallest sum that can be unmasked has `share_threshold` members (the threshold of secret sharing).
             row_share = max_row_share(rows[name], largest_others, share_threshold(size))
             if reason := row_share_refusal(row_share, limit):
                 yield f"{name}: {reason}"
@@ -101,6 +102,7 @@ def _cluster_problem(job: Job, file: JobFile) -> str | None:
     clusters = {
         head: [assignment.node for assignment in cluster] for head, cluster in aggregation_clusters(job).items()
     }
+    # Cluster heads have the binding `tree`. Their layers are numbered from 1, the one directly above the data.
     lowest_heads = {
         assignment.task for assignment in job.assignments if assignment.binding == "tree" and assignment.layer <= 1
     }
@@ -112,6 +114,7 @@ def _cluster_problem(job: Job, file: JobFile) -> str | None:
             )
         if head in lowest_heads:
             continue
+        # The key `compressed` belongs to the method `fog`, and says which of its clusters use `compression`.
         is_compressed = "compressed" in file.method and file.compression
         if is_compressed or (not lowest_heads and file.averaging.rule != "mean"):
             return (

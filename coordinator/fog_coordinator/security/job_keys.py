@@ -1,8 +1,9 @@
-"""The keys of sealed (end-to-end encrypted) jobs, and the nodes that may have them (ADR 37). It does no I/O.
+"""The keys of sealed (end-to-end encrypted) jobs, and the nodes that may have them. This module does no I/O.
 
 No key is in the journal, the coordinator's database. Each coordinator process derives its own keys, so neither a lost
 nor a restored journal can bring back a key that a removed node knows. Within a process, a job gets a new key and a new
-view (the revision number of its placement) whenever it loses a member, a node that may have the key.
+view (the revision number of its placement) whenever it loses a member, a node that may have the key. The
+design is in docs/design/adr/0037-each-job-is-sealed-with-one-shared-key.md.
 
 A job's table is the DesiredJob that tells a node what to run. Its vocabulary is the words in the description of the
 model's inputs, such as class names, which are encrypted with a separate key. To wrap a key means to encrypt it for one
@@ -154,7 +155,7 @@ class JobKeys:
         return replace(grant, signature=self._keys.sign(grant_bytes_to_sign(digest, table, node, grant)))
 
     def key_name(self, job: Job) -> str:
-        """Return the id of the job's current key for `InferenceTarget.key`, or an empty string if it has none."""
+        """Return the id of the job's current key, as inference clients are told it, or '' if the job has none."""
         return self._epochs[job.id].key.key_id.hex() if job.id in self._epochs else ""
 
     def ingress_key(self, job: Job, user: CertificateHolder) -> IngressKey:
@@ -179,6 +180,7 @@ class JobKeys:
 
     def _sealer(self, job: Job, keys: IdentityKeys) -> Sealer:
         if job.id not in self._sealers:
+            # The last two arguments are the last level of the job's MQTT inbox topic, and the process's restart number.
             self._sealers[job.id] = Sealer(keys.primitives, COORDINATOR, f"{topics.BULK}~{job.id}", 0)
         return self._sealers[job.id]
 

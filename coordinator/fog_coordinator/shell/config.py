@@ -119,8 +119,8 @@ class CoordinatorConfig(Struct, frozen=True, forbid_unknown_fields=True):
     identity: IdentityConfig | None = None
     """The coordinator's certificate and key. With them new jobs are sealed, unless `broker.insecure` is set."""
     ca_key: str = ""
-    """A file with the private key of `identity.ca`. The coordinator needs it to enrol nodes, renew their certificates
-    and sign the revocation list.
+    """A file with the private key of `identity.ca`. The coordinator needs it to enrol nodes (issue their first
+    certificates), renew their certificates and sign the revocation list.
     """
     dynamic_security: bool = False
     """Set this if the broker is mosquitto with its dynamic security plugin. The coordinator then creates one-time users
@@ -164,7 +164,9 @@ class CoordinatorConfig(Struct, frozen=True, forbid_unknown_fields=True):
     minutes.
     """
     finish_s: Seconds = 15.0
-    """How many seconds a draining node with data may take to finish its round. Keep it below the agents' `drain_s`."""
+    """How many seconds a node with data may take to finish its round when it is draining (handing over its work). Keep
+    it below the agents' `drain_s`.
+    """
     jobs_per_node: Annotated[int, Meta(ge=1, le=256)] = 1
     """How many jobs may share a node. Further jobs wait in the queue, and serving jobs do not count. Each agent also
     has its own limit, `max_workers`.

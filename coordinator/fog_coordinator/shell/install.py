@@ -17,14 +17,14 @@ CREDENTIAL_KEYS: Final = (*PEM_CONFIG_KEYS, "broker.password_file", "ca_key", "s
 
 
 def plan_service_files(config_path: Path, prefix: Path = Path("/")) -> dict[Path, str]:
-    """Return the content of each file to install, by its path below the prefix.
+    """Return the content of each file to install, by its path below `prefix`, which stands for the root directory.
 
     Raises:
         ConfigError: The configuration cannot run as a service, or the key of its certificate authority (CA) differs
             from the installed one.
     """
     config = load_config(config_path)
-    check_plain_text(config.broker)
+    check_plain_text(config.broker)  # refuses a remote broker without TLS, unless `insecure` is set
     if config.state_dir:
         raise ConfigError(
             f"{config_path}: state_dir: leave it out for a service, systemd gives it /var/lib/foglearn-coordinator"

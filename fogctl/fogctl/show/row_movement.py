@@ -21,9 +21,9 @@ MAX_FLOWS_SHOWN: Final = 4
 def planned_movement_lines(spec: dict[str, Any], dry_run: DryRun) -> Iterator[str]:
     """Yield lines that say what fraction of its samples each node would send to which other node.
 
-    `spec` is the job file. `dry_run` is the coordinator's preview of the job, whose `rows` has a profile of each node
-    with its seconds per sample. The movement plan is computed here from those profiles, not by the coordinator. Nothing
-    is yielded for a job that moves no samples.
+    `spec` is the job file. `dry_run` is the coordinator's preview of the job, whose `rows` has a profile of each node:
+    its name and sharing policy (`sharer`), and its seconds per sample. The movement plan is computed here from those
+    profiles, not by the coordinator. Nothing is yielded for a job that moves no samples.
     """
     from fog_learning.protocols.offload.movement.preview import INSTALL_COMMAND, preview_movement
     from fog_learning.validation.job_reader import job_from
@@ -59,7 +59,10 @@ def planned_movement_lines(spec: dict[str, Any], dry_run: DryRun) -> Iterator[st
 
 
 def movement_summary_rows(movement: RowMovementReport | None) -> list[tuple[str, str]]:
-    """Return summary rows with the samples that were sent and discarded, and their measured and planned costs."""
+    """Return summary rows with the samples that were sent and discarded, and their measured and planned costs.
+
+    The two are compared from round `movement.since` on, the first that was fully planned.
+    """
     if movement is None:
         return []
     flows = ", ".join(f"{flow.sender} -> {flow.receiver} {flow.rows:,}" for flow in movement.flows[:MAX_FLOWS_SHOWN])

@@ -37,7 +37,7 @@ from fog_learning.strategies.commands import accept_update_op, merge_updates_op
 
 SERVER_OP_DESCRIPTIONS: Final = {
     "coded": "compressing the model",
-    "bound": "compressing the model",
+    "bound": "compressing the model",  # packs older changes of the reference model into one file, a "page"
     "rebuilt": "rebuilding the model from the checkpoint's replica",
 }
 """Maps the first word of the tag of each op that a server channel starts to a description for error messages."""
@@ -58,8 +58,8 @@ class PlainServerChannel:
     rebuilds_models: ClassVar[bool] = False
     """Whether a checkpoint's replica (its copy on another node) leaves out the models, so `rebuild` has to make them.
 
-    An op issued after a SaveCheckpoint would pull the models into the replica. So ops are issued before it, and a
-    restart repeats them.
+    The protocol must then issue its ops before a SaveCheckpoint, and repeat them after a restart. An op issued after it
+    would cause the models to be copied into the replica.
     """
     rebuilding = False
     """Whether the op of `rebuild` is running. Other ops may use its weights, but messages and checkpoints may not."""
@@ -201,7 +201,7 @@ class CompressedServerChannel(Struct, omit_defaults=True):
     The protocol keeps this up to date.
     """
     running_encodings: int = field(default=0, name="coding")
-    """The number of references whose next change is being coded."""
+    """The number of references whose next change is being encoded."""
     first_model_is_seeded: bool = field(default=True, name="drawn")
     """Whether every node can draw the same first weights from the job's seed."""
     replica_log: ReplicaChangeLog | None = field(default=None, name="trail")
@@ -210,7 +210,7 @@ class CompressedServerChannel(Struct, omit_defaults=True):
     chooser: SchemeChooser | None = None
     """Chooses each client's schemes from the speed of its link, if the job sets `compression.up: auto`."""
     unpublished_weights: Ref | None = field(default=None, name="publishing")
-    """The true weights while their changes are being coded."""
+    """The server's exact weights, while the changes from the references to them are being encoded."""
 
     @classmethod
     def from_job(cls, job: JobFile, local_steps: int = 1) -> Self | None:
@@ -269,7 +269,10 @@ class CompressedServerChannel(Struct, omit_defaults=True):
             )
 
     def assign_schemes(self, schemes: Mapping[int, tuple[Scheme, Scheme]]) -> None:
-        """Set the schemes (up, down) of these clients, from their next call on."""
+        """Set the schemes (up, down) of these clients, from their next call on.
+
+        The reference for a new down scheme starts as a copy (fork) of the one that the client has followed so far.
+        """
         for client, (up, down) in schemes.items():
             if str(down) not in self.references:
                 self.references[str(down)] = self.reference_for(client).fork(down)
@@ -354,6 +357,7 @@ class CompressedServerChannel(Struct, omit_defaults=True):
                     self.replica_log.add(self.main_reference)
                 if not self.running_encodings:
                     weights, self.unpublished_weights = self.unpublished_weights, None
+                    # An exact reference differs from the weights only by rounding, so continue from it.
                     return self.main_reference.current.weights if self.main_reference.is_exact else weights
         return None
 
@@ -439,7 +443,7 @@ class CompressedServerChannel(Struct, omit_defaults=True):
     def rebuild(self, weights: Ref | None, layers: str = "") -> tuple[Ref | None, list[Command]]:
         """Make the reference models again after a restore from a replica.
 
-        Without the true weights, the server continues from the reference model, and their difference is lost.
+        Without its exact weights, the server continues from the reference model, and their difference is lost.
         """
         if self.references or self.replica_log is None:
             return weights, []
@@ -713,4 +717,5 @@ def _digest(model: CallModel) -> int:
 
 
 def _needs_last_change(up: Scheme, down: Scheme) -> bool:
+    """Whether the reference's last change must be kept. The tcs codec predicts from it which values change next."""
     return "tcs" in (up.codec, down.codec)

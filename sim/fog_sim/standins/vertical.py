@@ -51,7 +51,8 @@ def run(op: str, inputs: DigestInputs, params: Mapping[str, Any], slots: int) ->
             return {"weights": [digest(slot)], "rows": [slot]}, {}
         case "branch_held":  # compute the features of the held-out examples
             return {"features": [*weights]}, {}
-        # "align" matches the sources' examples by id. `rows` are the ids with their labels.
+        # "align" matches the sources' examples by id. `rows` are the ids with their labels. `held` and `held_ids` are
+        # the same as `rows` and `ids` for the held-out examples.
         case "align" if params.get("holdout"):
             return {"rows": [ALL_IDS], "ids": [ALL_IDS], "held": [ALL_IDS], "held_ids": [ALL_IDS]}, {}
         case "align":
@@ -87,8 +88,12 @@ def run(op: str, inputs: DigestInputs, params: Mapping[str, Any], slots: int) ->
         case "split_mean":  # average the branches
             return {"local": [digest(*(inputs[f"local{slot}"][0] for slot in _indices(inputs, "local")))]}, {}
         case "joint_rate":  # evaluate the full model
-            sent = {f"branch{slot}": inputs[f"held{slot}"] for slot in _indices(inputs, "held")}
-            return {}, {"accuracy": digest(*_full_model({**inputs, **sent})) / 2**_BITS, "loss": 0.0, "examples": 100.0}
+            held_out_features = {f"branch{slot}": inputs[f"held{slot}"] for slot in _indices(inputs, "held")}
+            return {}, {
+                "accuracy": digest(*_full_model({**inputs, **held_out_features})) / 2**_BITS,
+                "loss": 0.0,
+                "examples": 100.0,
+            }
         case _:  # "joint_whole" assembles the full model
             return {"weights": _full_model(inputs)}, {}
 
@@ -120,6 +125,7 @@ def _backward(inputs: DigestInputs, graph: Sequence[int], gradient: int, params:
 def _optimiser_step(inputs: DigestInputs, gradient: int, output: int, *indices: int) -> Digests:
     """Update the weights. A column of 0 stays 0 while its source is absent, because its gradient is 0."""
     weights = inputs["weights"]
+    # `indices` are the slots that were present. Weight 0 is `blocks`, so weight i is the column of slot i - 1.
     frozen = [number == 0 and index - 1 not in indices for index, number in enumerate(weights)]
     opt = [
         0 if is_frozen else digest(number, output, gradient)
@@ -161,7 +167,7 @@ def train_reference(
         run("segment_init", {}, {"segment": number}, slots)[0] for number in range(1 + len(method.get("stages", ())))
     ]
     round_metrics = []
-    shared = dict[str, list[int]]()
+    segment_weights = dict[str, list[int]]()
     for round_index, present in enumerate(rounds):
         resize_params = {f"add{slot}": 1 for slot in present if slot not in branches}
         if round_index > 0 and resize_params:
@@ -179,12 +185,12 @@ def train_reference(
                 mean = run("split_mean", local_weights, {}, slots)[0]["local"]
                 for slot in present:
                     branches[slot]["weights"] = mean
-        shared = {f"segment{index}": segment["weights"] for index, segment in enumerate(segments)}
+        segment_weights = {f"segment{index}": segment["weights"] for index, segment in enumerate(segments)}
         present_branches = {f"branch{slot}": branches[slot]["weights"] for slot in present}
-        _, evaluation = run("joint_rate", {**shared, **present_branches}, {}, slots)
+        _, evaluation = run("joint_rate", {**segment_weights, **present_branches}, {}, slots)
         round_metrics.append((loss_sum / steps, evaluation["accuracy"]))
     all_branches = {f"branch{slot}": branch["weights"] for slot, branch in branches.items()}
-    return _full_model({**shared, **all_branches}), round_metrics
+    return _full_model({**segment_weights, **all_branches}), round_metrics
 
 
 def _train(step: int, branches: Mapping[int, Digests], segments: Sequence[Digests], slots: int) -> float:

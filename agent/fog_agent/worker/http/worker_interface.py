@@ -37,7 +37,7 @@ class InferenceWorker(Protocol):
             on_reply: Called exactly once, at the latest at the deadline or when the worker stops. It may be called on
                 any thread, even before this method returns. It runs under the worker's lock, so it must neither block
                 nor submit another request.
-            call_soon: The `call_soon` of the calling thread's event loop. If it is given, that thread computes short
-                batches itself.
+            call_soon: The `call_soon` of the calling thread's event loop. If it is given, that thread runs the model
+                itself when a batch takes so little time that waking another thread would be slower.
         """
         ...

@@ -136,7 +136,7 @@ class SplitState(Struct, dict=True):
         self.invalidate_index()
 
     def fits_all_blocks(self, task: str, export: Export) -> bool:
-        """Whether the task's node has enough memory for all blocks."""
+        """Whether the task's node has enough memory for all blocks. It is not checked if the job asks for no cut."""
         return not self.plan.is_cut or blocks_fit(export, range(len(export.borders)), self.capacities.get(task, 0))
 
     def entry_split(self, task: str, version: int, export: Export) -> NodeSplit:
@@ -144,7 +144,7 @@ class SplitState(Struct, dict=True):
         choice = self.entries[task].versions.get(version) if task in self.entries else None
         chains = list(choice.chains) if choice is not None else []
         if (self.plan.fallback or not self.plan.is_cut) and self.fits_all_blocks(task, export):
-            chains.append(SegmentChain(task, version))
+            chains.append(SegmentChain(task, version))  # a chain without helpers
         blocks = tuple(self._blocks(task, export, chains, 0))
         return NodeSplit(tuple(dict.fromkeys(chains)), blocks, reason=choice.reason if choice is not None else "")
 

@@ -75,16 +75,19 @@ class DualAscentOracle(VectorOracle):
             return {}, {"accuracy": 0.5, "loss": 0.5, "examples": 1.0}
         outputs, metrics = super().run(op, task, inputs, params)
         match op:
-            case "first_relation":
+            case "first_relation":  # the server makes its initial sums and Ω
                 self._initial_states.add(self._state_key(outputs))
             case "own_calls":  # the server makes a personalised call for each slot
                 self._check_calls(inputs, outputs)
-            case "take_sums":
+            case "take_sums":  # the server closes a round
                 self._check_closing(inputs, outputs)
         return outputs, metrics
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
-        """Follow the history from the first state to the result."""
+        """Follow the job's history of rounds from the first state to the result, `weights`, which is the encoded Ω.
+
+        The verdict holds the violations, and whether every round counted every slot.
+        """
         states = self._initial_states
         all_slots = frozenset(slots)
         for record in status["history"]:
@@ -107,15 +110,16 @@ class DualAscentOracle(VectorOracle):
         self, call: Arrays, previous_state: Arrays | None, slot: int, round_number: int, steps: int
     ) -> OpResult:
         """Run a node's local ascent on made-up rows. Its duals and their sum stay on the node as the output `own`."""
+        # The 3 here and the 4 below only give the rows and their order different seeds.
         rng = np.random.default_rng([3, slot])
-        count = examples(slot)
-        x = np.column_stack([rng.normal(size=(count, FEATURES)), np.ones(count)])
+        row_count = examples(slot)
+        x = np.column_stack([rng.normal(size=(row_count, FEATURES)), np.ones(row_count)])
         targets = np.eye(CLASSES)[(x[:, :CLASSES].argmax(1) + slot % 2) % CLASSES]
         zeros = {"duals": np.zeros(targets.shape), "sum": np.zeros(call["sum"].shape)}
         local_state = Arrays({name: array.copy() for name, array in (previous_state or zeros).items()})
         warm_start = np.array_equal(local_state["sum"], call["sum"])
         rows, batches = batch_rows(
-            np.random.default_rng([4, slot, round_number]).permutation(count), steps, self.job.train.batch_size
+            np.random.default_rng([4, slot, round_number]).permutation(row_count), steps, self.job.train.batch_size
         )
         metrics = ascend(self.job.loss, call, local_state, rows, x[rows], targets[rows], batches)
         probabilities = targets - local_state["duals"]
@@ -129,7 +133,7 @@ class DualAscentOracle(VectorOracle):
         self._entropies[sum_key] = -float(np.vdot(probabilities, np.log(np.maximum(probabilities, EPSILON))))
         self._ascents[sum_key].append(TracedAscent(slot, round_number, self.encode(call), warm_start))
         outputs = {"weights": Arrays({"sum": local_state["sum"].copy()}), "own": local_state}
-        return outputs, {**metrics, "examples": float(count), "steps": float(steps)}
+        return outputs, {**metrics, "examples": float(row_count), "steps": float(steps)}
 
     def _check_calls(self, state: Mapping[str, Any], calls: Mapping[str, Arrays]) -> None:
         sums = state["sums"]["sums"]

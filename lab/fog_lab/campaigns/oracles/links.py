@@ -34,9 +34,10 @@ MIN_REPEAT_BYTES: Final = 4096
 
 
 def transfer_deadline(schedule: LinkSchedule, start: float, up_bytes: float, down_bytes: float) -> float:
-    """Return when a step that begins at `start` must have moved these bytes, one direction after the other.
+    """Return when a job's step, such as sending a model, must have moved these bytes if it begins at `start`.
 
-    Times are seconds since the link's schedule began.
+    The two directions are counted one after the other, at the rates in `schedule.link`. Outages add to the time. Times
+    are seconds since the schedule began.
     """
     needed_s = STEP_OVERHEAD_S + MAX_SLOWDOWN * (
         up_bytes / schedule.link.up_bytes_s + down_bytes / schedule.link.down_bytes_s

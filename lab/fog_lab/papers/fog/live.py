@@ -25,14 +25,16 @@ def report_live_runs(
 ) -> None:
     """Run both methods, and add their bytes, accuracies and verdicts to the outcome.
 
-    `run_on_fleet(job, agents, sites)` returns the job's final status. In it, `bytes` is split by kind of route (plane):
-    up, down, `cast` (broadcast) and `d2d`. `stray_bytes` is a site's internal traffic that reached another broker.
+    `run_on_fleet(job, agents, sites)` starts that many nodes, and returns the job's final status. In it, `bytes` is
+    split by route: `up` and `down` between the layers of the tree, `cast` (broadcast) and `d2d`. `stray_bytes` is a
+    site's internal traffic that reached another broker.
     """
     name = f"live: {LIVE_WORKLOAD.clusters} sites of {CLUSTER_SIZE}"
     devices = LIVE_WORKLOAD.clusters * CLUSTER_SIZE
     statuses: dict[str, dict[str, Any]] = {}
     for method, iterations in (("fedavg", 0), ("fog", 1)):
         log(f"{name}: {method}")
+        # One local training per round, and seed 0. Without iterations of consensus, the job is a star.
         spec = {
             **LIVE_WORKLOAD.spec(ClusterSchedule(CLUSTER_SIZE, iterations, 1), ROUNDS, 0),
             "nodes": {"select": {"tier": ["edge"]}},
@@ -53,6 +55,7 @@ def report_live_runs(
             *rows,
             TableRow(row=name, column=f"{method} accuracy", ours=status["metrics"]["accuracy"], unit="fraction"),
         ]
+    # A row's `ours` is our result, as opposed to the paper's.
     measured = {row.column: row.ours for row in outcome.rows if row.row == name and row.ours is not None}
     extra_json = {"live": True, "cluster_size": CLUSTER_SIZE, "devices": devices}
     saving = 1 - measured["fog between layers"] / measured["fedavg between layers"]
@@ -80,9 +83,10 @@ def report_live_runs(
         )
     )
     outcome.simulated.append(
-        f"{name}: not simulated: agents, workers and brokers of this machine, real torch; after {ROUNDS} rounds. "
-        "between layers: payloads of the planes up, down and cast, as published (fedavg's broadcast counts once, "
-        "so its figure is a lower bound); d2d: inside the sites."
+        f"{name}: nothing is simulated. Agents, workers and brokers ran on this machine, and trained with torch for "
+        f"{ROUNDS} rounds. 'between layers' is the payload that was sent up or down the tree or broadcast, counted at "
+        "the sender. A broadcast counts once, so fedavg's figure is a lower bound. 'd2d' is the device-to-device "
+        "traffic inside the sites."
     )
 
 

@@ -8,7 +8,8 @@ failure the junction holds a roll call, in which all tasks go back to one label.
 
 A state machine turns events into commands. It holds only refs (references) to tensors, and asks its worker to run ops,
 named tensor computations, on them. An op's result comes back under the tag that it was given. A handle is a ref to a
-value in this process.
+value in this process, and the last argument of `RunOp` names the handles that receive outputs. Features and gradients
+are sent with `once`, which means that their bytes are neither hashed nor stored.
 """
 
 from __future__ import annotations
@@ -78,7 +79,7 @@ class MemberTask(Machine):
     opt: Ref | None = None
     graph: Handle | None = None
     labelled_examples: Ref | None = field(default=None, name="rows")
-    """The ids of a source's examples, and their class labels or regression targets."""
+    """The ids of a source's examples, and their classes or regression targets."""
     pending_rollback: RollbackRequest | None = field(default=None, name="asked")
     """A request that came before the initial weights were ready."""
     waiting_for: str = field(default="the junction", name="waits")
@@ -155,7 +156,7 @@ class MemberTask(Machine):
         return [self._label_report()]
 
     def _on_rollback_request(self, sender: str, message: RollbackRequest, now: float) -> list[Command]:
-        """Roll back to the requested label if necessary, and report the label."""
+        """Roll back to the requested checkpoint if necessary, and report the label of the one where this task is."""
         roll_call = (message.junction_instance, message.generation)
         if self.has_advanced and roll_call == (self.junction_instance, self.generation):
             return []  # a repeated message
@@ -231,6 +232,7 @@ class SegmentTask(MemberTask):
                 self.completed_steps = message.step_number - 1
                 self.is_in_step = True
                 self._set_waiting("", now)
+                # The ops number their inputs of features, and the gradients for them. Here there is only one.
                 refs = {"features0": message.features}
                 if self.next_task:
                     assert self.weights is not None
@@ -289,6 +291,7 @@ class SegmentTask(MemberTask):
         commands: list[Command] = [
             Send(self.previous_task or self.junction_task, Backward(*step_key, refs["gradient0"], loss), once=True)
         ]
+        # The junction collects all parameters for each evaluation, and after the last step.
         if self.schedule.is_collection_step(self.completed_steps):
             commands.append(self._parameters_message())
         if self.schedule.is_checkpoint_step(self.completed_steps):

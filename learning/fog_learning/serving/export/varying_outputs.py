@@ -42,6 +42,7 @@ def with_all_true_masks(content: bytes) -> bytes | None:
             node.input[mask_position] = all_true
         # The branches of an If may read any tensor without listing it as an input.
         may_read_request = not request_dependent.isdisjoint(node.input) or node.op_type == "If"
+        # The outputs of Shape and Size depend only on a tensor's shape, not on its values.
         if may_read_request and node.op_type not in ("Shape", "Size"):
             request_dependent.update(node.output)
         nodes.append(node)

@@ -63,7 +63,7 @@ class Batches:
         steps_per_fetch = max(1, MAX_VALUES_PER_FETCH // (self._job.train.batch_size * values_per_row))
         if steps and row_count <= self._job.train.batch_size:
             x, y = self.batch_at(slot, steps[0], source)
-            yield from ((x.clone(), y) for _ in steps)  # a module may write to its input
+            yield from ((x.clone(), y) for _ in steps)  # the model may change its input in place
             return
         for start in range(0, len(steps), steps_per_fetch):
             index_parts = [
@@ -130,6 +130,7 @@ class Batches:
             return self._shuffled_indices(slot, step, row_count, size, stream_name)
         captured_count = len(captured.train_y)
         old_count = row_count - captured_count
+        # Take at least one captured row, and enough to fill the batch if old rows are few, but no more than exist.
         captured_in_batch = min(
             captured_count, max(1, size - old_count, round(size * (1 - self._job.retrain.old_rows)))
         )

@@ -114,6 +114,8 @@ class TorchBackend:
         if job.retrain and not job.retrain.old_rows:
             read = partial(read_captured_only, captured)
             captured = None
+        # With `data.local`, each node has its own files. For evaluation with differential privacy, their rows are
+        # ordered by hash, so that replacing one row changes at most one of those that are held out.
         if job.evaluates_privately and job.data.local:
             read = partial(load_in_hash_order, job.seed, read)
         self._needs_feature_prefetch = pretrained is not None and pretrained.train == "head"
@@ -124,6 +126,7 @@ class TorchBackend:
             read = partial(extractor.read_as_features, read)
             if captured:
                 captured = extractor.read_as_features(partial(read_captured_only, captured))
+        # Split off no test rows, because a stratified split would let one private row move others.
         if job.privacy.dp and job.data.local and slots and not evaluates:
             read = partial(load_without_holdout, read)
         read_job_dataset = partial(job_dataset, job, read, paths or {}, environment)
@@ -144,21 +147,24 @@ class TorchBackend:
         self._method = method_of(job)
         if inherited is not None:
             self.rows.apply_inputs(inherited)
-            self.models.widen_for_inputs(inherited)
+            self.models.widen_for_inputs(inherited)  # encoding a table's columns may change the width of the input
             self.rows.main.captured = captured
 
     # -- Backend ---------------------------------------------------------------------------
 
     @property
     def classes(self) -> ClassSet | None:
+        """What the labels in this node's data mean, as the preflight found."""
         return self._findings.classes
 
     @property
     def examples(self) -> ExampleSummary | None:
+        """The shape and statistics of this node's data."""
         return self._findings.examples
 
     @property
     def blocks(self) -> tuple[BlockReport, ...]:
+        """The sizes of a custom model's blocks (top-level layers)."""
         return self._findings.blocks
 
     @property
@@ -167,6 +173,7 @@ class TorchBackend:
 
     @property
     def layout(self) -> str:
+        """A digest of the names, dtypes and shapes of the tensors in the job's result."""
         return self._findings.layout
 
     def preflight(self) -> list[str]:
@@ -186,7 +193,7 @@ class TorchBackend:
                 for block in self._findings.blocks
             )
         if first_group:
-            # The layout is a digest of the result's tensor names and shapes, and only the main model can be the result.
+            # Only the main model can be the job's result.
             self._findings.layout = ""
         return self._findings.problems
 
@@ -228,6 +235,8 @@ class TorchBackend:
             name: as_arrays(value) if isinstance(value, dict) and name != "argument" else value
             for name, value in inputs.items()
         }
+        # The frozen base is the tensors that are frozen when the job begins. Weights may omit them (`omitted_names`).
+        # If nodes have since unfrozen different ones, `run_aligned` fills those in, so that all inputs match.
         frozen_base = backend.models.frozen_base if backend.models.omitted_names else NO_FROZEN_BASE
         outputs, metrics = run_aligned(backend, frozen_base, op_spec, task, arrays, params)
         if op == "init":
@@ -315,6 +324,7 @@ class TorchBackend:
         return backend_copy
 
     def slot_of(self, task: str, params: Arguments) -> int:
+        """Return the slot that the op's parameters name, or else the slot of the task that requested the op."""
         slot = int(params.get("slot", self.slots.get(task, -1)))
         if slot < 0:
             raise OpError(f"task {task} owns no data slot; its state machine must pass `slot`")

@@ -45,7 +45,10 @@ def arrow_to_numpy(array: ArrowArray, dtype: str, missing: float) -> Array:
 
 
 def cast_with_nulls(texts: ArrowArray, arrow_type: ArrowArray) -> ArrowArray | None:
-    """Cast strings to `arrow_type`, with nulls for missing values. Return None if Arrow cannot parse one of them."""
+    """Cast strings to `arrow_type`, with nulls for missing values. Return None if Arrow cannot parse one of them.
+
+    `arrow_type` is a data type such as `pa.float64()`. Its annotation is only an alias of Any, as pyarrow is untyped.
+    """
     texts = compute.utf8_trim_whitespace(texts)
     missing = compute.is_in(texts, value_set=to_arrow_strings(ARROW_NULL_VALUES))
     try:

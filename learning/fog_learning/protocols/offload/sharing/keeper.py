@@ -60,7 +60,7 @@ class RowKeeper(Machine):
 
     trainers: dict[int, str] = field(default_factory=dict)
     """The live trainer of each slot."""
-    samples: dict[int, StoredSample] = field(default_factory=dict, name="given")
+    samples: dict[int, StoredSample] = field(default_factory=dict, name="given")  # `name` is the key when serialised
     """The validated samples, by the slot that sent them."""
     unchecked_samples: dict[int, RowSample] = field(default_factory=dict, name="checked")
     """The samples that are being validated."""
@@ -86,7 +86,7 @@ class RowKeeper(Machine):
                 return self._make_set_if_ready(now)
             case Delivered(sender, RowSample(slot, rows, labels) as message):
                 if self.trainers.get(slot) != sender:
-                    return [ReportMetric("updates", 1, "bad")]
+                    return [ReportMetric("updates", 1, "bad")]  # count it as one update that was refused as invalid
                 if slot in self.samples or slot in self.unchecked_samples:
                     return []
                 self.unchecked_samples[slot] = message
@@ -151,4 +151,5 @@ class RowKeeper(Machine):
         """Send one output of `share_rows`. Its name encodes the slots that get it, and those whose rows it holds."""
         receivers, owners = parse_set_name(name)
         message = SharedRowSet(owners, self.set_number, rows)
+        # With `latest`, a newer set replaces one that has not been delivered yet.
         return [Send(self.trainers[slot], message, latest=True) for slot in receivers if slot in self.trainers]

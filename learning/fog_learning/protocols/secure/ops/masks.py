@@ -71,7 +71,11 @@ class GroupKeys:
         }
 
     def apply_masks(self, masks: Sequence[Mask], encoded: Arrays) -> None:
-        """Add the masks in place to an update in integer form, both to its tensors (VECTORS) and to its METRICS."""
+        """Add the masks in place to an update in integer form, both to its tensors (VECTORS) and to its METRICS.
+
+        The tensors are masked BLOCK_VALUES values at a time, to stay in the processor's cache. The bytes of METRICS are
+        masked as one big integer, with wrap-around.
+        """
         streams = [(key_stream(mask.key, self._aes), mask.sign) for mask in masks]
         # Encrypting zeros yields the key stream. `update_into` needs room for one more cipher block in its output.
         buffer = bytearray(len(_ZEROS) + 16)

@@ -4,7 +4,7 @@ Each agent has one, and so does the mixer, the participant that combines the age
 request the ops (named computations) `recall` to load it and `remember` to append a round. The rewards come in a report
 from the world, the participant that runs the environment.
 
-A transition has the same id in all buffers. The ids of a round run step by step, and within a step episode by episode.
+A transition has the same id in all buffers. The transitions of a round are numbered by time step, then by episode.
 A cursor marks the end of the buffer. The log has one entry for each round. With T steps and E exploring (training)
 episodes, an entry holds:
 
@@ -167,6 +167,7 @@ def recall(backend: JobBackend, task: str, inputs: dict[str, Any], params: Argum
     log = inputs["log"]
     cursor = tuple(inputs["argument"])
     if replay is None or replay.cursor != cursor:
+        # `team_plan` returns the settings of the job's method, whose `replay` is the buffer's capacity.
         replay = ReplayBuffer.from_log(log, team_plan(backend.job).replay, cursor)
     # Keep one more round, in case the mixer resumes from a replica of its previous checkpoint.
     log.trim(replay.oldest_round - 1)
