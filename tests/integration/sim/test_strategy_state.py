@@ -49,15 +49,13 @@ def test_the_result_holds_the_model_without_the_strategys_state_or_extras(keys):
     assert weights["tally"].tolist() == [21, 6, 3]
 
 
-@slow
 def test_extras_with_rounds_inside_a_cluster_are_refused_before_training():
-    job, reason = job_from(spec_of(method={"name": "fog", "period": 2}, **TREE)), r"method\.period: a strategy's extras"
+    job = job_from(spec_of(method={"name": "fog", "period": 2}, **TREE))
+    reason = r"method\.period: a strategy's extras"
     with pytest.raises(ConfigError, match=reason):
         run_local(job, 3)
-    with (
-        closing(torch_backend(job, {}, 3)[0]) as root,
-        pytest.raises(OpError, match=reason),
-    ):  # a root without a dry run in its preflight
+    # A root whose preflight has made no dry run refuses them too.
+    with closing(torch_backend(job, {}, 3)[0]) as root, pytest.raises(OpError, match=reason):
         root.run("init", "server", {}, {})
 
 

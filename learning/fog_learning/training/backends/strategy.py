@@ -171,7 +171,7 @@ class _BackendWithStrategy:
         self._method, method_settings = plan_of(job)
         # In the hierarchical method `fog`, clusters may run rounds of their own between two global ones. The
         # root's ops get this flag as the param `repeated`.
-        self._has_cluster_rounds: bool = getattr(method_settings, "has_blocks", False)
+        self._has_cluster_rounds: bool = getattr(method_settings, "has_subrounds", False)
         self._strategy = strategy
         self._dry_run = dry_run
         self._on_unfit = on_unfit
