@@ -55,7 +55,7 @@ from foglearn.client import Client
 HEDGE_DELAY_S: Final = 1.0
 """Seconds of silence before the next node is asked as well. Each pass over all nodes adds this much to the delay."""
 RESEND_AFTER_S: Final = 5.0
-"""Seconds of silence before a request is resent to a worker that has already accepted it."""
+"""Seconds of silence before a request is resent to a node that has already accepted it."""
 MAX_COMPUTING_NODES: Final = 2
 """How many nodes may compute the same request at once, so that slow answers do not load the whole fleet."""
 RETRY_DELAY_S: Final = 0.1
@@ -158,10 +158,10 @@ class InferenceClient:
         request = InferRequest(tuple(inputs), id or secrets.token_hex(12), version or self._version)
         deadline = self._clock() + deadline_s
         self._attempts = {}
-        self._client.on_bulk = self._on_frame
+        self._client.on_bulk = self._on_frame  # receives what nodes send directly to this client
         if self._failed_at and min(self._failed_at.values()) + FAILURE_PENALTY_S <= self._clock():
             self._failed_at = {}
-            self._refresh_route(deadline - deadline_s / 2)
+            self._refresh_route(deadline - deadline_s / 2)  # leaves at least half of the time for the request
         reason = "no node was asked"
         pass_number = 0
         while self._clock() < deadline:
@@ -212,7 +212,7 @@ class InferenceClient:
         Raises Refused if the job is not sealed and the settings do not allow that.
         """
         client = self._client
-        signer = self._client.signer
+        signer = self._client.signer  # holds the user's keys, and is None if the user has none
         if signer is None or (not target.key and signer.insecure):
             return None
         if not target.key:
@@ -297,6 +297,8 @@ class _Attempt:
         self._client = client
         self._number = number
         self._expected_id_and_digest = (request.id, request.digest())
+        # An address is a name, a site (local network), a tier (kind of machine), and the last level of the topic on
+        # which it receives. A user counts as being in the cloud.
         sender = Address(client.user, CLOUD_SITE, "cloud", client.bulk_kind)
         recipient = Address(target.node, target.site, target.tier, f"{topics.BULK}~{target.job}")
         max_payload = min_known_limit(LIMITS.chunk_bytes, client.max_payload, target.payload_bytes)
@@ -305,15 +307,16 @@ class _Attempt:
             sender,
             client.settings.fleet,
             target.job,
-            self._number,
+            self._number,  # must be higher than that of any earlier endpoint at this address
             MemoryBlobs(),
             limits,
-            {recipient.node: recipient}.get,
+            {recipient.node: recipient}.get,  # looks up who may send to this endpoint
             sealer,
         )
         content = MessageContent(
             f"{client.user}{topics.SESSION_SEPARATOR}{client.session}", target.task, msgspec.msgpack.encode(request)
         )
+        # The attempt's number also serves as the message's key, by which `is_pending` asks about it.
         self._endpoint.send(now, recipient, content, self._number)
         self._drain_endpoint()
 

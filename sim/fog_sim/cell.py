@@ -105,7 +105,7 @@ class BlockAllowance(Struct):
 
 
 class Cell:
-    """The model and the uplink and downlink bands that the nodes of a cell share."""
+    """The radio parameters of a cell (`model`), and the uplink and downlink bands that its nodes share."""
 
     def __init__(self, model: CellModel, seed: int) -> None:
         self.model = model

@@ -62,6 +62,7 @@ def one_time_broker(token: EnrolmentToken) -> Iterator[BrokerConfig]:
     reachable_hosts = (host for host in other_hosts if _is_reachable(host, token.password_port))
     token = replace(token, host=next(reachable_hosts, last_host))
     certificate = _fetch_certificate(token.host, token.password_port)
+    # A certificate names the kind of its holder. The result is empty unless the CA has signed it.
     if verified_holder_kind(certificate, token.ca_key) != "broker":
         raise Refused(
             f"{token.host}:{token.password_port} is not the broker of this line's fleet: "
@@ -109,8 +110,9 @@ def _fetch_certificate(host: str, port: int) -> bytes:
 class EnrolmentClient:
     """A connection to the broker for one enrolment, used as a context manager.
 
-    `key` is the node's new private key, and `token.key` is the one-time key. The broker user `user` and its `site` (its
-    group of nodes on one local network) are part of the topic on which the coordinator's answer arrives.
+    `key` is the node's new private key, and `token.key` is the one-time key, from which the one-time user's name is
+    derived. `user` is the broker user that this connection uses, which may be that one. It and its `site` (its group of
+    nodes on one local network) are part of the topic on which the coordinator's answer arrives.
     """
 
     def __init__(self, token: EnrolmentToken, key: PrivateKey, broker: BrokerConfig, user: str, site: str) -> None:
@@ -157,7 +159,7 @@ class EnrolmentClient:
                     connected = True
                     reason = f"the coordinator of fleet {self._token.fleet!r} does not answer at {self._broker_address}"
                     self._send(self._request)
-                case Disconnected(reason):
+                case Disconnected(reason):  # this overwrites `reason` for the error below
                     is_one_time_user = self._user == self._request.user
                     if is_one_time_user and ("Not authorized" in reason or "Bad user name or password" in reason):
                         raise _refusal_error(self._token, unknown_user_reason(self._token, time.time()))
@@ -211,7 +213,7 @@ def verify_answer(token: EnrolmentToken, key: PrivateKey, payload: bytes) -> Enr
 def check_not_expired(token: EnrolmentToken, answer: EnrolAnswer, now: float) -> None:
     """Raise Refused if the certificate in a verified answer has expired.
 
-    `now` is Unix time. On a board whose clock is not set, the token's creation time is used instead.
+    `now` is Unix time. If it is before MIN_VALID_CLOCK, the clock was never set, and the token's creation time is used.
     """
     expires_at = x509.load_der_x509_certificate(answer.certificate).not_valid_after_utc.timestamp()
     plausible_now = now if now >= MIN_VALID_CLOCK else token.made_at

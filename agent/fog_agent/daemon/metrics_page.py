@@ -46,6 +46,7 @@ def collect_samples(config: AgentConfig, core: AgentCore) -> Samples:
         add_worker_samples(samples, state.job, config.node, state.gauges)
         if REQUESTS_COUNTER in state.counters:
             add_request_samples(samples, state.job, state.counters, {config.node: state.counters[REQUESTS_COUNTER]})
+    # The profile is what the agent announces about its node.
     if core.profile.bandwidth_bytes_s is not None:
         gauges[BANDWIDTH_GAUGE] = core.profile.bandwidth_bytes_s
     else:
@@ -55,5 +56,6 @@ def collect_samples(config: AgentConfig, core: AgentCore) -> Samples:
         if worker_bandwidths:
             gauges[BANDWIDTH_GAUGE] = max(worker_bandwidths)
     add_node_samples(samples, config.node, config.site, gauges, node_measurements.counters)
+    # The link is the node's connection to the broker. It is `metered` if it is paid by the byte.
     add_link_samples(samples, config.node, config.site, core.link.report(core.metered))
     return samples

@@ -45,8 +45,8 @@ def check_machine(folder: Path) -> None:
         raise ConfigError(f"--install: {MOSQUITTO} does not exist; apt install mosquitto")
     for unit in (coordinator.UNIT, agent.UNIT):
         unit.plan_unit_file(ROOT)  # raises if systemd is too old
-    if (profile := apparmor.find_profile()) is not None:
-        profile.check(_apparmor_rules())
+    if (apparmor_profile := apparmor.find_profile()) is not None:
+        apparmor_profile.check(_apparmor_rules())
 
 
 def start_services(cloud_file: Path) -> list[str]:
@@ -67,12 +67,14 @@ def start_services(cloud_file: Path) -> list[str]:
         agent.UNIT: agent.plan_files(config, agent_file),
     }
     messages = []
-    if (profile := apparmor.find_profile()) is not None:
-        profile.allow(_apparmor_rules())
-        # In the unit's own mount namespace AppArmor may refuse systemd's socket as a "disconnected path",
-        # and the start would time out.
+    if (apparmor_profile := apparmor.find_profile()) is not None:
+        apparmor_profile.allow(_apparmor_rules())
+        # With Type=exec, systemd does not wait for mosquitto to report that it is ready. In the unit's own mount
+        # namespace AppArmor may refuse that report's socket as a "disconnected path", and the start would time out.
         unit_files[BROKER] |= BROKER.plan_drop_in("apparmor", ["Type=exec"])
-        messages.append(f"AppArmor confines mosquitto; {profile.local_rules_file} lets it use its files in {FOLDER}")
+        messages.append(
+            f"AppArmor confines mosquitto; {apparmor_profile.local_rules_file} lets it use its files in {FOLDER}"
+        )
     for unit, files in unit_files.items():
         unit.write(files, ROOT)
     messages += [unit.start() for unit in unit_files]

@@ -192,7 +192,7 @@ class MqttConnection:
         self._client = self._create_client()
         self._io_lock = threading.Lock()
         """Guards the paho client. The bus's thread holds it except while it polls."""
-        self._io_lock.acquire()
+        self._io_lock.acquire()  # this is the bus's thread, which first releases it in `_poll_loop`
 
     def try_send_inline(self) -> bool:
         """Write the queued messages on the calling thread, which is possible while the bus's thread polls.
@@ -224,6 +224,7 @@ class MqttConnection:
         return self._client.closed_by_broker
 
     def _create_client(self) -> PlainClient:
+        """Return a `PahoClient`, our faster subclass, or a `PlainClient` if paho lacks the internals that it needs."""
         options = self._options
         config = self._config
         client = client_class()(
@@ -276,6 +277,7 @@ class MqttConnection:
                     "refused",
                     f"{self._address} ends the TLS handshake ({reason}); is broker.port that of a listener with TLS?",
                 )
+            # "no_link" means that nothing answered, and "unreachable" that the host did, but no broker on it.
             no_link = (
                 not client.tcp_connected
                 and isinstance(error, OSError)
@@ -332,12 +334,14 @@ class MqttConnection:
             if polled_fd != sock.fileno():
                 polled_fd = sock.fileno()
                 poll.register(polled_fd, select.POLLIN)
+            # The throttles are optional rate limits on receiving (down) and sending (up).
             read_pause_s = self._state.down_throttle.wait_s(now)
             write_pause_s = self._state.up_throttle.wait_s(now)
             read_events = 0 if read_pause_s else select.POLLIN
             write_events = select.POLLOUT if write_pending else 0
             poll.modify(polled_fd, read_events | write_events)
             has_buffered_tls_bytes = not read_pause_s and isinstance(sock, ssl.SSLSocket) and sock.pending() > 0
+            # With a low-water mark (SO_RCVLOWAT), the socket polls as readable only once most of a packet is there.
             awaits_full_packet = not read_pause_s and client.set_read_low_water()
             timeout_ms: float
             if has_buffered_tls_bytes or has_sendable:
@@ -379,7 +383,7 @@ class MqttConnection:
                 self._send_ahead_bytes = send_ahead_bytes
                 limit_unsent(sock, send_ahead_bytes // 2)
         if not isinstance(client, PahoClient):
-            client.loop_misc()  # the fallback client leaves the keepalive to paho
+            client.loop_misc()  # a PlainClient leaves the keepalive to paho
             return
         if not self.connack_received:
             return
@@ -407,6 +411,7 @@ class MqttConnection:
         return min(self._requested_keepalive_s, self._options.keepalive_s)
 
     def _sample_link(self, now: float, sock: Any) -> TcpInfo | None:
+        """Return the kernel's TCP statistics, and pass them to the `meter`, which estimates the link's speed."""
         state = self._state
         client = self._client
         if (info := tcp_info(sock)) is not None:
@@ -495,6 +500,7 @@ class MqttConnection:
             self._all_refused = subscriptions.all_refused
             # This suggests a revocation only with a certificate. A revoked password would have failed at the login.
             all_refused = self._all_refused and bool(self._config.tls_cert)
+            # In the event, 0 means that the broker has no known limit of its own.
             max_payload = 0 if state.max_payload == MQTT_MAX_PAYLOAD else state.max_payload
             state.emit(Connected(max_payload, refused, all_refused))
 
@@ -548,6 +554,7 @@ class MqttConnection:
         return now >= self._close_deadline  # closing without DISCONNECT makes the broker publish the will
 
     def _is_drained(self) -> bool:
+        """Whether all is sent and acknowledged. `window=1` makes any queued QoS 1 message count as sendable."""
         return not self._state.has_sendable(window=1) and not self._unacknowledged and not self._client.want_write()
 
     def _disconnect(self) -> None:

@@ -106,6 +106,7 @@ class SendQueue:
     def _enforce_limits(self) -> None:
         while len(self._control) > self._max_control_messages:
             self._drop_oldest(self._control)
+        # The last message stays even if it alone exceeds the limit.
         while self.queued_bytes > self._max_bytes and len(self) > 1:
             self._drop_oldest(self._bulk or self._control)
 

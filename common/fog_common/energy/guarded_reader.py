@@ -21,9 +21,9 @@ class GuardedReader:
 
     def __init__(self, reader: EnergyReader, wait_s: float) -> None:
         self.name = reader.name
-        self.source = reader.source
-        self.covers = reader.covers
-        self.period_s = reader.period_s
+        self.source = reader.source  # "measured", or "fitted" if a linear fit corrects the sensor
+        self.covers = reader.covers  # the whole "node", the "board" without its GPUs, or only the GPU "cards"
+        self.period_s = reader.period_s  # the longest time that may pass between two readings
         self.interval_open = False
         self.failure_reason: str | None = None
         self.answered_late = False
@@ -59,6 +59,7 @@ class GuardedReader:
             raise NoReading(IMPLAUSIBLE)
         if last_reading is not None:
             last_read_at, last_total = last_reading
+            # The total must not fall, or rise faster than the maximum power allows, with one second of slack.
             if not 0 <= total - last_total <= MAX_PLAUSIBLE_W * (now - last_read_at + 1.0):
                 raise NoReading(IMPLAUSIBLE)
         if self._reader.interval_open and last_reading is not None:

@@ -48,6 +48,7 @@ class LedgerEntry(Struct, frozen=True, omit_defaults=True):
 
     @property
     def charge(self) -> Charge:
+        """The entry in the form from which the privacy accountant computes ε."""
         return Charge(self.sigma, self.rate, self.steps)
 
 
@@ -180,7 +181,7 @@ class FolderLedgerStore:
             for entry in entries:
                 entries_by_unit.setdefault(entry.unit, []).append(entry)
             for unit, unit_entries in entries_by_unit.items():
-                epsilon = min(epsilon_spent(unit_entries, delta), MAX_SAFE_INTEGER)
+                epsilon = min(epsilon_spent(unit_entries, delta), MAX_SAFE_INTEGER)  # finite, so it can be reported
                 job_count = len({entry.job for entry in unit_entries})
                 unit_limit = limit if unit == "row" else None
                 states.append(PrivacyLedgerState(dataset, unit, epsilon, delta, job_count, unit_limit))
@@ -190,6 +191,7 @@ class FolderLedgerStore:
 def _drop_torn_line(content: bytes) -> bytes:
     """Drop a last line that a crash has torn. It was never synced, so its training never began."""
     before, newline, last = content.rpartition(b"\n")
+    # An entry is a flat JSON object, so a line with its closing brace is complete even without a newline.
     return content if b"}" in last else before + newline
 
 

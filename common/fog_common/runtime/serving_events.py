@@ -15,7 +15,7 @@ from fog_common.wire.serving.deployment import Deployment, Signature
 
 
 class Deployed(Struct, frozen=True, tag="Deployed"):
-    """Event that says which model versions to serve. It follows `Started`, and comes again with every change."""
+    """Event that says which model versions to serve. It comes after the task's start, and with every change."""
 
     deployment: Deployment
 
@@ -46,7 +46,7 @@ class Respond(Struct, frozen=True, tag="Respond", gc=False):
 class ServedVersions(Struct, frozen=True, tag="Offering"):
     """Command that announces which model versions accept requests from now on.
 
-    The worker reports them at once, and frees the values that the machine's state no longer refers to.
+    The worker reports them at once, and frees the data, such as loaded models, that the task no longer refers to.
     """
 
     model: str = ""

@@ -20,10 +20,11 @@ from fog_common.wire.api.requests import AddDevices, RevokeDevices
 from fog_coordinator.core import Core
 
 MAX_DEVICES: Final = 50_000
-"""With the longest names, this many devices take 3.3 MB of the desired-state message that a node is sent."""
+"""With the longest names, this many devices take 3.3 MB of the message that tells a node what to run."""
 
 
 def list_devices(core: Core) -> DeviceList:
+    """List the inference clients: all devices, and the nodes that have the right "infer"."""
     return _device_list(core, core.node_table.records.inference_clients())
 
 
@@ -49,7 +50,7 @@ def add_devices(core: Core, now: float, user: str, request: AddDevices) -> Devic
         )
     for name in request.devices:
         if records.get(name) != record:
-            core.admit_node(now, name, record)
+            core.admit_node(now, name, record)  # stores the record
     return _device_list(core, request.devices)
 
 
@@ -64,7 +65,7 @@ def revoke_devices(core: Core, now: float, request: RevokeDevices) -> DeviceList
     for name in request.devices:
         if (record := records.get(name)) is not None and "infer" in record.effective_rights:
             other_rights = tuple(right for right in record.effective_rights if right != "infer")
-            core.admit_node(now, name, replace(record, rights=other_rights))
+            core.admit_node(now, name, replace(record, rights=other_rights))  # overwrites the record
     return _device_list(core, request.devices)
 
 

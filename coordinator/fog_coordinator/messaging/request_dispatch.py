@@ -122,7 +122,7 @@ def with_unix_times(body: Struct, wall_clock: WallClock, now: float) -> Struct:
 def handle_request(core: Core, now: float, user: str, session: str, request: Request) -> None:
     """Carry out a request and queue the reply among the core's effects.
 
-    Bad input gives an error reply, not an exception.
+    The reply goes to `session`, one running client of the user. Bad input gives an error reply, not an exception.
     """
     core.ensure_started(now)
     reply, share_result = _build_reply(core, now, user, request)
@@ -175,12 +175,14 @@ def _authorise(core: Core, user: str, request: Request) -> None:
         )
     request_type = API_REQUESTS.get(request.command)
     owner = None
+    # The roles are "read", "submit" and "admin". With "submit", a user may act only on their own jobs.
     is_owner_only = request_type is not None and (
         request_type.required_role == "submit" or request_type is ReadWorkerLog
     )
     if is_owner_only and (entry := core.job_table.get(str(request.arguments.get("job")))) is not None:
         owner = entry.job.user
     required_role = request_type.required_role if request_type is not None else "read"
+    # It changes nothing, but needs the same role as a job that reads a node's data.
     if request_type is ReadDataStats:
         required_role = "submit"
     if request_type is CancelJob and owner is None and core.adoption.nodes_with_job(str(request.arguments.get("job"))):
@@ -201,7 +203,7 @@ def _audit_subject(request: Request) -> str:
     if isinstance(labels := arguments.get("labels"), dict):
         arguments["labels"] = [f"{key}={value}" for key, value in labels.items()]
     if "discard" in arguments:
-        arguments["discard"] = "model"  # its digest would fill the line
+        arguments["discard"] = "model"  # the digest of the model to discard would fill the line
     subject = (
         arguments.pop("job", "")
         or arguments.pop("node", "")
@@ -220,7 +222,11 @@ def _audit_subject(request: Request) -> str:
 
 
 def _dispatch(core: Core, now: float, user: str, request_id: str, request: ApiRequest[Any]) -> Struct:
-    """Call the request's handler and return the body of the reply."""
+    """Call the request's handler and return the body of the reply.
+
+    `signer_of` gives the holder of the certificate that signed the request, if any. `is_repeat` is true if a client has
+    resent a change that was already made.
+    """
     match request:
         case Ping():
             return ping(core, now, user)
@@ -239,7 +245,7 @@ def _dispatch(core: Core, now: float, user: str, request_id: str, request: ApiRe
             if core.storage_problems and status.state not in ENDED_STATES:
                 return replace(status, problems=(*core.storage_problems, *status.problems))
             return status
-        # Adoption recovers jobs that nodes still run, but that the coordinator has lost.
+        # Adoption recovers jobs that nodes still run, but that the coordinator has lost. `keep` would save the model.
         case CancelJob(keep=False) if core.adoption.discard_job(request.job):
             return JobStateReply(job=request.job, state=CANCELLED)
         case CancelJob():
@@ -295,7 +301,7 @@ def _dispatch(core: Core, now: float, user: str, request_id: str, request: ApiRe
             return core.ingress.open_route(now, user, request, core.callers.signer_of(user, request_id))
         case ListNodes():
             return NodeList(now=now, nodes=tuple(node_summary(core, now, node) for node in core.node_table))
-        case ReadTop():
+        case ReadTop():  # the overview that `fogctl top` shows
             return overview(core, now)
         case ReadNode():
             return node_details(core, now, require_node(core, request.node))
@@ -306,6 +312,7 @@ def _dispatch(core: Core, now: float, user: str, request_id: str, request: ApiRe
         case RemoveNode():
             if not core.audit.is_repeat(user, request_id, request.command):
                 node_commands.remove(core, now, request.node)
+            # `admitted` says whether the node may join again.
             return NodeRemoved(node=request.node, admitted=not core.node_table.records.exclusion_reason(request.node))
         case EnrolNodes():
             return core.enrolments.enrol(now, core.callers.signer_of(user, request_id), request)
@@ -335,7 +342,7 @@ def _dispatch(core: Core, now: float, user: str, request_id: str, request: ApiRe
             return read_loops(core, now, request.model)
         case StopLoop():
             return stop_loop(core, now, user, request.model)
-        case ReadTree():
+        case ReadTree():  # the topology of a job or of all nodes
             return read_tree(core, now, request)
         case _:
             raise ConfigError(f"unknown request {request.command!r}")

@@ -1,8 +1,8 @@
 """Message authentication codes (MACs) for job tables. It does no I/O.
 
-A table is the DesiredJob that the coordinator sends to a node: the job file (`spec`), and a row for each task that says
-where it runs. When a node returns one, the MAC proves that the coordinator made it, even if the coordinator has lost
-its state since.
+A table is the DesiredJob that the coordinator sends to a node: the job file (`spec`), the model's `inputs`, and a
+`placement` with a row for each task that says where it runs. When a node returns one, the MAC proves that the
+coordinator made it, even if the coordinator has lost its state since.
 """
 
 from __future__ import annotations
@@ -68,9 +68,9 @@ def _authenticated_fields(deployment: Deployment | None) -> object:
         return None
     return (
         deployment.model,
-        deployment.active.mark_stored_files(lambda _: False),
-        deployment.stable_release,
+        deployment.active.mark_stored_files(lambda _: False),  # the model version to serve
+        deployment.stable_release,  # the job's version, if this node failed to run it and stays on another
         deployment.task,
-        deployment.is_helper,
-        deployment.links,
+        deployment.is_helper,  # whether the node only computes layers for other nodes
+        deployment.links,  # the helpers to which it may send activations
     )

@@ -1,7 +1,8 @@
 """The interface for managing an MQTT broker's users from the coordinator, with adapters for mosquitto and RabbitMQ.
 
-A user's marker is a short text at the broker that says whether it is a member of the fleet, a temporary user, or
-blocked. The adapters do no I/O. They return an effect, a description of the I/O that the caller carries out.
+A user's marker is a short text at the broker that says whether it is a member (a regular user, such as a node or an
+operator), a temporary user with which a new node enrols, or blocked. The adapters do no I/O. They return an effect, a
+description of the I/O that the caller carries out.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ class UserDirectory(Protocol):
     """How one kind of broker is asked to change its users. `remedy` is the advice that is shown if it does not."""
 
     needs_members: bool
-    """Whether a certificate or a device's password counts only if the coordinator has created its user."""
+    """Whether a member, despite its certificate or password, has access only once the coordinator creates its user."""
     batch_size: int
     timeout_s: float
     """Time after which a batch without an answer is repeated."""
@@ -87,7 +88,8 @@ class DynamicSecurity:
             raise WireError(f"not an answer of the broker's plugin: {error}", "bad_broker_answer") from None
         if not responses or (listing := responses[-1].data) is None:
             return UserListing("", None)
-        # The marker is stored as `textname`. Only blocked users may be disabled, and a mismatch gives the marker "?".
+        # The marker is stored as `textname`. A user must be disabled exactly if it is marked as blocked. Otherwise its
+        # marker is reported as "?".
         markers = {
             client.username: client.textname if client.disabled == (client.textname == BLOCKED_MARKER) else "?"
             for client in listing.clients
@@ -131,7 +133,7 @@ def _commands(change: UserChange) -> Iterator[dict[str, Any]]:
     if (temporary_user := change.temporary_user) is not None:
         yield _create_role_command(user_role, temporary_user.publish_topics, temporary_user.subscribe_topics)
         yield {**client, "password": temporary_user.password, "roles": [{"rolename": user_role}]}
-    elif change.marker:
+    elif change.marker:  # a blocked user; with an empty marker, the user stays deleted
         yield _create_role_command(BLOCKED_MARKER, (), ())
         yield {**client, "roles": [{"rolename": BLOCKED_MARKER}]}
         yield {"command": "disableClient", "username": user}

@@ -74,7 +74,7 @@ def _check_node(node: ast.expr, depth: int) -> None:
             _check_node(right, depth + 1)
         case ast.UnaryOp(ast.USub(), operand):
             _check_node(operand, depth + 1)
-        case ast.Constant(value) if type(value) in (int, float):
+        case ast.Constant(value) if type(value) in (int, float):  # isinstance would let True and False pass
             pass
         case ast.Name():
             pass

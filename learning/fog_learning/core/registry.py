@@ -117,6 +117,7 @@ class MethodRegistry(Mapping[str, Method]):
         return len(self._targets)
 
 
+# Keeps the deprecated names of two members working.
 keep_old_members(MethodRegistry, {"allowed": "allow_temporarily", "load": "load_all"}, keywords={})
 
 METHODS: Final = MethodRegistry(BUILT_IN_METHODS)
@@ -160,8 +161,8 @@ def personalised_model_policy(job: JobFile) -> CollectionPolicy | None:
     role = next(role.name for role in method.roles if role.bound == "slot")
     return CollectionPolicy(
         role=role,
-        derived_from_shared=kind == "derived",
-        overlays_shared=method.gives_model,
+        derived_from_shared=kind == "derived",  # a node computes its model from the job's result
+        overlays_shared=method.gives_model,  # the result is a model, and supplies the tensors that a node's model lacks
         stays_on_node=destination == "nodes",
         wait_s=section.wait_s,
         max_total_bytes=section.most_mb * 1_000_000,

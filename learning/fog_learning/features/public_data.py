@@ -16,6 +16,7 @@ from fog_learning.job.sections import JobFile
 
 
 def _check_source(job: JobFile) -> None:
+    """Check where the public rows (examples) come from. Without a name, they are set aside from the job's data set."""
     data = job.data
     assert data.public is not UNSET
     if data.public.name is None and data.local:
@@ -31,7 +32,7 @@ def _check_source(job: JobFile) -> None:
 FEATURE: Final = Feature(
     "data.public",
     "Public examples",
-    error_template=BLAME_FEATURE,
+    error_template=BLAME_FEATURE,  # error messages begin with the key "data.public"
     rules=(
         Conflict("data.views", "with data.views each node would see these rows in its own way; remove one of the two"),
         _check_source,

@@ -50,6 +50,7 @@ def check_groups(job: JobFile) -> None:
         return
     if not job.models:
         raise ConfigError("models: it names no group; remove the section")
+    # `weights` names initial weights, and `exits` adds side heads, which are classifiers for early exit.
     if key := next((key for key in ("weights", "exits") if key in job.model), ""):
         raise ConfigError(f"model.{key}: it needs one model on all nodes; remove the key, or the section `models`")
     for name, group in job.models.items():
@@ -58,6 +59,7 @@ def check_groups(job: JobFile) -> None:
             raise ConfigError(
                 f"models.{name}.model.{key}: all models have the same inputs and outputs; set it in the job's `model`"
             )
+        # `registry` names a model that has already been trained.
         if key := next((key for key in ("weights", "exits", "registry") if key in group.model), ""):
             raise ConfigError(
                 f"models.{name}.model.{key}: "
@@ -69,7 +71,7 @@ def check_groups(job: JobFile) -> None:
 def check_groups_match_fleet(job: JobFile, node_locations: Mapping[str, tuple[str, str]]) -> None:
     """Raise `ConfigError` if a group matches no node of a fleet created for this job, and so would wait for ever.
 
-    `node_locations` maps each node to its tier and site.
+    `node_locations` maps each node to its tier and site. The nodes of such a fleet have no labels.
     """
     for name, group in (job.models or {}).items():
         are_slots_out_of_range = min(group.select.slots, default=0) >= len(node_locations)

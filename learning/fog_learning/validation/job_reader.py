@@ -45,7 +45,7 @@ def load_job(path: str | Path, fit: bool = False) -> JobFile:
 
 
 def job_from_document(document: config.Document, require_startable: bool = False) -> JobFile:
-    """Validate a file that has already been read, as `load_job` does."""
+    """Validate a file that has already been read, as `load_job` does. `require_startable` is its `fit`."""
     try:
         return _validate_file(document, require_startable=require_startable)
     except ConfigError as error:
@@ -64,6 +64,7 @@ def _validate_file(
         for feature in FEATURES:
             job = feature.resolve_paths(job, folder)
     with locate_errors():
+        # A job with a `learner` brings the user's own training code, which builds the model itself.
         if job.learner is UNSET and (reason := missing_shape_reason(job)):
             raise ConfigError(f"model: {reason}")
         if require_startable:
@@ -75,7 +76,7 @@ def missing_shape_reason(job: JobFile) -> str | None:
     """Return a message if the model's shape cannot be known, and otherwise None.
 
     That happens if each node has its own files (`data.local`), the data set is not a well-known one, the job does not
-    state the shape (`states_model_shape`), and the model is not a stored one from the registry.
+    state the shape (`states_model_shape`), and the model is not a trained one from the model registry.
     """
     if (
         job.data.local
@@ -126,7 +127,10 @@ def _validate_document(document: config.Document, reported_errors: Collection[st
 
 @contextmanager
 def _locate_errors(document: config.Document, reported_errors: Collection[str]) -> Iterator[None]:
-    """Give the block's error its file and line, and drop it if it has been reported."""
+    """Add the file and line to a ConfigError that is raised inside the `with` block.
+
+    The error is suppressed if it and its `others` (further problems from the same check) have all been reported.
+    """
     try:
         yield
     except ConfigError as error:

@@ -2,7 +2,8 @@
 
 A request to a tabular model may also give its columns *by name*, as one input per column, which is how MLServer's
 pandas codec sends a table. Such columns are joined into the model's inputs here. The model's Signature lists
-its input tensors (each a TensorSpec), and the names of its columns (`features`).
+its input tensors (each a TensorSpec), and the names of its columns (`features`). It `takes_files` if the model accepts
+images or recordings, and `takes_media` if it accepts those or text.
 
 Sources: kserve/open-inference-protocol, specification/protocol/inference_rest.md; triton-inference-server/server,
 docs/protocol/extension_binary_data.md.
@@ -131,7 +132,7 @@ class _InputParameters(Struct, gc=False):
 
 class _Input(Struct, gc=False):
     name: ShortStr
-    shape: Raw
+    shape: Raw  # decoded later, once its size has been checked
     datatype: ShortStr
     parameters: _InputParameters | None = None
     data: Raw = Raw()
@@ -267,6 +268,7 @@ def parse_request(
             raise _bad_input_error(f"input {request_input.name!r}: {error}") from None
     if signature is not None and column_names:
         try:
+            # The inputs that consist of columns come first among the model's inputs.
             inputs[:0] = [
                 join_columns(spec, input_columns, columns) for spec, input_columns in column_inputs(signature)
             ]
@@ -294,6 +296,7 @@ def parse_request(
 
 
 def _is_valid_length(header_value: bytes, body_bytes: int) -> bool:
+    # The number of digits is limited first, because int() refuses a very long string.
     return header_value.isdigit() and len(header_value) < 20 and 0 < int(header_value) <= body_bytes
 
 

@@ -21,7 +21,10 @@ if TYPE_CHECKING:
 
 
 class LabelComparison:
-    """The comparison for one rollout attempt. `time_share` is the share of one core that it may use."""
+    """The comparison for one rollout, whose number is `attempt`.
+
+    `store` holds the rows, and `time_share` is the share of one core that the comparison may use.
+    """
 
     def __init__(self, attempt: int, store: CaptureStore, time_share: float) -> None:
         self.attempt = attempt
@@ -47,6 +50,7 @@ class LabelComparison:
                 self._predictions[key] = _predict_class(old_session, inputs), _predict_class(new_session, inputs)
             if time.monotonic() - started_at > self._time_share:
                 break
+        # Pause so long that this work takes up only `time_share` of the time until the next.
         self._paused_until = started_at + (time.monotonic() - started_at) / self._time_share
         correct_counts = Counter(
             (old_class == labels[key], new_class == labels[key])

@@ -28,7 +28,7 @@ DEFAULT_RIGHTS_BY_TIER: Final[Mapping[str, tuple[Right, ...]]] = {
     "thing": ("hold_copies",),
     "edge": ("head", "hold_copies"),
 }
-"""The rights of a node whose record does not list any."""
+"""The rights of a node whose `NodeRecord` does not list any."""
 
 OperatorRole = Literal["read", "submit", "admin"]
 OPERATOR_ROLES: Final[tuple[OperatorRole, ...]] = get_args(OperatorRole)
@@ -86,11 +86,11 @@ class NodeUpdated(Struct, frozen=True, kw_only=True):
 
 
 class NodeRevoked(Struct, frozen=True, kw_only=True):
-    """The reply to `node.revoke`, which bans a node from the fleet."""
+    """The reply to `node.revoke`, which bans a node from the fleet (a coordinator and its nodes)."""
 
     node: str
     jobs: tuple[str, ...]
-    """Jobs in which the node had a part."""
+    """The jobs in which the node took part."""
     repeated: bool
     """The node was revoked before."""
     barred: bool | None

@@ -27,11 +27,12 @@ JITTER_S: Final = 0.001
 JITTER_REQUESTS_FACTOR: Final = 5
 """A difference within `JITTER_S` fails a version only after this multiple of `min_requests`."""
 _ROUNDING: Final = 1e-12
+"""The tolerance that keeps a floating-point error from failing a value that is exactly at its limit."""
 
 
 def is_plausible(counts: ShadowCounts, age_s: float) -> bool:
     """Whether a worker can have counted this in a rollout of this age."""
-    max_age_s = age_s + 1.0
+    max_age_s = age_s + 1.0  # one second of slack
     return (
         max(counts.agreed, counts.active_errors, counts.standby_errors) <= counts.requests
         and counts.requests <= MAX_REQUESTS_PER_S * max_age_s
@@ -40,7 +41,10 @@ def is_plausible(counts: ShadowCounts, age_s: float) -> bool:
 
 
 def sum_shadow_counts(canaries: Sequence[ShadowCounts]) -> ShadowCounts:
-    """Add up the canaries' counts. Percentiles do not add up, so each p95 is a mean weighted by requests."""
+    """Add up the canaries' counts. Percentiles do not add up, so each p95 is a mean weighted by requests.
+
+    Sums are capped at the largest integer that is exact as a float. `skipped` counts requests that were not shadowed.
+    """
     requests = sum(canary.requests for canary in canaries)
     return ShadowCounts(
         requests=min(MAX_SAFE_INTEGER, requests),

@@ -1,10 +1,12 @@
 """The test oracles that check personalised federated learning after a simulation with injected faults.
 
 Nodes may keep personalised state between rounds, and at the end each adapts (fine-tunes) the result and evaluates it. A
-node is identified by its slot, the number of its part of the data. Held-out slots never train, and only adapt.
+node is identified by its slot, the number of its part of the data. The first `job.held_out` slots are held out:
+they never train, and only adapt.
 
 The oracles replace the job's ops (named tensor computations). In ops and in the job's status, "own" is the personalised
-state and "rating" is an evaluation. `op_spec.tells` is the kind of statistic that an op reports.
+state and "rating" is an evaluation. `op_spec.tells` is the kind of statistic that an op reports, and
+`op_spec.steps` gives its number of training steps.
 """
 
 from __future__ import annotations
@@ -84,7 +86,8 @@ class PersonalisedOracle(StarOracle):
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
         """Trace the result back to its updates, and check the evaluations that the status shows.
 
-        Each must have used the result, and a personalised state that contains every counted training of its slot.
+        Each must have used the result, and a personalised state that contains each training of its slot that has gone
+        into the result.
         """
         verdict = super().verify(status, weights, [slot for slot in slots if slot >= self.job.held_out])
         violations = list(verdict.violations)
@@ -103,7 +106,7 @@ class PersonalisedOracle(StarOracle):
                         f"the evaluation of slot {slot} after {adaptation['steps']} steps is that of {evaluated}"
                     )
                 expected = {
-                    (update.round, update.base)
+                    (update.round, update.base)  # `base` is the id of the starting weights
                     for update in self.updates_in_result
                     if update.slot == slot and self._keeps_state
                 }
@@ -116,6 +119,7 @@ class PersonalisedOracle(StarOracle):
     def adaptation_violations(self, status: Mapping[str, Any]) -> list[str]:
         """Check that every slot has evaluated the result. Call this only if all tasks were live throughout."""
         missing = [slot_status["slot"] for slot_status in status["slots"] if not slot_status["adapted"]]
+        # With a quorum below 1, the job does not have to wait for every node.
         return [f"slots {missing} have not evaluated the result"] if missing and self.job.stragglers.quorum >= 1 else []
 
 
@@ -162,14 +166,14 @@ class PersonalisedBufferedOracle(BufferedOracle):
         return outputs, metrics
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
-        """Verify the job as `fedavg`, and check that each slot adapted the result with all its counted rounds."""
+        """Verify the job as `fedavg`, and check that each slot adapted with all its local rounds in the history."""
         verdict = super().verify(status, weights, slots)
         violations = [*verdict.violations, *self.violations]
         for slot_status in status["slots"]:
             expected = {
                 local_round
                 for record in status["history"]
-                for slot, local_round, _ in record["order"]
+                for slot, local_round, _ in record["order"]  # the round's updates, in order of arrival
                 if slot == slot_status["slot"] and self._keeps_state
             }
             for adaptation in slot_status["adapted"]:

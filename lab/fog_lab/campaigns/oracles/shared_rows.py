@@ -22,7 +22,11 @@ from fog_sim.standins.integers import Value
 
 
 class SharedRowsOracle(StarOracle):
-    """Records whose rows each trainer used. A sample of a slot's rows is represented by the slot's number."""
+    """Records whose rows each trainer used. A sample of a slot's rows is represented by the slot's number.
+
+    A `Value` is an integer array that stands in for a tensor. The base class checks the averaging of the trainers'
+    updates at the server, and `roster_size` is the number of slots.
+    """
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size)
@@ -41,6 +45,7 @@ class SharedRowsOracle(StarOracle):
                 return {}, {}
             case "share_rows":
                 owner_slots = [int(name.removeprefix("slot")) for name in inputs if name.startswith("slot")]
+                # The input `may_move` says which owners let their rows go to which receivers.
                 sets = plan_shared_sets(Slots.from_bits(bytes.fromhex(params["to"])), owner_slots, inputs["may_move"])
                 return {name: Value(array("q", owners)) for name, (owners, _) in sets.items()}, {}
             case "train":
@@ -54,10 +59,11 @@ class SharedRowsOracle(StarOracle):
 
         `policies` holds the sharing policy of each node that has one.
         """
-        slots = {task["node"]: task["slot"] for task in status["tasks"] if task["slot"] >= 0}
+        slots = {task["node"]: task["slot"] for task in status["tasks"] if task["slot"] >= 0}  # the trainers
         keeper = next(task["node"] for task in status["tasks"] if task["task"] == KEEPER_ROLE)
 
         def sharing_node(node: str) -> SharingNode:
+            """Return the node with the restrictions of its policy, and with no site (local network)."""
             return SharingNode(node, "", policies.get(node, RowPolicies()).to_terms(may_see_samples=True))
 
         def may_move(owner: str, receiver: str) -> bool:

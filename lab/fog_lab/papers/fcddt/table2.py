@@ -33,6 +33,7 @@ QUICK_STEPS: Final = 150
 EVALUATIONS: Final = 6
 """The number of points on an accuracy curve."""
 COLUMNS: Final[tuple[Column, ...]] = ("CC", "FL", "FCDDT")
+"""The training methods, each of which is a column of the table."""
 
 
 def run(
@@ -56,10 +57,11 @@ def run(
         "learning rate": first_setup.lr,
         "steps": step_count,
         "optimiser": "SGD",
+        # FCDDT runs the first block (top-level layer) of the model on the nodes, and the rest in the cloud.
         "cut": "after the first block",
         "seeds": list(seeds),
     }
-    byte_table = ByteTable("model", "method")
+    byte_table = ByteTable("model", "method")  # the bytes sent per step, with a row for each model and method
     for name, setup in setups.items():
         compare_methods(outcome, settings, name, setup, PAPER.get(name, {}), seeds, row_count, byte_table)
     outcome.tables.append(byte_table.table())

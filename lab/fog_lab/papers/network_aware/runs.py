@@ -38,8 +38,8 @@ PlanFactory = partial[tuple[MovementProblem, MovementPlan]]
 COST_COMPONENTS: Final = ("process", "transfer", "discard", "unit", "offloaded", "discarded")
 """The attributes of PointCosts that are reported: four costs, and two fractions of the points."""
 TRAINING_NOTE: Final = (
-    "Training is real: the ops of `network_aware`, one after another in one process, "
-    "with the rows and the whole numbers of the plan. No message is sent."
+    "Training is real: the tensor computations of the method `network_aware` run one after another in one process, "
+    "with exactly the plan's numbers of points. No message is sent."
 )
 SYNTHETIC_COSTS_NOTE: Final = (
     "Costs are synthetic, as in the paper; "
@@ -53,13 +53,16 @@ def cost_seeds(settings: ExperimentSettings) -> range:
 
 
 def new_outcome(fleet: OffloadingFleet, settings: ExperimentSettings, seeds: Sequence[int]) -> ExperimentOutcome:
-    """Return an outcome with the setting and assumptions that these reports share. `seeds` are those for training."""
+    """Return an outcome with the setting and assumptions that these reports share.
+
+    `fleet` holds the parameters of the nodes, their data and their costs. `seeds` are those for training.
+    """
     return ExperimentOutcome(
         setting={
             "data": fleet.data,
             "nodes": fleet.nodes,
             "intervals": fleet.intervals,
-            "aggregation every": fleet.period,
+            "aggregation every": fleet.period,  # in intervals
             "c_i(t)": "U(0, 1)",
             "c_ij(t)": f"U(0, {fleet.link_cost:g})",
             "f": fleet.error_cost,
@@ -69,12 +72,12 @@ def new_outcome(fleet: OffloadingFleet, settings: ExperimentSettings, seeds: Seq
             "seeds of trainings": list(seeds),
         },
         assumptions=[
-            "The paper gives neither f nor the batch; its costs of table III do not follow from the stated ones. "
-            "Ours are above. A discarded point costs f.",
+            "The paper gives neither f nor the batch size, and the costs in its table III do not follow from the cost "
+            "parameters that it states. Our values are listed above. A discarded point costs f.",
             "|D_i(t)| ~ U(0, |D|/(nT)) without replacement, so that half of the training examples arrive.",
             "What is sent in the last interval is processed before the last aggregation.",
         ],
-        simulated=[TRAINING_NOTE, SYNTHETIC_COSTS_NOTE],
+        simulated=[TRAINING_NOTE, SYNTHETIC_COSTS_NOTE],  # which parts are real and which are modelled
     )
 
 
@@ -170,7 +173,10 @@ def sweep_accuracy(
 
 
 def verdict_trend(subject: str, costs: Mapping[str, list[PointCosts]], component: str, rises: bool = False) -> str:
-    """Return a verdict on whether `component` is lower in the last case than in the first, or higher if `rises`."""
+    """Return a verdict on whether `component` is lower in the last case than in the first, or higher if `rises`.
+
+    The costs are paired by seed, and the claim must hold for the whole 95 % confidence interval of their difference.
+    """
     names = list(costs)
     first, last = ([getattr(each, component) for each in costs[case]] for case in (names[0], names[-1]))
     claim = f"{subject} {'rises' if rises else 'falls'} from {names[0]} to {names[-1]}"

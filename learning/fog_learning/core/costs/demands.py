@@ -118,7 +118,7 @@ class Requirements(Struct, frozen=True, kw_only=True):
     settings: dict[str, Any] = {}
     """The keys of the job's `method` section that this option sets."""
     blocks: int | None = None
-    """Number of blocks of the first segment; None for a model that is not cut."""
+    """The number of blocks before the first cut, or None if the model is not cut."""
     cycle: tuple[Phase, ...]
     steps: int = 1
     """Training steps in a cycle."""
@@ -156,7 +156,7 @@ def value_bytes(job: JobFile) -> int:
 def shared_parameter_count(spec: ModelSpec, layers: Sequence[str]) -> int:
     """Return the number of parameters in the blocks that nodes exchange."""
     if not layers:
-        return spec.exchanged
+        return spec.exchanged  # all that are not frozen
     blocks = {block.name: block.parameters for block in spec.facts() if block.parameters}
     return sum(blocks.get(name, 0) for name in shared_blocks(layers, blocks))
 
@@ -171,18 +171,20 @@ def role_memory_bytes(
 ) -> int:
     """Estimate the memory of a worker that holds `copies` of the full model.
 
-    If it `trains`, this includes the activations that a batch keeps for its backward pass. `torch_free` says that the
-    worker does not import torch.
+    If it `trains`, this includes the activations that a batch keeps for its backward pass, counted twice.
+    `torch_free` says that the worker does not import torch.
     """
     activations = activation_count(spec) * job.train.batch_size * 2 if trains else 0
     memory_bytes = worker_memory_bytes(job, spec.parameters, activations, copies)
     pretrained = None if torch_free else pretrained_of(job.model)
+    # `base` describes the pretrained weights. It is filled in when the job is submitted.
     if pretrained is not None and pretrained.base is not None:
         memory_bytes += TRANSFORMERS_BYTES + (0 if spec.factory else pretrained.base.file.size_bytes)
     torch_free_bytes = memory_bytes - WORKER_BYTES + TORCH_FREE_WORKER_BYTES
     runs_without_torch = torch_free and not spec.factory
     if is_large(spec.parameters * value_bytes(job)):
         if runs_without_torch:
+            # Replace the last three digits by the marker.
             return (torch_free_bytes + LARGE_TORCH_FREE_EXTRA_BYTES) // 1000 * 1000 + TORCH_FREE_MARKER
         return memory_bytes + LARGE_MODEL_EXTRA_BYTES
     if runs_without_torch and torch_free_bytes < WORKER_BYTES:

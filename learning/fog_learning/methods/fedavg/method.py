@@ -31,7 +31,7 @@ from fog_learning.protocols.star.trainer import Trainer
 
 
 def build(job: JobFile, plan: StarSettings, peer: Peer) -> Machine:
-    """Return the state machine for the role of `peer`, which is one participant of the job."""
+    """Return the event handler that plays the role of `peer`, which is one participant of the job."""
     if peer.role == sharing.ROLE.name:
         return RowKeeper()
     machine = star.build(job, plan, peer)
@@ -58,9 +58,10 @@ SYNCHRONOUS = Method(
         sharing.ROLE,
         evaluator.role("server"),
     ),
+    # CODED_MESSAGES are for compression. With `first_weights`, the server gets the initial weights from a trainer.
     messages=(*star.MESSAGES, *star.CODED_MESSAGES, *sharing.MESSAGES, *first_weights.MESSAGES),
     ops=(*star.OPS, *compression.OPS, *sharing.OPS),
-    root="server",
+    root="server",  # the role whose checkpoints make a round final
     build=build,
     sections=(
         "data",
@@ -78,16 +79,16 @@ SYNCHRONOUS = Method(
     check=check,
     idle=star.idle,  # finds keys of the job file that have no effect
     preflight=star.preflight,  # checks the model on each node before the job starts
-    shared=star.shared_layers,
-    own=star.personalised_model_kind,
+    shared=star.shared_layers,  # the layers that the job's result has
+    own=star.personalised_model_kind,  # whether each node ends with a personalised model
     # Personalised models stay on their nodes, because `method.layers` promises that only the named layers leave them.
     own_to="nodes",
     demands=requirements,
     traffic=traffic,
-    summed="train",  # the op whose updates the server only needs the mean of
-).with_inferred_support()
+    summed="train",  # the server needs only the mean of this op's outputs, so a simulated radio may add them up
+).with_inferred_support()  # derives from the fields above which further features it supports
 SECURE = secure_variant(SYNCHRONOUS)
-UNMASKED = with_asynchronous_variant(SYNCHRONOUS)
+UNMASKED = with_asynchronous_variant(SYNCHRONOUS)  # without secure aggregation, which masks the updates
 METHOD = replace(UNMASKED, variant=lambda job: SECURE if job.privacy.secure else UNMASKED.variant(job))
 
 

@@ -24,7 +24,7 @@ Graph = tuple[tuple[int, ...], ...]
 MixingWeights = tuple[dict[int, float], ...]
 """The rows of W. Row i maps each neighbour of node i, and i itself, to its weight."""
 GraphKind = Literal["full", "ring", "geometric", "small_world", "measured"]
-"""The kinds of graph. `measured` is a full graph without the links that prove silent during the consensus."""
+"""The kinds of graph. `measured` is a full graph without the links that deliver nothing in the consensus."""
 
 # -- graphs --------------------------------------------------------------------------------
 
@@ -142,6 +142,7 @@ def contact_graph(
     seconds_left: dict[tuple[int, int], float] = {}
     for one in names:
         for other, until in contacts.get(one, {}).items():
+            # Take each pair once, and skip nodes that are not in `names`.
             if index[one] < index.get(other, -1):
                 seconds = min(until, contacts.get(other, {}).get(one, now)) - now
                 if seconds > 0:
@@ -276,4 +277,5 @@ def iterations_needed(eigenvalue: float, tolerance: float) -> int:
         return 1
     if eigenvalue >= 1.0:
         raise ValueError("the graph is not connected: its nodes never agree")
+    # Subtracting 1e-9 keeps a rounding error from adding an iteration when the quotient is a whole number.
     return max(1, math.ceil(math.log(tolerance) / math.log(eigenvalue) - 1e-9))

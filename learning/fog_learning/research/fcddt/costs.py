@@ -3,7 +3,7 @@
 The method is Fog Computing-based Decomposed Deep Training (Qian and Barzegaran 2021). The model, a sequence of blocks
 (top-level layers), is cut into a front, which runs on each node with data, and a trunk, which runs on one node. With
 `u_shaped`, the last blocks (the tail) run on the nodes with data too. `plan` holds these settings from the job file,
-and `spec.facts()` gives each block's shape, parameters and FLOPs.
+and `plan.wire` is the codec for the values at a cut. `spec.facts()` gives each block's shape, parameters and FLOPs.
 
 The coordinator uses the requirements to choose nodes and a cut, and reports show the traffic beside the measured bytes.
 The cost model describes a round as repeated cycles, and here one cycle is one training step. A cycle is a sequence of
@@ -78,7 +78,8 @@ def traffic(
     """Estimate the traffic of the recorded rounds.
 
     The result has both the bytes that this implementation should send and those of the paper's formula. It is None with
-    federated evaluation, because the history does not say how many rows the fronts hold out.
+    federated evaluation, because the history does not say how many rows the fronts hold out. `stored_value_bytes`, the
+    size of a raw input value, is unused because no inputs are sent.
     """
     if job.evaluation.where == "federated":
         return None
@@ -87,7 +88,7 @@ def traffic(
     steps = plan.round_steps
     formula_bytes = 0.0
     paper_bytes = 0.0
-    # Most rounds are alike, so each kind is computed once.
+    # Most rounds are alike, so each kind is computed once. A record's `updates` is the number of fronts that took part.
     for (updates, examples), round_count in Counter((record.updates, record.examples) for record in records).items():
         front_count = max(1, updates)
         batches = [examples / steps / front_count] * front_count
@@ -191,14 +192,15 @@ def _requirements_for_cut(job: JobFile, plan: Plan, spec: ModelSpec, slots: int,
     overlapped_updates: tuple[Phase, ...] = ()
     if not plan.is_front_frozen:
         overlapped_updates = (replace(update_phase, often=1.0 - len(round_end_updates) / plan.round_steps),)
-    # They already run during the phases that end a step: the last gradients at the cut, the fronts' backward pass after
-    # them, and the sending of the fronts' new weights.
+    # Those updates get a head start, because they begin during the last phases of the step before: the sending of the
+    # last gradients at the cut, the fronts' backward pass, and the sending of the fronts' new weights.
     head_start: tuple[Phase, ...] = ()
     if plan.takes_local_steps or micro_batches > 1:
         head_start = (replace(gradient_phase, often=1.0 / micro_batches), backward_phases[0])
     if not plan.takes_local_steps:
         head_start += (replace(backward_phases[-1], flops=0.0, ops=0.0),)
 
+    # The memory is estimated as fixed multiples of the activations and of the parameters (`copies`).
     front_activations = 2 * batch * (activation_count(spec, 0, trunk_start) + activation_count(spec, trunk_end))
     activation_copies = 2 if plan.is_front_frozen else 3
     trunk_activations = activation_copies * total_rows * activation_count(spec, trunk_start - 1, trunk_end)

@@ -26,8 +26,8 @@ a trunk that is restored from its checkpoint broadcasts the step again. If a fro
 gradient, the step is repeated without its rows.
 
 The trunk divides large activations into up to four micro-batches of whole fronts, so that the first gradients travel
-while it computes the others. Each such op gets `total` = N, the `examples{slot}` that its fronts counted, and its
-`share` of the fronts, by which its FLOPs are counted.
+while it computes the others. The op for one micro-batch gets `total` = N, each of its fronts' B_i as `examples{slot}`,
+and `share`, the fraction of the fronts that it covers, from which its FLOPs are estimated.
 
 These settings change the step:
 - With `sync_every` = s > 1, each node takes s - 1 local steps between two syncs, and the weights are then averaged
@@ -72,7 +72,8 @@ labels, and `cut` is dl/dz. `features` is the trunk's output, and `heads` the gr
 
 The ops read the model, cut, codec and optimiser from the job. With `own` = 1, gradients are scaled to each node's
 local mean. The `loss` of front_head is the sum over its rows divided by `total`. "metrics" are those of the job's
-loss, such as accuracy. graph, grads and tail live in one process between two ops, and no checkpoint holds them.
+loss, such as accuracy. graph, grads and tail live in one process between two ops, and no checkpoint holds them. Without
+`copy`, the output of split_join shares memory with its inputs.
 """
 
 from __future__ import annotations
@@ -114,13 +115,14 @@ from fog_learning.research.vertical.settings import SPLIT_MODEL_REFUSALS
 
 
 def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
+    """Return the event handler that plays the role of `peer`, one participant of the job."""
     if peer.role == "trunk":
         return Trunk(plan=plan, round_log=round_log_of(job), sampler=ClientSampler.from_job(job) or UNSET)
     return Front(plan=plan, slot=peer.slot)
 
 
 def check(job: JobFile, plan: Plan) -> None:
-    check_cut_codec(plan.wire, "method.wire")
+    check_cut_codec(plan.wire, "method.wire")  # the codec for the activations and their gradients
     if plan.round_steps % plan.sync_every:
         raise ConfigError(
             f"method.sync_every must divide method.round_steps ({plan.round_steps}), got {plan.sync_every}"
@@ -137,6 +139,7 @@ def check(job: JobFile, plan: Plan) -> None:
             f"participation.by: {job.participation.by} judges a node by its own update, but the fronts of fcddt take "
             "every step together, so that none has an update or a duration of its own; choose random or fair"
         )
+    # With `grants`, the scheduler of a radio cell decides which of the sampled nodes may send.
     if job.participation is not None and job.participation.grants:
         raise ConfigError(
             "participation.grants: a grant is for one upload in a round, "
@@ -149,6 +152,7 @@ def check(job: JobFile, plan: Plan) -> None:
             "name the last block of your module that runs on the nodes (`fogctl models show`)"
         )
     if built_in_model is not None:  # a custom module's blocks are known only on a node, where `preflight` checks them
+        # The names of the blocks do not depend on the data, so a spec for a placeholder input will do.
         plan_with_cut = replace(plan, cut=1) if plan.cut == AUTO else plan
         trunk_block_range(plan_with_cut, placeholder_spec(job.model).block_names)
 
@@ -179,6 +183,7 @@ METHOD = Method(
     plan=Plan,
     # A "slot" role runs on every node with data, and a "free" role wherever the coordinator places it.
     # `insight` marks a role that sees other nodes' activations or labels, and `casts_to` lists whom it broadcasts to.
+    # The checkpoints of a `stateful` role are replicated to another node.
     roles=(
         Role("front", Front, bound="slot", talks_to=("trunk",)),
         Role("trunk", Trunk, bound="free", stateful=True, insight=True, talks_to=("front",), casts_to=("front",)),
@@ -203,11 +208,11 @@ METHOD = Method(
     sections=("data", "train", "participation", "evaluation"),
     headline=(EVALUATION_METRICS, LOSS),  # the primary metrics, which users follow
     check=check,
-    idle=ineffective_keys,
+    idle=ineffective_keys,  # finds keys of the job file that have no effect
     preflight=preflight,
     demands=requirements,
     traffic=traffic,
-    segments=Segments("cut", cut_points),
+    segments=Segments("cut", cut_points),  # "cut" is the key of the `method` section that says where to cut
     # Each unsupported feature has a reason, which completes a sentence that begins with "method fcddt".
     refuses={
         **SPLIT_MODEL_REFUSALS,

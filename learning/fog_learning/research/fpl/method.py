@@ -57,6 +57,7 @@ class Plan(JointSettings, frozen=True, forbid_unknown_fields=True, kw_only=True)
 
     @property
     def first_shared_block(self) -> int | str:
+        """The first block after the branches, of which there is one copy for all sources."""
         return self.junction.before
 
     @property
@@ -84,6 +85,7 @@ METHOD = Method(
     messages=MESSAGES,
     ops=(
         *OPS,
+        # "split" is the label under which telemetry counts these ops.
         op_from_function("research.fcddt.ops:split_mean", "split"),  # averages the branches
         op_from_function("research.vertical.ops.training:resize_junction", "split"),
     ),
@@ -92,10 +94,11 @@ METHOD = Method(
     sections=("data", "train", "evaluation"),
     headline=(EVALUATION_METRICS, LOSS),  # the primary metrics, which users follow
     check=check,
-    idle=ineffective_keys,
+    idle=ineffective_keys,  # finds keys of the job file that have no effect
     preflight=preflight,  # checks the model on each node before the job starts
     demands=requirements,
     traffic=traffic,
+    # How the model is cut into parts that run on different nodes. The string is the key that says where.
     segments=Segments("junction.before", cut_points, junction_extra_flops, parameter_shapes),
     lockstep=True,  # all nodes advance together, and roll back together
     branches=True,  # each source has its own copy of the first blocks

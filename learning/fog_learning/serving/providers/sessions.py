@@ -28,7 +28,7 @@ def provider_session(content: bytes, provider: str, threads: int) -> Any:
 
     Raises OpError if the runtime has silently fallen back to the CPU. The runtime's own errors propagate.
     """
-    os.environ["NVIDIA_TF32_OVERRIDE"] = "0"  # TensorRT's provider has no option for it
+    os.environ["NVIDIA_TF32_OVERRIDE"] = "0"  # TensorRT's provider has no option to turn off TF32
     options = session_options(threads)
     name = RUNTIME_NAMES[provider]
     options.add_session_config_entry("session.record_ep_graph_assignment_info", "1")
@@ -41,7 +41,7 @@ def provider_session(content: bytes, provider: str, threads: int) -> Any:
             session = runtime_session(content, options=options, providers=_provider_chain(provider, threads))
         finally:
             onnxruntime.set_default_logger_severity(LOG_LEVEL_FATAL)
-            os.dup2(1, 2)
+            os.dup2(1, 2)  # back to /dev/null, where this process was started with both streams
         log.seek(0)
         if name not in session.get_providers():
             raise OpError(log.read().strip() or "ONNX Runtime could not start it, and gave no reason")

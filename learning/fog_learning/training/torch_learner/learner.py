@@ -109,6 +109,7 @@ class TorchLearner(Learner):
             raise ValueError("loss= replaces train=, and needs optimizer=")
         self._train = train
         self._evaluate = evaluate
+        # Double underscores keep these from colliding with the attributes of a user's subclass.
         self.__loss = loss
         self.__mechanism: Sequence[Any] | None = None
         """The fields of a DpSgdMechanism while `train_privately` runs, and otherwise None."""
@@ -158,7 +159,7 @@ class TorchLearner(Learner):
         return self._train(self.model, loader, *optional_arguments)
 
     def evaluate_model(self, loader: Any) -> Mapping[str, Any]:
-        """Return metrics of `self.model` on `loader`: means over the examples, or `Count`s."""
+        """Return metrics of `self.model` on `loader`: means over the examples, or `Count`s, which are summed."""
         if self._evaluate is None:
             raise NotImplementedError(
                 f"{type(self).__name__} cannot evaluate: pass evaluate=FUNCTION, or write the method evaluate_model"
@@ -190,7 +191,7 @@ class TorchLearner(Learner):
 
     def train(self, weights: Arrays, round: Round) -> tuple[Arrays, dict[str, float]]:
         self._check_setup(private=self.__mechanism is not None)
-        if not self._keep_state and round.total > 1:
+        if not self._keep_state and round.total > 1:  # the job has several rounds
             checks.check_extras(self._stateful, self.model)
         if self.uses_our_loop and self.scheduler is not None:
             checks.check_schedule_length(self.scheduler, round.total, keep_state=self._keep_state)
@@ -209,7 +210,7 @@ class TorchLearner(Learner):
                         checks.check_input(batch_inputs(self.model, loader.first_batch), shapes)
                     if math.isfinite(metrics.get("loss", 0.0)):
                         return trained, metrics
-                round.fraction = 1.0
+                round.fraction = 1.0  # the short run may have lowered it, but a full round follows
             return self._train_on(self.train_loader, weights, round)
         finally:
             # Undo the dry run. Model and optimiser may be globals, which the next instance would take as untrained.
@@ -234,7 +235,8 @@ class TorchLearner(Learner):
             round.state.update(_pack_state(self._collect_state_dicts()))
         if isinstance(loader, TruncatedLoader) and loader.skipped_s:
             spent_s = perf_counter() - started_at
-            # The node extrapolates the time of a full round from this.
+            # `skipped_s` estimates the time of the batches that were left out. The node extrapolates the time of a full
+            # round from the fraction that ran.
             round.fraction = spent_s / (spent_s + loader.skipped_s)
         trained = self._read_shared_weights()
         if self.uses_our_loop or not round.trial:  # the user's loop may step a second optimiser only every few batches
@@ -312,7 +314,7 @@ class TorchLearner(Learner):
         return self.__loss is not None and not any(is_overridden)
 
     def poisson_schedule(self) -> tuple[float, int]:
-        """Return the probability with which DP-SGD takes a row into a batch, and its steps in a round.
+        """Return the probability with which DP-SGD takes an example into a batch, and its steps in a round.
 
         The node calls this.
         """

@@ -3,6 +3,9 @@
 The kinds are `number`, `boolean`, `time` and `word` (categorical text). A column arrives as chunks, which are Arrow
 arrays of strings. Some functions also return a note that tells the user what was guessed. Notes quote no data values,
 since they leave the node that holds the data.
+
+`is_missing_word` recognises the texts that mean "no value" in any column, and `is_missing` those that do so in a column
+of numbers, booleans or times.
 """
 
 from __future__ import annotations
@@ -109,13 +112,18 @@ def infer_kind(chunks: Sequence[ArrowArray], format: TableFormat) -> ColumnKind:
         _parse_boolean(text) is not None or is_missing(text) for text in DistinctTexts.from_chunks(chunks).distinct
     ):
         return "boolean"
+    # A measurement with a unit, such as `1.5 bar`, counts as a number.
     if 2 * sum(is_number(text) or has_unit(text) for text in present) > len(present):
         return "number"
     return "time" if 2 * sum(map(is_time, present)) > len(present) else "word"
 
 
 def parse_words(chunks: Sequence[ArrowArray], format: TableFormat) -> Column:
-    """Return a column of words, keeping their spelling apart from Unicode normalisation (NFC)."""
+    """Return a column of words, keeping their spelling apart from Unicode normalisation (NFC).
+
+    The column has each row's index into the distinct words (-1 if missing), those words, and the texts that were taken
+    as missing. `format.not_missing` lists texts such as `NA` that the user has declared to be real values.
+    """
     texts = DistinctTexts.from_chunks(chunks)
     code_by_word: dict[str, int] = {}
     not_missing = {text.lower() for text in format.not_missing if text}
@@ -158,6 +166,7 @@ def parse_numbers(
         The values, and a note that may be empty.
     """
     texts = DistinctTexts.from_chunks(chunks)
+    # This file may write the numbers 0 and 1 as booleans. Looking at a few texts first rules that out cheaply.
     if any(text.lower() in BOOLEANS for text in texts.distinct[:8]) and all(
         _parse_boolean(text) is not None or is_missing(text) for text in texts.distinct
     ):
@@ -250,10 +259,10 @@ def to_epoch_seconds(values: Array) -> tuple[Array, str]:
 def _infer_day_first(texts: DistinctTexts, present: list[str]) -> tuple[bool, str]:
     """Return whether the dates begin with the day, and a note. `present` are the texts that are not missing values."""
     short_dates = [match for text in present if (match := _SHORT_DATE.match(text))]
-    first_fields = {match[1] for match in short_dates}
-    last_fields = {match[2] for match in short_dates}
-    # If the last field varies more than the first, it is probably the day and not the year.
-    if len(first_fields) <= 2 and len(first_fields) < len(last_fields):
+    first_parts = {match[1] for match in short_dates}
+    last_parts = {match[2] for match in short_dates}
+    # If the last part varies more than the first, it is probably the day and not the year.
+    if len(first_parts) <= 2 and len(first_parts) < len(last_parts):
         raise texts.error_for(
             short_dates[0].string,
             "may begin with the year; set data.format.time_format, or day_first if it does not",
