@@ -122,8 +122,9 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
     """
     policy: Policy = Policy()
     """Which jobs may run on this node, who may receive its samples, and how much it may use. The agent enforces the
-    policy whatever the coordinator places here. A key that is left out allows everything, except `modules` and
-    `capture`. So does a key without a value, but the agent warns of it, and `fog-agent check` refuses it.
+    policy whatever the coordinator places here. A key that is left out allows everything, except `modules` (code
+    shipped with jobs) and `capture` (keeping inference requests). A key without a value also allows everything, but the
+    agent warns of it, and `fog-agent check` refuses it.
 
     The names of operators, nodes and sites come from the coordinator, so the policy protects against jobs but not
     against a dishonest coordinator. Only `modules` protects against both.
@@ -138,7 +139,7 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
     link: LinkKind = "normal"
     """Set `metered` if the link to the broker is paid by the byte. The node then sends a heartbeat only every 45 s
     unless it trains or downloads, and does not probe its link. `fogctl node set --link metered` does the same from the
-    centre, but cannot undo this key.
+    coordinator, but cannot undo this key.
     """
     links: dict[Id, DeclaredLink] = {}
     """Direct links to other nodes, by node name. Placement uses them instead of its estimate from the two nodes' links
@@ -180,8 +181,8 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
     size, and halves it as needed, down to 4 KiB.
     """
     drain_s: Annotated[float, Meta(ge=0, le=86_400)] = 20.0
-    """How many seconds the agent waits after SIGTERM for the coordinator to move its tasks, and for tasks with data to
-    finish their round. systemd's `TimeoutStopSec` must be longer.
+    """How many seconds the agent waits after SIGTERM for the coordinator to move the node's tasks (its parts of
+    jobs), and for tasks with data to finish their round. systemd's `TimeoutStopSec` must be longer.
     """
     stop_s: Seconds = 10.0
     """How many seconds a worker may take to exit before it is killed."""
@@ -270,6 +271,7 @@ def require_utf8_path(path: str | Path, key: str) -> Path:
     try:
         os.fspath(path).encode()
     except UnicodeEncodeError:
+        # The name is shown as a bytes literal without its leading b.
         raise ConfigError(
             f"{key}: the name {str(os.fsencode(path))[1:]} is not UTF-8; rename the folder or choose another"
         ) from None

@@ -20,8 +20,9 @@ of a data set, and a *site* is a group of nodes that share a local network. An e
       max_kbit: 500                          # the rate limit for training and downloads
       modules: {keys: [ssh-ed25519 AAAA…]}   # whose shipped code may run here
 
-A key that is left out allows everything, except `capture` and `modules`. Only `modules` also protects against a
-dishonest coordinator, because the names of operators and sites, and the placements, all come from the coordinator.
+A key that is left out allows everything, except `capture` (keeping inference requests) and `modules`. Only `modules`
+also protects against a dishonest coordinator, because the names of operators and sites, and the placements, all come
+from the coordinator.
 """
 
 from __future__ import annotations
@@ -191,7 +192,10 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         return None
 
     def _module_refusal(self, node: str, desired: DesiredJob) -> str | None:
-        """Return why the shipped code that this node's tasks need is not trusted, or None if it is."""
+        """Return why the shipped code that this node's tasks need is not trusted, or None if it is.
+
+        Signatures are verified later, by the worker. A model group is a set of nodes that train one architecture.
+        """
         try:
             modules = pinned_modules(desired.spec)
             projects = job_projects(desired.spec)
@@ -232,13 +236,15 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
             _section(data, "public").get("name"),
             *(_section(views, source).get("data") for views in view_sections for source in views),
         ]
+        # A Learner is a user's training code. `card` describes a stored model, which may have been trained by one.
         runs_learner = "learner" in spec or _section(model, "card").get("learner")
+        # `retrain` continues the training of an earlier version, for which captured inference requests can be used.
         if trains and "retrain" in spec and not runs_learner and main_dataset not in self.privacy_budgets:
             return (
                 "captured examples count against a privacy budget here; "
                 f"set data.name to one of {_format_names((*self.privacy_budgets,))} ({CONFIG_HINT})"
             )
-        # A Learner is user code that could read any data set, so every budget applies to it.
+        # A Learner could read any data set, so every budget applies to it.
         budgeted_dataset = next((name for name in self.privacy_budgets if runs_learner or name in dataset_names), None)
         if budgeted_dataset is None:
             return None
@@ -269,6 +275,9 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         A chain leads from the entry node, which takes a request, through hops: tasks of the role "segment" that compute
         the model's later blocks of layers. Each release (a deployed version of the model) has its own chains. This
         check is a safeguard: the coordinator knows the policy, and does not choose a forbidden chain.
+
+        Only this node's own policy is checked here. So every other node gets empty terms (`RowTerms`, what a node
+        agrees to), which allow everything, and all nodes are taken to have the right to see others' samples.
         """
         if desired.deployment is None or self.rows == RowPolicies():
             return None
@@ -302,12 +311,13 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
     def _row_refusal(self, node: str, desired: DesiredJob) -> str | None:
         """Return why rows may not move between nodes as the job requires, or None if they may.
 
-        A job that moves rows between pairs of nodes is not refused, because it skips the forbidden pairs.
+        A job that moves rows between pairs of nodes is not refused, because it skips the forbidden pairs. As in
+        `_chain_refusal`, only this node's own terms are checked.
         """
         from fog_learning.job.sections import Data
 
         data = msgspec.convert(_section(desired.spec, "data"), Data)
-        if data.may_move_rows:
+        if data.may_move_rows:  # between pairs of nodes with data
             return None
         local_policy = self.for_dataset(data.name)
         site_by_node = dict(_node_sites(desired))
@@ -321,6 +331,7 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
             for sender in data_nodes:
                 if node not in (sender, receiver):
                     continue
+                # True: as far as the job is concerned, rows may go to any node.
                 if reason := row_refusal(True, sharing_node(sender), sharing_node(receiver)):
                     return f"samples of {sender} may not go to {receiver}: {reason}"
         return None
@@ -340,7 +351,7 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
 
     @property
     def text(self) -> str:
-        """A one-line summary of the policy, for people to read."""
+        """A one-line summary of the policy for people. "Training yields" means that it may pause or slow down."""
         parts = [
             f"{name} {_format_names(value)}"
             for name in ("operators", "jobs", "methods")

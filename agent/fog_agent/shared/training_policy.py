@@ -101,6 +101,7 @@ class TrainingThrottler:
     def decide_throttle(self, now: float, minute_of_day: int, gauges: Mapping[str, float]) -> Throttle:
         """Return the current throttle. Its reason quotes no measurement, so it changes only with the decision."""
         policy = self._policy
+        # Once a limit has been crossed, it is tightened by its hysteresis until the node has recovered.
         max_celsius = policy.max_celsius - TEMPERATURE_HYSTERESIS_C if self._too_hot else policy.max_celsius
         self._too_hot = bool(policy.max_celsius) and gauges.get("temperature_celsius", -math.inf) > max_celsius
         min_battery = policy.min_battery + BATTERY_HYSTERESIS if self._battery_low else policy.min_battery

@@ -2,7 +2,7 @@
 
 The setup command `fogctl broker init --rabbitmq` calls it to get one folder for each machine of the cluster. Clients
 log in with a certificate, or with a password if they are devices (clients that only send inference requests) or new
-nodes that have yet to enrol for a certificate.
+fleet nodes that have yet to enrol for a certificate.
 """
 
 from __future__ import annotations
@@ -79,10 +79,11 @@ def write_node_folders(
     """Write one folder for each host.
 
     `identities` is the fleet's certificate authority, and `admin` is the coordinator's login to RabbitMQ's management
-    API. `aliases` are extra host names for the certificate that all hosts share.
+    API. `listeners` has the ports for logins by certificate and by password. `aliases` are extra host names for the
+    certificate that all hosts share.
     """
     certified_names = list(dict.fromkeys([*hosts, *aliases, *identities.hosts_of("broker")]))
-    keys = identities.issue("broker", "broker", certified_names)
+    keys = identities.issue("broker", "broker", certified_names)  # the holder's name, and its kind
     existing_cookies = (file.read_text() for file in identities.folder.glob(f"rabbitmq-*/{COOKIE_FILE}"))
     cookie = next(existing_cookies, secrets.token_hex(24))
     shared_files = {Path(file).name: Path(file).read_text() for file in (keys.ca, keys.certificate, keys.key)}
@@ -127,7 +128,7 @@ def definitions(fleet: str, admin: RabbitMQConfig) -> str:
 
 
 def configuration(host: str, hosts: Sequence[str], listeners: Listeners, management_port: int) -> dict[str, str]:
-    """Return the configuration files of one cluster node, by file name.
+    """Return the configuration files of one RabbitMQ node, by file name.
 
     If `host` is an IP address, the node listens only there. If it is a name, the node listens on all interfaces.
     """

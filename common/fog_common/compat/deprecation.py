@@ -80,6 +80,7 @@ def keep_old_members(cls: Any, names: Mapping[str, str], keywords: Mapping[str, 
         setattr(cls, old, _forwarding_member(cls, old, new, keywords))
 
     def adopt_old_overrides(subclass: Any, /, **options: Any) -> None:
+        """Install a subclass's override of an old name under the new name too, which is the one that gets called."""
         super(cls, subclass).__init_subclass__(**options)
         for old, new in names.items():
             member = getattr(subclass, old)  # a mixin may define it, too
@@ -127,6 +128,7 @@ def _resolve_old_name(module: str, name: str, successor: ModuleType | None = Non
     if old in MODULES:
         return import_module(old)
     alias = NAMES.get(old)
+    # BECAME_PACKAGES maps a former module that is now a package to the submodule that has its old content.
     if alias is None and module in BECAME_PACKAGES and hasattr(import_module(BECAME_PACKAGES[module]), name):
         alias = f"{BECAME_PACKAGES[module]}.{name}"
     if alias is None:

@@ -49,8 +49,8 @@ def unpack(project: ShippedProject, archive: Path, folder: Path) -> None:
     """
     try:
         with archive.open("rb") as stream:
-            content = stream.read(project.file.size_bytes + 1)
-        if stored_file(content) != project.file:
+            content = stream.read(project.file.size_bytes + 1)  # the extra byte reveals a file that is too long
+        if stored_file(content) != project.file:  # compares digest and size
             raise ValueError(f"{archive} is altered or another file")
         files = _read_members(content)
         if folder.exists():

@@ -121,6 +121,7 @@ SERVING_METRICS: Final = (
         "Nodes that have failed to switch and still serve another version.",
         ("job",),
     ),
+    # To detect drift, a node compares each window (a run of sampled requests) with its reference, the first windows.
     Metric(
         "fog_serving_drift_ratio",
         "gauge",
@@ -133,6 +134,7 @@ SERVING_METRICS: Final = (
         "1 while the node reports drift, otherwise 0. It is absent while the node learns its reference.",
         ("job", "node"),
     ),
+    # A node captures requests by keeping them on its disk, to be labelled and trained on.
     Metric("fog_serving_captured_rows", "gauge", "Examples in the node's store of captured requests.", ("job", "node")),
     Metric("fog_serving_labelled_rows", "gauge", "Captured examples that have a label.", ("job", "node")),
     Metric(
@@ -153,6 +155,7 @@ METRICS: Final = (
         "fog_coordinator_clock_timestamp_seconds", "gauge", "Unix time by the coordinator's clock when it was scraped."
     ),
     Metric("fog_coordinator_disk_free_bytes", "gauge", "Free disk space in the coordinator's state folder."),
+    # The journal is the coordinator's database.
     Metric("fog_coordinator_storage_up", "gauge", "1 while the coordinator can write its journal and store results."),
     Metric(
         "fog_certificate_end_timestamp_seconds",
@@ -327,6 +330,7 @@ METRICS: Final = (
         "A Learner's accuracy in percent appears only in `fog_job_headline`.",
         ("job",),
     ),
+    # These two are for reinforcement learning, in which the agents of a job form one team.
     Metric(
         "fog_job_return",
         "gauge",
@@ -388,6 +392,7 @@ METRICS: Final = (
         "`price` (too many joules or bytes), `steady` (too little gain) or `late` (they miss rounds).",
         ("job", "codec", "reason"),
     ),
+    # A view is one version of the table that says which node runs which task.
     Metric(
         "fog_job_view", "gauge", "View number of the job. It rises when the placement of the tasks changes.", ("job",)
     ),

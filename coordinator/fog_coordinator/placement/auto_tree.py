@@ -44,6 +44,7 @@ def tree_costs_of(job: Job, file: JobFile, node_table: NodeTable, extra_nodes: I
     node_profiles = by_cost.node_profiles(
         names, {name: node for name in names if (node := node_table.get(name)) is not None}
     )
+    # The bytes and FLOPs of one round. `job.blocks` has what a worker measured of the layers of a user's own model.
     work, _ = round_work(file, len(job.roster), job.blocks)
     return TreeCosts(work, node_profiles, job.roster, convert(file.method.get("costs", {}), LinkCosts))
 
@@ -60,6 +61,7 @@ def current_tree(job: Job, costs: TreeCosts) -> Parents | None:
         for assignment in tree_assignments
         if (parent_node := assignments[assignment.parent or job.root].node) != assignment.node
     }
+    # This drops the nodes that have no data at or below them, and gives None for a cycle.
     return costs.pruned_tree(parents | {assignments[job.root].node: ""})
 
 
@@ -79,6 +81,7 @@ def best_tree(
     head_needs = TaskNeeds(HEAD_ROLE, "tree", job.memory_needs.get(HEAD_ROLE, 0), constraints_of(file, HEAD_ROLE))
 
     def can_take(node: Node, task: TaskNeeds) -> bool:
+        # A node that already runs a task of this role is not asked for the role's memory again.
         runs_role = any(assignment.role == task.role for assignment in job.assignment_index.on_node(node.node))
         return not refusals(node, replace(task, memory_bytes=0) if runs_role else task, job, busy_nodes)
 
@@ -119,11 +122,14 @@ def _may_move_root(file: JobFile, root: Assignment) -> bool:
 def assign_tree(job: Job, parents: Parents, node_table: NodeTable) -> None:
     """Assign the heads of this tree, and set each task's parent. A head that keeps its node and layer keeps its task.
 
+    A head's layer is its height in the tree, from 1. Its `home` is the (site, tier) to which it belongs.
+
     Heads normally have no checkpoint replicas, because a replica would often cross the very links that the tree avoids.
     The replacement of a lost head asks its members again. Only with compression is a replica small enough.
     """
     nodes_by_name = {name: node for name in parents if (node := node_table.get(name)) is not None}
     root = next(iter(parents))
+    # The plan lists the heads. It gives the parent of each head and of each slot as an index into that list.
     tree_plan = tree.plan_tree(
         Topology(parents={name: head or name for name, head in parents.items()}), job.roster, nodes_by_name, (), root
     )
@@ -147,7 +153,7 @@ def assign_tree(job: Job, parents: Parents, node_table: NodeTable) -> None:
                 *head.home,
                 home=head.home,
                 layer=head.layer,
-                stateful=bool(job.spec.get("compression")),
+                stateful=bool(job.spec.get("compression")),  # whether it has checkpoints, and so replicas
             )
             used_task_ids.add(task)
         heads.append(assignment)
@@ -202,6 +208,7 @@ def explain_tree(job: Job, file: JobFile, node_table: NodeTable) -> tuple[str, .
         star_cost, _ = costs.cost(star)
         lines.append(f"a star would take {_format_cost(star_cost)}")
     else:
+        # That is, no cluster has lowered the cost.
         lines.append("it is a star, because no cluster has paid so far")
     for head in heads[:MAX_CLUSTERS_SHOWN]:
         link_kinds = sorted({_LINK_DESCRIPTIONS[costs.hop(name, head).kind] for name in clusters[head]})
@@ -211,7 +218,7 @@ def explain_tree(job: Job, file: JobFile, node_table: NodeTable) -> tuple[str, .
         )
     if len(heads) > MAX_CLUSTERS_SHOWN:
         lines.append(f"and {len(heads) - MAX_CLUSTERS_SHOWN} more clusters")
-    if costs.lan_sites:
+    if costs.lan_sites:  # the sites that are modelled as a local network behind one uplink
         lines.append(
             f"assumed: each site shares an uplink of {costs.assumed_links.up_bytes_s / 1e6:.3g} MB/s (method.costs)"
         )

@@ -74,7 +74,12 @@ class CutChooser:
         placement: PlacementSection,
         utilisation: Mapping[str, float],
     ) -> None:
-        """`utilisation` maps each helper task to the fraction of its time that it computes for other entries."""
+        """Prepare the review of the entry whose task is `assignment`.
+
+        Args:
+            pool: The nodes that could be helpers. It counts how many entries use each (`entry_counts`).
+            utilisation: For each helper task, the fraction of its time that it computes for other entries.
+        """
         node = node_table.get(assignment.node)
         assert job.serving is not None and job.serving.split_state is not None and node is not None
         self._now = now
@@ -83,11 +88,13 @@ class CutChooser:
         self._node = node
         self._serving = job.serving
         self._split_state = job.serving.split_state
+        """Shared by all entries. `plan` has the job's settings for cuts, `capacities` each task's memory for blocks."""
         self._node_table = node_table
         self._pool = pool
         self._placement = placement
         self._utilisation = utilisation
         self._cuts = self._split_state.entries.setdefault(assignment.task, EntryCuts())
+        """This entry's helpers, and its chain for each version."""
         self.log_lines: list[str] = []
         """The lines that the caller should add to the job's log."""
         self.compute_s: dict[str, float] = {}
@@ -159,6 +166,7 @@ class CutChooser:
             or self._now >= choice.first_chosen_at + MAX_MEASUREMENT_WAIT_S
             or self._is_measured(served, shortlist)
         )
+        # Without a working chain, take the best one at once. If that would be a guess, the entry runs alone if it can.
         if current is None or broken_reason:
             if (
                 not measured
@@ -176,10 +184,12 @@ class CutChooser:
                 and not choice.awaits_helper
                 and any(self._load_failure(task, served.version) for task in problems)
             )
+            # `attempt` rises with each rollout of a version, and with each retry of one.
             choice.failed_attempt = self._serving.attempt if failed else None
             if best is None:
                 choice.first_chosen_at = self._now
         elif best is not None and measured:
+            # A chain that was chosen before the measurements is replaced without hysteresis.
             margin, hold_s = self._placement.hysteresis(serves=True) if choice.measured else (0.0, 0.0)
             current_price, best_price = cost_model.price(current), cost_model.price(best)
             # All better chains share one name, so that the hold time does not restart when the best one changes.
@@ -218,7 +228,9 @@ class CutChooser:
 
     def _cost_model(self, served: ServedVersion, helpers: list[str]) -> ChainCostModel:
         byte_inputs = self._report(self._task).byte_inputs
-        if byte_inputs is None:  # not reported yet, so assume that images arrive as bytes
+        # `byte_inputs` says that the inputs are integers from 0 to 255. Until that is reported, assume it of images,
+        # which are the inputs with more than two axes that are not windows of a time series.
+        if byte_inputs is None:
             byte_inputs = len(served.export.signature.inputs[0].shape) > 2 and not served.export.signature.windows
         tasks = [self._serving_task(task, served.version) for task in (self._task, *helpers)]
         return ChainCostModel(
@@ -250,7 +262,10 @@ class CutChooser:
         )
 
     def _is_measured(self, served: ServedVersion, helpers: list[str]) -> bool:
-        """Whether every task has timed its blocks, and its links to the tasks after it."""
+        """Whether every task has timed its blocks, and its links to the tasks after it.
+
+        A task's `split` lists the blocks that it has been told to load.
+        """
         split_state = self._split_state
         tasks = [self._task, *self._sort_by_tier(set(helpers))]
         if not set(helpers).issubset(self._cuts.helpers):

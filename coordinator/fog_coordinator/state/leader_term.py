@@ -44,5 +44,6 @@ class LeaderTerm:
         if claimed_term > self.term_for(node) and now >= next_claim_at:
             self._claims[node] = (claimed_term, now + MIN_CLAIM_INTERVAL_S)
             self.needs_commit = True
+            # Half of the range stays free, so that the term can keep rising after any claim.
             if claimed_term <= min(self.number + MAX_TERM_JUMP, MAX_SAFE_INTEGER // 2):
                 self.number = claimed_term + 1

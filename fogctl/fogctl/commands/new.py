@@ -56,6 +56,7 @@ def new(
     example, code_file, *other_files = TEMPLATE_FILES[template]
     file_names = ("job.yaml", code_file, *other_files)
     files = {name: (examples_folder() / example / name).read_text(encoding="utf-8") for name in file_names}
+    # A job's name has at most 32 lower-case letters, digits and hyphens.
     job_name = re.sub(r"[^a-z0-9]+", "-", folder.absolute().name.lower()).strip("-")[:32] or example
     files["job.yaml"] = files["job.yaml"].replace(f"\nname: {example}\n", "\n" + yaml.safe_dump({"name": job_name}))
     _write_project(folder, files)

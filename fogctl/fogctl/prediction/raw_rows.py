@@ -4,6 +4,7 @@
 encoded as numbers. A column of kind "word" is categorical. A model's signature describes its input tensors, with the
 datatypes of the Open Inference Protocol (BYTES for strings) and -1 for an axis of any length. Its `features` are the
 names of the table's columns, and its `columns` add their kinds, unless all are plain numbers.
+`column_inputs` pairs each input tensor with the columns that it holds.
 """
 
 from __future__ import annotations
@@ -49,38 +50,43 @@ def load_raw_rows(file: Path, load_options: LoadOptions, signature: Signature) -
         signature_columns = signature.columns
     else:
         _, signature_columns = column_inputs(signature)[0]
-    # A fill value only permits missing values here. The values that are sent come from `raw_columns`.
-    inputs = [
+    # The reader accepts missing values only in a column that has a fill value. Any number will do, because the
+    # values that are sent come from `raw_columns`, which are not filled in.
+    input_columns = [
         InputColumn(column.name, column.kind, fill=0.0 if column.optional else None) for column in signature_columns
     ]
-    samples = load_prediction_inputs(file, load_options, (-1,), inputs)
+    loaded_rows = load_prediction_inputs(file, load_options, (-1,), input_columns)  # (-1,): each row is a flat vector
     if signature.columns:
         # A marker of missing values, such as NA, may be a word of the model's vocabulary, so read it again as a word.
-        missing_markers = [marker for column in samples.raw_columns for marker in column.missing_markers]
+        missing_markers = [marker for column in loaded_rows.raw_columns for marker in column.missing_markers]
         if missing_markers:
             not_missing = (*load_options.format.not_missing, *missing_markers)
             table_format = replace_struct(load_options.format, not_missing=not_missing)
-            reloaded = load_prediction_inputs(file, replace(load_options, format=table_format), (-1,), inputs)
-            samples = replace(samples, raw_columns=reloaded.raw_columns, notes=reloaded.notes)
+            reloaded = load_prediction_inputs(file, replace(load_options, format=table_format), (-1,), input_columns)
+            loaded_rows = replace(loaded_rows, raw_columns=reloaded.raw_columns, notes=reloaded.notes)
     values = {
         declared.name: column_texts(column) if declared.kind == "word" else column.values
-        for declared, column in zip(signature_columns, samples.raw_columns, strict=True)
+        for declared, column in zip(signature_columns, loaded_rows.raw_columns, strict=True)
     }
-    return samples, input_arrays(values, signature)
+    return loaded_rows, input_arrays(values, signature)
 
 
 def load_rows_by_input(
     file: Path, load_options: LoadOptions, signature: Signature
 ) -> tuple[PredictionInputs, list[Array]]:
     """Do the same as `load_raw_rows` for a model that has a separate input for each column."""
-    inputs = [InputColumn(spec.name, "word" if spec.datatype == "BYTES" else "number") for spec in signature.inputs]
-    column_names = tuple(column.name for column in inputs)
-    samples = load_prediction_inputs(file, replace(load_options, features=column_names), (-1,), inputs)
+    input_columns = [
+        InputColumn(spec.name, "word" if spec.datatype == "BYTES" else "number") for spec in signature.inputs
+    ]
+    column_names = tuple(column.name for column in input_columns)
+    loaded_rows = load_prediction_inputs(file, replace(load_options, features=column_names), (-1,), input_columns)
     values = (
         np.array(column_texts(column), object) if column.kind == "word" else column.values
-        for column in samples.raw_columns
+        for column in loaded_rows.raw_columns
     )
-    return samples, input_arrays({name: x[:, None] for name, x in zip(column_names, values, strict=True)}, signature)
+    return loaded_rows, input_arrays(
+        {name: x[:, None] for name, x in zip(column_names, values, strict=True)}, signature
+    )
 
 
 def served_signature(features: tuple[str, ...], shape: tuple[int, ...], inputs: Sequence[InputColumn]) -> Signature:
@@ -121,5 +127,5 @@ def rows_from_request(
         for row in zip(*(values[name] for name in signature.features), strict=True)
     ]
     options = LoadOptions(features=signature.features)
-    samples = inputs_from_values(file, rows, has_names=True, options=options, shape=(-1,), inputs=inputs)
-    return samples if by_name else replace(samples, assumed_column_order=tuple(values))
+    loaded_rows = inputs_from_values(file, rows, has_names=True, options=options, shape=(-1,), inputs=inputs)
+    return loaded_rows if by_name else replace(loaded_rows, assumed_column_order=tuple(values))

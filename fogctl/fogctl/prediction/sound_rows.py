@@ -36,7 +36,7 @@ SOUND_SUFFIXES: Final = (
 
 
 def load_sound_samples(path: Path, sound: SoundInput) -> PredictionInputs | None:
-    """Return samples whose `x` holds the path of each recording, or None if `path` is some other kind of file.
+    """Return inputs whose `x` holds the path of each recording, or None if `path` is some other kind of file.
 
     `path` is one recording, a folder of recordings, or a folder with a subfolder for each label.
     """
@@ -61,6 +61,7 @@ def _sounds_in(folder: Path) -> list[Path]:
 
 def _sound_samples(files: dict[str, Path], labels: tuple[str, ...], sound: SoundInput) -> PredictionInputs:
     max_duration_s = sound.length / sound.rate
+    # A recording may be too long by one audio sample, which lasts 1 / rate seconds.
     truncated_files = [name for name, file in files.items() if _wav_duration_s(file) > max_duration_s + 1 / sound.rate]
     notes: tuple[str, ...] = ()
     if truncated_files:

@@ -20,6 +20,7 @@ def init(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Argum
     """
     layers = parse_block_names(params.get("layers"))
     full_weights = backend.initial_arrays()
+    # `shared_blocks` resolves the list, with its exclusions, to the names of blocks.
     weights = full_weights.only(shared_blocks(layers, full_weights)) if layers else full_weights
     example_count = {"examples": float(backend.count_rows(int(params["slot"])))} if "slot" in params else {}
     return {"weights": weights}, {"bytes": float(weights.size_bytes), **example_count}

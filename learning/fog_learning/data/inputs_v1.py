@@ -31,7 +31,8 @@ def measure_v1_inputs(name: str, path: Path) -> tuple[Inputs, int]:
         path: The file or folder of the data set.
 
     Returns:
-        The shape, normalisation, feature names and class names of the model, and the number of classes.
+        The model's input shape, normalisation ((x - shift) / divide), feature names and class names, and the number of
+        classes.
 
     Raises:
         DataError: The path holds no data set.
@@ -58,9 +59,12 @@ def _table_inputs(name: str, train: Path, test: Path | None) -> tuple[Inputs, in
     labels = [str(int(text)) if text.isdecimal() else text for text in label_texts]
     x = train_rows.x
     if not test:
+        # The last two arguments seed the choice.
         train_indices, _ = stratified_split(np.array(labels), HOLDOUT_FRACTION, "split", name)
         x = x[train_indices]
+    # Only the inputs are measured, so zeros stand in for the labels.
     scale = scale_from_moments(compute_moments(x.astype(np.float32), np.zeros(len(x), np.int64)))
+    # If all labels are integers of up to four digits, they are the class numbers. Otherwise they are class names.
     are_class_indices = all(label.isdecimal() and len(label) <= 4 for label in labels)
     classes = () if are_class_indices else tuple(map(normalise_label, sorted(set(labels))))
     inputs = Inputs(x.shape[1:], scale.shift, scale.divide, features=features, classes=classes)

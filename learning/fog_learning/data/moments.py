@@ -24,7 +24,10 @@ Array = np.ndarray[Any, Any]
 
 
 def describe_examples(dataset: Dataset, data: Data) -> ExampleSummary:
-    """Summarise the training part: its shape, its names, and the moments that the job's `data.scale` needs."""
+    """Summarise the training part: its shape, its names, and the moments that the job's `data.scale` needs.
+
+    `windows`, `image` and `text` record how a time series was cut, images were resized and texts were tokenised.
+    """
     known_scale = dataset.scale if data.scale == "shared" else None
     needs_moments = known_scale is None and data.scale in ("shared", "per_node")
     if dataset.columns:
@@ -96,12 +99,13 @@ def _channel_moments(x: Array) -> tuple[tuple[float, ...], tuple[float, ...]]:
     first_values = np.asarray(x[:1]).reshape(channels, -1)[:, :1].astype(np.float64)
     mean, m2 = np.zeros(channels), np.zeros(channels)
     count = 0
-    for block in iter_row_blocks(x):
-        chunk = block.reshape(len(block), channels, -1).astype(np.float64)  # (rows, channels, positions)
+    for rows in iter_row_blocks(x):
+        chunk = rows.reshape(len(rows), channels, -1).astype(np.float64)  # (rows, channels, positions)
         chunk -= first_values
         chunk_mean = chunk.mean(axis=(0, 2))
         chunk_count = chunk.shape[0] * chunk.shape[2]
         chunk -= chunk_mean[:, None]
+        # Merge the chunk's moments into the running ones, by the parallel formula of Chan et al.
         delta = chunk_mean - mean
         chunk_weight = chunk_count / (count + chunk_count)
         m2 += np.einsum("rcp,rcp->c", chunk, chunk) + delta * delta * count * chunk_weight
@@ -110,4 +114,5 @@ def _channel_moments(x: Array) -> tuple[tuple[float, ...], tuple[float, ...]]:
     return tuple((mean + first_values[:, 0]).tolist()), tuple(m2.tolist())
 
 
+# Lets users still import the names that were renamed or moved out of this module.
 keep_old_names(__name__)

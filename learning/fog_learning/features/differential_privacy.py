@@ -3,7 +3,8 @@
 The noise hides either each row of data (DP-SGD, Abadi et al. 2016) or each node (DP-FedAvg, McMahan et al. 2018). Most
 rules refuse a setting that would release something about the data without noise. Each `Conflict` gives a setting that
 cannot be combined with it, the reason that the user is shown, and optionally the test that detects it. `job.learner` is
-the user's own training code, if there is any.
+the user's own training code, if there is any. A job "evaluates privately" if the nodes evaluate on their own held-out
+rows, with noise.
 """
 
 from __future__ import annotations
@@ -69,6 +70,7 @@ def _has_invalid_class_list(job: JobFile) -> bool:
 
 def _unsupported_metric_errors(job: JobFile) -> dict[str, str]:
     metrics = job.learner.resolved_metrics if job.learner and job.evaluates_privately else {}
+    # A metric with a `formula` is computed from counts that the nodes would have to release.
     unsupported_names = [name for name, metric in metrics.items() if name != "accuracy" or metric.formula]
     return {f"learner.metrics.{name}": f"{_ONLY_ACCURACY_REASON}; remove the metric" for name in unsupported_names}
 
@@ -124,6 +126,7 @@ FEATURE: Final = Feature(
         Conflict("data.scale", MEASURED_SCALE_REASON, _measures_scale),
         Conflict("data.missing: mean", "the means of the columns would get no noise; give a number"),
         Conflict("data.views", "every node would spend privacy on the same examples; remove the section"),
+        # A side head is an extra classifier at which a confident prediction exits the model early.
         Conflict("model.exits", "the thresholds of side heads come from rows without noise; remove the key"),
         Conflict(
             "loss: reconstruction",
@@ -139,7 +142,7 @@ FEATURE: Final = Feature(
             "it must name each of the model.classes outputs once; correct the list",
             _has_invalid_class_list,
         ),
-        *NODE_EXPOSURE_CONFLICTS,
+        *NODE_EXPOSURE_CONFLICTS,  # settings that reveal something about a node by other means than its update
     ),
 )
 PER_ROW: Final = Feature(
@@ -173,7 +176,8 @@ PER_NODE: Final = Feature(
         Conflict(
             "method.name",
             "one server must see and clip all updates; use fedavg, or unit: row",
-            # `summed` is set if the method's server needs only the weighted mean of the updates.
+            # `summed` is set if the method's server needs only the weighted mean of the updates. A job with the
+            # section `rounds` is asynchronous, and is refused by one of the UPDATE_EXPOSURE_CONFLICTS instead.
             lambda job: not method_of(job).summed and not job.rounds,
         ),
         Conflict(
@@ -181,11 +185,12 @@ PER_NODE: Final = Feature(
             "the noise is sized for the mean of the clipped updates; remove the key",
             _names_other_rule_than_mean,
         ),
+        # `contributions` computes each node's share of a round's gain.
         Conflict("contributions", "the value of a single update would get no noise; remove the key, or set unit: row"),
         Conflict(
             "compression", "its figures about single updates would get no noise; remove the section, or set unit: row"
         ),
         Conflict("method.layers", "the personalised blocks would get no noise; remove the key"),
-        *UPDATE_EXPOSURE_CONFLICTS,
+        *UPDATE_EXPOSURE_CONFLICTS,  # settings that keep an update from hiding among the others of its round
     ),
 )

@@ -27,10 +27,12 @@ def local_name(reference: str) -> str:
 
 
 def pinned_base_files(model: Mapping[str, Any]) -> dict[str, StoredFile]:
-    """Return the registry files that a submitted `model` section needs, by `NAME:N`: its weights and pretrained base.
+    """Return the registry files that a submitted `model` section needs, by their reference `NAME:N`.
 
-    A job that exports a trained model has that model's description in `card`. It needs the weights from which the
-    training started only if the trained file leaves out the frozen ones, and exactly then the card has a `seed`.
+    These are its initial weights, and its base: the pretrained network that `model.source` names.
+
+    A job that exports a trained model has that model's description in `card`. If the trained file leaves out the frozen
+    weights, the export also needs the weights from which the training started. The card has a `seed` only in that case.
 
     Raises:
         ConfigError: The section is malformed.

@@ -38,6 +38,7 @@ def export_job_spec(version: ModelVersion, precision: Precision, caller_names_da
         "nodes": {"count": 1},
     }
     # The export must not use rows that differential privacy protects, because its measurements get no noise.
+    # `privacy.data` names the protected data set, and `version.data` the one on which the version was trained.
     if card.privacy and card.privacy.data and not caller_names_data:
         if precision != "float32":
             raise ConfigError(
@@ -46,6 +47,7 @@ def export_job_spec(version: ModelVersion, precision: Precision, caller_names_da
             )
     elif version.data_keys:  # the `data` section of the job that trained the version
         spec |= {"data": dict(version.data_keys), "seed": version.seed}
+        # The views say which part of an example each source of the model sees. An export takes them in `method`.
         spec["method"]["views"] = spec["data"].pop("views", {})
     elif version.data or caller_names_data:
         spec["data"] = {
@@ -54,6 +56,7 @@ def export_job_spec(version: ModelVersion, precision: Precision, caller_names_da
             "features": list(card.inputs.features if card.inputs else ()),
         }
     elif card.learner is UNSET and (precision != "float32" or card.model.get("exits")):
+        # `job` names the job that produced the version, and is empty for a pushed one.
         reason = "was trained without a data set" if version.job else "was pushed, so its data is unknown"
         float32_hint = "" if card.model.get("exits") else "; `--precision float32` needs none"
         raise ConfigError(f"{version.ref} {reason}; name a data set of the nodes: --set data.name=NAME{float32_hint}")

@@ -85,7 +85,7 @@ _FACTORY_PATTERN = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*")
 def is_custom_model(model: Mapping[str, Any]) -> bool:
     """Whether torch is needed to find out what a `model:` section trains.
 
-    That is the case for a custom module, and for a pretrained model of which more than the head is trained.
+    That is the case for a custom module, and for a pretrained model of which more than the final layer is trained.
     """
     return "import" in model or "module" in model or (is_pretrained(model) and model.get("train", "head") != "head")
 
@@ -110,7 +110,9 @@ def check_model(model: dict[str, Any]) -> None:
 def resolve_model(
     model: dict[str, Any], input_shape: Shape | None, classes: int | None, allow_models: Sequence[str] | None = None
 ) -> ModelSpec:
-    """Return the spec of a job's `model:` section for data of this shape. The user's factory is not loaded.
+    """Return the spec of a job's `model:` section for data of this shape.
+
+    A custom module's factory, the user's callable that builds it, is not loaded.
 
     Args:
         model: The section. It has `name` with that model's parameters, or `import` or `module` with `arguments`. It may
@@ -128,10 +130,11 @@ def resolve_model(
     shape = declared_shape or input_shape
     outputs = declared_classes or classes
     if entry is not None and entry.reconstructs:
-        outputs = 1
+        outputs = 1  # a placeholder, because such a model needs no classes
     if isinstance(parameters, Pretrained):
         if outputs is None:
             raise ConfigError("the number of classes is not known here; set model.classes in the job file")
+        # This describes the part that the job trains. The pretrained model decides the input shape.
         return trained_spec(parameters, (), outputs)
     if shape is None or outputs is None:
         raise ConfigError(
@@ -234,6 +237,7 @@ def _parse_model_section(model: dict[str, Any]) -> tuple[ModelEntry | None, Any,
             raise ConfigError(f'model.import must look like "package.module:Factory", got {factory!r}')
         if not isinstance(arguments, dict) or any(not isinstance(key, str) for key in arguments):
             raise ConfigError("model.arguments must be a mapping of names to values")
+        # `send_frozen` makes the nodes also exchange the parameters that are not trained.
         if not isinstance(remaining_keys.pop("send_frozen", False), bool):
             raise ConfigError("model.send_frozen must be true or false")
         if remaining_keys:

@@ -18,9 +18,9 @@ from fog_learning.models.module_cuts import probe_examples
 def frozen_names(module: nn.Module, input_shape: Shape, initial_weights: Mapping[str, Tensor]) -> frozenset[str]:
     """Find the frozen parameters and buffers that forward passes in training mode leave unchanged.
 
-    A buffer counts only inside a submodule whose parameters are all frozen, because others may change later, as a
-    moving average does. If one buffer of a layer changes, as BatchNorm's counter does, none of that layer's buffers
-    counts as frozen.
+    A buffer counts as frozen only inside a submodule whose parameters are all frozen. Any other buffer might change
+    later in training, as a moving average does. If one buffer of a layer changes, as BatchNorm's counter does, none of
+    that layer's buffers counts as frozen.
 
     Args:
         module: A module on the CPU, whose weights are overwritten.
@@ -39,7 +39,7 @@ def frozen_names(module: nn.Module, input_shape: Shape, initial_weights: Mapping
                 parameter.add_(0.5)  # reveals tensors that follow the trained ones, such as a moving average
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(0)
-        examples = probe_examples(module, input_shape, 2)
+        examples = probe_examples(module, input_shape, 2)  # a batch of two random inputs
         for batch in (torch.zeros_like(examples), examples):
             # The module may refuse made-up values. A separate check runs it on real examples before the job starts.
             with suppress(Exception):

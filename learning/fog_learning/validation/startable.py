@@ -1,7 +1,7 @@
 """Finds what would keep a valid job from starting on any set of nodes, from its file and without building its model.
 
-These checks are for a job that is about to be submitted. A job that is already stored must stay readable, so `job_from`
-makes none of them.
+These checks are for a job that is about to be submitted. A job that is already stored must stay readable, so the reader
+of job files makes none of them.
 
 The job's method is its learning algorithm, and the plan is its parsed `method` section. A slot is one node's part of
 the training data, and a block is a top-level layer of the model.
@@ -36,6 +36,8 @@ def check_startable(job: JobFile) -> None:
     """Raise a ConfigError, which begins with the key at fault, if the coordinator or the nodes would refuse the job."""
     method, plan = plan_of(job)
     check_placement(job, method)
+    # `topology.layers` groups the nodes into clusters. `stated_slots` is the number of nodes with data that the job
+    # file asks for, or 0 if it takes all that match.
     if job.given_topology.layers and job.stated_slots == 1:
         raise ConfigError(
             "topology.layers: a cluster needs 2 members, and the job has 1 node; use more nodes, or remove the key"
@@ -48,7 +50,7 @@ def check_startable(job: JobFile) -> None:
     if is_pretrained(job.model):  # its architecture is not known yet
         return
     spec = _resolve_model_spec(job, method)
-    if method.branches:
+    if method.branches:  # each node has its own first layers of the model
         _check_sources(job, method)
     if is_custom_model(job.model):
         return
@@ -64,7 +66,7 @@ def check_startable(job: JobFile) -> None:
         problems = method.preflight(ModelFacts(effective_spec.name, weighted_blocks), plan)
         if problems:
             raise ConfigError(problems[0])
-    if spec is not None and method.gives_model:
+    if spec is not None and method.gives_model:  # some methods have a result that is not a model
         _check_size(job, method, plan, spec)
 
 
@@ -121,6 +123,7 @@ def _check_data(job: JobFile) -> None:
         raise ConfigError(
             f"data.partition.kind: {partition.kind} needs classes, but this job is a regression; use iid or shards"
         )
+    # If the nodes see different features (views) of the examples, the model is sized for the default one.
     dataset_shape = known_shape(data.name, job.regression, data.view(data.default_view_slot))
     if dataset_shape is None:
         return
@@ -186,7 +189,10 @@ def _resolve_model_spec(job: JobFile, method: Method) -> ModelSpec | None:
 
 
 def _check_size(job: JobFile, method: Method, plan: Struct, spec: ModelSpec) -> None:
-    """Refuse a model that is too large for one transfer. The result is sent in full despite compression or a cut."""
+    """Refuse a model that is too large for one transfer.
+
+    The job's result, which has the blocks that the nodes share, is sent whole even with compression or split learning.
+    """
     shapes = spec.parameter_shapes() if method.segments is None else method.segments.shapes(job, plan, spec)
     shared_block_names = shared_blocks(method.shared(plan), shapes)
     parameter_count = sum(prod(shape) for name, shape in shapes.items() if name.partition(".")[0] in shared_block_names)

@@ -44,7 +44,10 @@ class AirTransmission(Struct, frozen=True, kw_only=True):
 
 
 class AirChannel:
-    """The `LinkMode` in which all nodes with a strong enough channel transmit at once.
+    """The way of carrying a round's updates (a `LinkMode`) in which all nodes with a strong channel transmit at once.
+
+    A channel is too weak if its power gain is below `cutoff` times the mean gain at the cell's edge. The cell's band is
+    divided into resource blocks, each `block_hz` wide.
 
     Fading and noise depend only on the seed, the round and the node, so a repeated round gets the same draws.
     """
@@ -57,7 +60,7 @@ class AirChannel:
         self._noise_w = self._channel.noise_w + model.up_interference_w
         self._min_gain = model.air.cutoff * float(self._channel.gain(model.radius_m))
         self.nodes: dict[int, GrantCandidate] = {}
-        """The latest estimates for each slot's node."""
+        """The name and distance of each slot's node, as last passed to `grants`."""
         self.idle_s = 2 * model.latency_s
         """The duration of a round in which no node may send."""
         self.silent: dict[int, set[int]] = {}
@@ -77,8 +80,8 @@ class AirChannel:
     def grants(self, round_number: int, candidates: Sequence[GrantCandidate]) -> list[Grant]:
         """Grant every node whose channel is above the cutoff.
 
-        The grants have no bytes or dedicated block, because a node's only digital message is a short report of
-        its signal's norm, which uses the shared band.
+        A grant here reserves neither bytes nor a resource block. The only digital message that a node sends is a short
+        report of its signal's norm, and that uses the shared band.
         """
         self.nodes |= {candidate.slot: candidate for candidate in candidates}
         weak = {

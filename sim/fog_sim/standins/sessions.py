@@ -34,6 +34,7 @@ RUN_S: Final = 0.001
 
 class StandinSessions(SessionBackend):
     def open(self, content: bytes, export: Export, run_bytes: int) -> Runnable:
+        """Load a model file. `run_bytes`, the memory limit of one run, is ignored."""
         if b"standin:broken" in content:
             raise OpError("it is not a model")
         return _StandinSession(content, export.signature)
@@ -58,6 +59,7 @@ class _StandinSession:
         self._failing = b"standin:failing" in content
 
     def options(self) -> Terminable:
+        """Return the options through which a real run can be aborted. A stand-in ignores them."""
         return SimpleNamespace(terminate=False)
 
     def run(self, outputs: list[str], feed: Feed, options: Terminable | None = None) -> list[NDArray[Any]]:
@@ -77,7 +79,8 @@ class _StandinSession:
         return 2 * RUN_S if self._slow else RUN_S
 
     def _output(self, spec: TensorSpec, row: bytes) -> NDArray[Any]:
-        shape = [abs(size) for size in spec.shape[1:]]
+        """Return values near 1, with a peak at the predicted class. The file's digest decides only the noise."""
+        shape = [abs(size) for size in spec.shape[1:]]  # an axis of any length (-1) gets the length 1
         # 16-bit noise divided by 2^23 stays below 1 %.
         values = 1.0 + np.frombuffer(blake3(self._digest + row).digest(2 * prod(shape)), "<u2") / (1 << 23)
         class_shift = 1 if self._disagrees else 0

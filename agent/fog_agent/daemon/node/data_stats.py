@@ -1,6 +1,7 @@
 """Answers an operator's query for the statistics of a data set on this node.
 
-A child process computes and encrypts them, because the agent's daemon imports neither numpy nor cryptography.
+A child process (the "reader") computes and encrypts them, because the agent's daemon imports neither numpy nor
+cryptography.
 """
 
 from __future__ import annotations

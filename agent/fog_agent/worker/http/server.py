@@ -51,6 +51,7 @@ class HttpServer:
             log_level="error",
             access_log=False,
             proxy_headers=False,
+            # In whole seconds, and never shorter than the timeout that the acceptor enforces.
             timeout_keep_alive=int(config.client_timeout_s) + 1,
         )
         try:
@@ -66,6 +67,7 @@ class HttpServer:
                 http="h11",  # unlike httptools, it limits the size of a request's headers
                 limit_concurrency=config.max_connections + 1,  # uvicorn counts the new connection too
                 server_header=False,
+                # A relative path refers to systemd's $CREDENTIALS_DIRECTORY, if that is set.
                 ssl_certfile=credential_path(config.tls_cert) if tls else None,
                 ssl_keyfile=credential_path(config.tls_key) if tls else None,
             )

@@ -65,7 +65,7 @@ class SlotInfo(Struct, frozen=True, kw_only=True):
     """The job's first primary metric on the slot's held-out rows, for the model of `rated_round`."""
     rated_round: int | None = None
     held_out: bool = False
-    """The job's key `adaptation.held_out` keeps the whole slot out of training."""
+    """Whether the job's key `adaptation.held_out` keeps the whole slot out of training, not just some of its rows."""
     adapted: tuple[AdaptedEvaluation, ...] = ()
     """The evaluations of the last round's model after local fine-tuning, in a job with `adaptation`."""
     model: str = ""
@@ -98,7 +98,7 @@ class EvaluatedPeer(Struct, frozen=True, kw_only=True):
 
 
 class PeerModelInfo(Struct, frozen=True, kw_only=True):
-    """A peer's part in a result that is the mean of the peers' last models."""
+    """For a result that is the mean of the peers' last models, `part` says what became of one peer's model."""
 
     slot: int
     node: str

@@ -49,10 +49,10 @@ BATCHES: Final = (25, 50, 100, 150, 200, 300, 400, 600, 800)
 WIDTHS: Final = (16, 32, 64, 128, 256)
 SYNC_INTERVALS: Final = (1, 2, 5, 10)
 LONGER_SYNC_INTERVALS: Final = (5, 10)
-"""Further values of sync_every that are simulated at every size."""
+"""Further values of sync_every that are simulated for every number of FNs."""
 BASE_LOAD_NETWORK: Final = Network(access_bits_s=1.12e6, trunk_bits_s=11.2e6)
 """The default network with both rates divided by one factor. The factor is fitted so that critical traffic alone takes
-the paper's 20 % of the bandwidth, averaged over the fleet sizes.
+the paper's 20 % of the bandwidth, averaged over the numbers of FNs.
 """
 BASE_LOAD_TRAFFIC: Final = {"whole tensors": LearningTraffic(), "scaled tensors": LearningTraffic(scale=0.027)}
 """The learning traffic on BASE_LOAD_NETWORK. The scale is fitted so that CC takes the paper's mean bandwidth. FL, FCDDT
@@ -119,9 +119,10 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
             "full-duplex link to one switch, the switch a 10 Gbit/s link to the cloud; store and forward, 10 us in "
             "the switch, frames of 1500 B (learning: 9000 B) + 38 B, queues first in first out, no priorities.",
             "Two-layer MLP on MNIST, cut after the hidden layer: B = 200, h = 64, float32, "
-            "sync_every = 2 (`cut_gradient`). FCDDT sends B·h values up and down in each step, "
-            "and |w_local| up and down in each second one (sync_every 5 and 10: "
-            "each fifth and tenth, counted over all hyperperiods); FL |w| up and down; CC B·d up.",
+            "sync_every = 2, and the cloud returns the gradient at the cut (`cut_gradient`). In each step, FCDDT sends "
+            "B·h values up and down. In every second step it also sends the FN's own parameters up and down (in every "
+            "fifth or tenth with sync_every 5 or 10, counted across hyperperiods). In each step, FL sends all "
+            "parameters up and down, and CC sends B input images up.",
             (
                 "A learning step each 1000 ms: the cloud asks all FNs at once (1200 B), each answers, "
                 "then the cloud sends to all at once."
@@ -130,13 +131,13 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
             "neighbours in a ring (1400 B, answer 4000 B) each 200, 300 or 400 ms, drawn by the seed; "
             "phases are drawn by the seed, the same for all methods. Answers are sent at once.",
             f"Means over {hyperperiod_count(settings, 18)} to {hyperperiod_count(settings, 4)} hyperperiods "
-            f"of {HYPERPERIOD_S:g} s with other phases (the paper: one hyperperiod), then over the seeds; "
+            f"of {HYPERPERIOD_S:g} s with different phases (the paper uses one), then over the seeds; "
             "std is over the seeds.",
             "Bandwidth: the paper does not say what its percentages refer to, and no single link rate gives both its "
             "delays and its percentages (5000 B in about 50 us need about 1 Gbit/s, where this traffic is below 1 %). "
             "Ours is bytes carried over what all links could carry.",
             f"At the paper's base load: the same network with {_format_link_rates(BASE_LOAD_NETWORK)}, "
-            f"fitted to {PAPER_WITHOUT_LEARNING[1]:g} % without learning traffic as a mean over the sizes. "
+            f"fitted to {PAPER_WITHOUT_LEARNING[1]:g} % without learning traffic as a mean over the numbers of FNs. "
             f"Scaled tensors have {BASE_LOAD_TRAFFIC['scaled tensors'].scale:g} times the size, fitted to the paper's "
             f"mean bandwidth of CC. Means over {hyperperiods} hyperperiods, each from empty queues.",
         ],
@@ -188,10 +189,10 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
 
 
 def hyperperiod_count(settings: ExperimentSettings, nodes: int) -> int:
-    """Return how many hyperperiods to average over.
+    """Return how many hyperperiods to average over. Each is one of the `samples` of `simulate`.
 
-    A smaller fleet exchanges fewer messages, and so needs more. The count is rounded up so that it contains the exact
-    proportion of averaging steps for each of SYNC_INTERVALS.
+    Fewer FNs exchange fewer messages, and so need more hyperperiods. The count is rounded up to a multiple of each
+    `sync_cycle`, the number of hyperperiods after which the averagings fall on the same steps again.
     """
     cycle = lcm(*(LearningTraffic(sync_every=every).sync_cycle for every in SYNC_INTERVALS))
     return cycle * ceil((60 if settings.quick else 100) * 18 / nodes / cycle)
@@ -272,7 +273,7 @@ def _report_ratios(outcome: ExperimentOutcome, means: dict[tuple[int, str], Mean
 def _report_order(
     outcome: ExperimentOutcome, means: dict[tuple[int, str], MeanCost], fcddt: str, scenario: str = ""
 ) -> None:
-    """Judge whether FCDDT < FL < CC holds at every fleet size. `fcddt` names the column that stands for FCDDT."""
+    """Judge whether FCDDT < FL < CC holds for every number of FNs. `fcddt` names the column that stands for FCDDT."""
     for index, metric in enumerate(("delay", "bandwidth")):
         violations = [
             str(n) for n in PAPER if not means[n, fcddt][index] < means[n, "FL"][index] < means[n, "CC"][index]
@@ -320,7 +321,7 @@ def _report_delay_growth(outcome: ExperimentOutcome, means: dict[tuple[int, str]
 
 
 def _report_bytes(outcome: ExperimentOutcome) -> None:
-    """Compare the simulated bytes with the formula; per FN they depend neither on the seed nor on the size."""
+    """Compare the simulated bytes with the formula; per FN they depend neither on the seed nor on the FN count."""
     rows, violations = [], []
     learning_rows = [row for row in outcome.rows if row.unit == "us" and row.extra_json["values_per_fn_and_step"]]
     for row in learning_rows:
@@ -472,6 +473,7 @@ def _report_base_load_table(
             load, load_std = mean_std([100 * result.load for result in seed_runs])
             means[nodes, method] = MeanCost(delay, load)
             paper_us, paper_load = PAPER[nodes].get(method, (None, None))
+            # `busiest` is the traffic offered to the busiest link, as a fraction of its rate.
             note = "overloaded" if any(result.busiest > 1 for result in seed_runs) else ""
             rates = {"access_bits_s": BASE_LOAD_NETWORK.access_bits_s, "trunk_bits_s": BASE_LOAD_NETWORK.trunk_bits_s}
             make_row = partial(TableRow, row=f"{nodes} FNs", note=note, extra_json=rates)

@@ -20,9 +20,9 @@ from fog_lab.papers.fpl.learning import ARMS, PROX_MU, FiveSourceSetup, Learning
 FULL_SETUP: Final = FiveSourceSetup()
 QUICK_SETUP: Final = FiveSourceSetup(examples=1280, test_examples=1200)
 JOINT_ARMS: Final = ("FPL J→F2", "FPL J→F1")
-"""The variants of FPL, in which a junction layer J merges the sources' features before the layer F2 or F1."""
+"""The variants of FPL, in which a junction layer J merges the sources' features before fully connected layer F2 or F1."""
 AVERAGED_ARMS: Final = tuple(arm for arm in ARMS if arm.startswith("gFL"))
-"""The variants of gFL, in which each source has its own model and only some layers are averaged."""
+"""The variants of gFL, the paper's federated learning: each source has a model, and some layers are averaged."""
 
 
 class FiveSourceRuns(Struct, frozen=True):
@@ -78,13 +78,14 @@ def new_outcome(results: FiveSourceRuns) -> ExperimentOutcome:
             f"Training stops once {setup.patience} epochs in a row have not lowered the validation loss, "
             f"at the latest after {setup.epochs}. All figures are those of the epoch with the lowest one. "
             "The validation set is the test part, for all methods alike.",
-            "gFL: each source has its own model; the named blocks are averaged after each epoch, with FedProx (mu "
-            f"= {PROX_MU:g}), and Adam is reset. Transfer images: one model; a step takes a batch of each source. "
-            "Both have one answer per source: their validation loss is the mean of the five.",
+            "In gFL, each source trains its own model with FedProx "
+            f"(mu = {PROX_MU:g}). After each epoch, the layers in the method's name are averaged and Adam is reset. "
+            "Transfer images is centralised training of one model, in which a step takes a batch from each source. "
+            "Both make one prediction per source, so their validation loss is the mean of the five.",
         ],
         simulated=[
-            "Training is real: the ops of the jobs, one after another in one process. "
-            "Over nodes the same ops give the same model (see `fogctl docs fpl`).",
+            "Training is real: the jobs' tensor computations run one after another in one process. "
+            "Distributed over nodes, they give the same model (see `fogctl docs fpl`).",
         ],
     )
 

@@ -51,8 +51,9 @@ class HarRun(Struct, frozen=True):
     def fit_and_evaluate(self, model: str, weight: float, validating: bool, seed: int = 0) -> PersonErrors:
         """Fit one kind of model, and return its errors on the test part or, if `validating`, on the validation part.
 
-        `weight` scales the model's penalty, which is |w|², the squared distances to the mean model, or MOCHA's
-        `coupling`. Validation minimises MOCHA's objective directly, which is far cheaper than running its rounds.
+        `model` names the kind. `weight` scales its penalty, which is |w|² for GLOBAL and LOCAL, and the squared
+        distances to the mean model for MEAN_REGULARISED. For MOCHA it is the job's `coupling`. Validation minimises
+        MOCHA's objective directly, which is far cheaper than running its rounds.
         """
         windows = read_windows(self.file)
         rows = self.split.split_rows(windows, validating)
@@ -87,9 +88,12 @@ class HarRun(Struct, frozen=True):
         }
 
         def read(name: str, paths: Mapping[str, str], env: Mapping[str, str], columns: LoadOptions) -> Dataset:
+            # The test part is a one-row placeholder, because each node evaluates on its own rows. `x` is already
+            # standardised, so the scale changes nothing.
             return Dataset(name, x, y, x[:1], y[:1], ACTIVITIES, Scale((0.0,), (1.0,)))
 
         def backend(job: JobFile, slots: dict[str, int], roster_size: int) -> tuple[Backend, OpCosts]:
+            # `roster_size` is the number of persons. `custom_split` replaces the job's partition of the data set.
             torch_backend = TorchBackend(job, slots, roster_size, device="cpu", threads=1, read=read)
             torch_backend.rows.main.custom_split = rows
             return torch_backend, model_costs(job, torch_backend.models.spec, 0, roster_size)
@@ -141,6 +145,8 @@ def _penalty(models: Array, model: str, weight: float) -> tuple[float, Array]:
     """Return the penalty and half its gradient.
 
     At the optimal task covariance Ω, MOCHA's penalty is the square of the sum of the models' singular values.
+    `models` has one person's weights in each row, and `model` names their kind. SMOOTHING keeps the singular values
+    above 0, so that the gradient can divide by them.
     """
     if model == MOCHA:
         eigenvalues, vectors = np.linalg.eigh(models @ models.T)

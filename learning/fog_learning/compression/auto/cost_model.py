@@ -69,7 +69,8 @@ class NodeCosts(Struct, frozen=True):
 class CostModel(Struct, frozen=True):
     """Prices choices and finds the cheapest one.
 
-    A "choice" holds an index into `levels` for each of the nodes. There must be at least one node.
+    `levels` are the available schemes, least compressed first. A "choice" holds an index into them for each of the
+    nodes. There must be at least one node.
     """
 
     levels: Sequence[CompressionLevel]
@@ -167,7 +168,11 @@ class CostModel(Struct, frozen=True):
         return choice
 
     def _candidate_durations(self) -> list[float]:
-        """Return round durations at which some node can move to a less compressed level."""
+        """Return round durations at which some node can move to a less compressed level.
+
+        These are the durations with all nodes at one level, and a sample of single nodes' response times. The sample
+        ends where a round has grown by a larger factor than less compression could save in rounds.
+        """
         uniform_durations = [max(node.response_s(level) for node in self.nodes) for level in self.levels]
         shortest = min(uniform_durations)
         longest = shortest * max(level.round_multiple for level in self.levels)

@@ -79,6 +79,7 @@ def read_prediction_table(file: Path, options: LoadOptions, inputs: Sequence[Inp
     source, selection, by_name = _open_and_select(
         file, replace(options, format=replace_in_struct(options.format, not_missing=not_missing))
     )
+    # The kind as which each column is read, by position. With None, the reader infers it.
     kinds: dict[int, ColumnKind | None] = {
         position: column.kind for position, column in zip(selection.features.values(), inputs, strict=False)
     }
@@ -122,6 +123,7 @@ def _open_and_select(file: Path, options: LoadOptions) -> tuple[TableFiles, Colu
         first_position = 1 if source.names[:1] == ("",) else 0  # skip the unnamed index column that pandas writes
         positions = range(first_position, len(source.names))
         header_is_indices = source.names[first_position:] == tuple(map(str, range(len(positions))))
+        # A first line of 0, 1, 2… is the header that pandas writes for unnamed columns, unless no rows follow it.
         if header_is_indices and source.read({0: "word"}).rows:
             return source, _select_by_position(file, positions, features), False
         if options.format.header is None and (
@@ -154,6 +156,7 @@ def _select_by_name(file: Path, header: tuple[str, ...], options: LoadOptions) -
     named_column_positions(file, header)  # raises for duplicate names
     positions = all_column_positions(header)
     if not options.features:
+        # Only models of the old format version 1 may take a table's named columns in file order.
         if not options.by_position:
             raise DataError(
                 f"{file}: the model was not trained on named columns; "

@@ -25,8 +25,11 @@ or a custom strategy treats the result of `advance` as the round's mean, and com
 | difference | trained, base        |                                              | change          |               |
 | advance    | weights, add0, add1… | rule, byzantine, clip, updates, n0, factor0… | weights, add0?… | bytes, median |
 
-`advance` applies the changes add0, add1…, which have n0… examples and the staleness weights factor0…. The other ops are
-those of `fog_learning.protocols.star.descriptor`, and `train` gets the local round as its round. A trainer runs the
+In the table, `?` marks what is optional. `advance` applies the changes add0, add1… to the weights. Change i has the
+params n{i}, its number of examples, and factor{i}, which is server_lr · (1 + s)^-½. `rule`, `byzantine` and `clip`
+configure the aggregation. The single models are output as add0… only for a custom strategy.
+
+The other ops are those of `../star/descriptor.py`, and `train` gets the local round as its round. A trainer runs the
 same `TrainerOps` as in the method's synchronous form, so a personalised state develops on its node from one local round
 to the next. With compression, `code_update` replaces `difference`, and `expand_update` replaces `vet`, the op that
 validates an update (`fog_learning.compression.channel`).
@@ -112,7 +115,7 @@ def asynchronous_variant(method: Method, *ops: Op) -> Method:
             *compression.OPS,
             *ops,
         ),
-        summed="",  # a simulated radio cell cannot add these updates over the air
+        summed="",  # the server needs each update by itself, so a simulated radio cell cannot sum them in transit
         build=partial(build, method),
         check=partial(check, method),
         demands=partial(costs.requirements, method),
@@ -147,7 +150,11 @@ def build(synchronous: Method, job: JobFile, plan: StarSettings, peer: Peer) -> 
 
 
 def build_server(job: JobFile, plan: OptimizerSettings, peer: Peer) -> BufferServer:
-    """Build the server. Its `StrikeCounter` excludes a node after too many refused updates."""
+    """Build the server.
+
+    Its `StrikeCounter` excludes a node after too many refused updates. `compressed` encodes and decodes what it
+    exchanges with the trainers. `first_weights` asks a trainer for the initial model if the server cannot build it.
+    """
     assert job.rounds is not None
     return BufferServer(
         job.rounds,
@@ -157,6 +164,7 @@ def build_server(job: JobFile, plan: OptimizerSettings, peer: Peer) -> BufferSer
         job.stragglers.deadline_s,
         RemoteEvaluation.from_job(job, peer),
         compressed=CompressedBufferServerChannel.from_job(job),
+        # A user's own training code may report no loss, and differential privacy hides it. UNSET stands for False.
         loss_is_optional=bool(job.learner or job.privacy.dp) or UNSET,
         first_weights=first_weights.FirstWeightsRequest.from_job(job),
         sampler=ConcurrencySampler.from_job(job),

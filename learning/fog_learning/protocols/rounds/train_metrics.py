@@ -20,7 +20,10 @@ _TRAIN_METRIC_NAME: Final = re.compile(r"train_[A-Za-z0-9_]{0,40}")
 
 
 def train_metrics(values: Metrics) -> Metrics:
-    """Return the `train_NAME` metrics of a training, without invalid names or values and up to a Learner's limit."""
+    """Return the `train_NAME` metrics of one local training, without invalid names and out-of-range values.
+
+    At most MAX_METRICS_PER_CALL are kept, the number that one call of a Learner may return.
+    """
     valid = [
         (name, value) for name, value in values.items() if _TRAIN_METRIC_NAME.fullmatch(name) and is_plausible(value)
     ]

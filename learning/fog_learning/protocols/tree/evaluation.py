@@ -60,6 +60,7 @@ class EvaluationSums(Struct, frozen=True, omit_defaults=True):
         if job_metrics is UNSET:
             metric_name = ""
         else:
+            # `primary_name` picks from a dict of metrics, and reads only its keys.
             metric_name = job_metrics.primary_name({evaluation.metric_name: 0.0 for evaluation in sums})
         slot_values = sorted(
             pair
@@ -72,9 +73,13 @@ class EvaluationSums(Struct, frozen=True, omit_defaults=True):
         return cls(pooled, dict(slot_values[:MAX_REPORTED_SLOTS]), metric_name)
 
     def _sanitised(self, slots: Slots, job_metrics: JobMetrics | UnsetType) -> EvaluationSums:
-        """Drop what a sender with these slots cannot know. A single slot's metric is derived from its subtotal."""
+        """Drop invalid values, and those of slots that the sender does not cover.
+
+        If the sender covers a single slot, that slot's primary metric is computed from the subtotal.
+        """
         subtotals = self.subtotals[: len(slots)]
         if len(slots) > 1 or not subtotals:
+            # The default metrics, such as accuracy or RMSE, are never negative. Those that a job chooses may be.
             min_value = 0.0 if job_metrics is UNSET else -inf
             valid_metric_by_slot = {
                 slot: value
@@ -87,6 +92,7 @@ class EvaluationSums(Struct, frozen=True, omit_defaults=True):
             metric_name = ""
             value = primary_metric_value(subtotals[0])
         else:
+            # This turns the raw counts into the job's metrics.
             recorded = job_metrics.for_round_record(evaluation_metrics(sanitise_evaluation(subtotals[0], job_metrics)))
             metric_name = job_metrics.primary_name(recorded)
             value = recorded.get(metric_name)

@@ -96,7 +96,7 @@ def poisson_schedule(model: nn.Module, loader: Any, optimizer: Any) -> tuple[flo
 
 
 def reads_each_row_once(loader: Any) -> bool:
-    """Return whether the node may take the rows from the loader's data set instead of its batches."""
+    """Return whether DP-SGD may draw rows straight from the loader's data set, in place of the loader's batches."""
     is_plain_loader = (
         isinstance(loader, DataLoader)
         and loader.batch_size
@@ -112,8 +112,8 @@ def _run_dp_sgd_steps(model: nn.Module, loader: Any, loss: Any, optimizer: Any, 
     if type(loss).__module__ == nn.CrossEntropyLoss.__module__:  # the mean over one row would cancel its class weight
         loss = copy(loss)
         loss.reduction = "none"
-    # A batch is separable if one pass gives each row's own loss. That is not certain with the user's own loss, which
-    # may use the weights as a penalty does, or own collate function, which may pad, sort or mix the rows.
+    # A batch is separable if one forward pass gives each row's own loss. That is not certain if the user wrote the
+    # loss, which may add a penalty on the weights, or the collate function, which may pad, sort or mix the rows.
     is_torch_loss = getattr(loss, "__module__", "") in (nn.CrossEntropyLoss.__module__, nn.functional.__name__)
     separable = is_torch_loss and loader.collate_fn is default_collate
     loaded_rows: dict[int, Any] = {}

@@ -80,8 +80,11 @@ class MemberState(Struct, frozen=True):
     """The newest round for which the member has revealed shares."""
     offer: KeyOffer | None = None
     mask_secret: bytes = b""
+    """The private mask key, from which the pairwise masks are derived."""
     share_secret: bytes = b""
+    """The private key for encrypting and decrypting shares."""
     seed: bytes = b""
+    """The seed of the member's self-mask."""
     group: tuple[MemberKeys, ...] = ()
     sealed_shares: SealedShares | None = field(default=None, name="sealed")
     held_shares: dict[int, bytes] = field(default={}, name="held")
@@ -129,6 +132,7 @@ def answer_head(backend: MemberBackend, task: str, inputs: dict[str, Any], param
             weights = inputs.get("weights", {})
             template = inputs.get("like", Arrays())
             require_matching_tensors(weights, template)
+            # `scale` has the sum's numbers of members and examples. Each change of a weight is clipped at `bound`.
             encoding = FixedPointEncoding(template, backend.untrained_tensors, request.scale, float(params["bound"]))
             rounding_rng = np.random.default_rng(int.from_bytes(secrets.random_bytes(16)))
             encoded = encoding.encode(weights, update, rounding_rng)
@@ -183,7 +187,8 @@ def _refusal(state: MemberState, head: str, request: Request, update: LocalUpdat
     if (head, attempt) == (state.head, state.attempt):
         if state.offer is None:  # it has revealed its shares, so any other request is a late copy
             return None if isinstance(request, UnmaskRequest) else Declined(attempt, "busy", "it is past this step")
-        # After a crash, the update may differ from the one whose metrics the member announced.
+        # After a crash, the update may differ from the one that the member announced in its offer. `model` is the
+        # digest of the weights from which the update was trained.
         matches_offer = (
             has_update
             and update is not None
@@ -213,14 +218,14 @@ def _with_keys(
     """Return the state with new secrets, and the offer of their public keys."""
     mask_secret, share_secret, seed = (shamir.new_secret(secrets.random_bytes) for _ in range(3))
     keys = MemberKeys(slot, public_key(mask_secret), public_key(share_secret), secrets.has_aes_instructions)
-    if secrets.keys is not None:
+    if secrets.keys is not None:  # the node's identity keys, which it has only in a job with end-to-end encryption
         keys = replace(
             keys,
             certificate=secrets.keys.certificate,
             signature=secrets.keys.sign(_bytes_to_sign(secrets.job, state.attempt, keys)),
         )
     metrics = metric_names(update)
-    has_class_metrics = not CLASS_TABLES.isdisjoint(metrics)
+    has_class_metrics = not CLASS_TABLES.isdisjoint(metrics)  # a confusion matrix or totals by class
     class_counts = examples.class_counts.get(slot, ()) if examples is not None and has_class_metrics else ()
     classes = tuple(label for label, count in enumerate(class_counts[:MAX_CLASSES]) if count)
     offer = KeyOffer(state.attempt, keys, metrics, update.model, classes)
