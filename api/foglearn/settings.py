@@ -1,6 +1,7 @@
 """Loads the settings with which an operator (a user of the CLI fogctl or of the Python API) connects to a fleet.
 
-Options override the environment, which overrides `fogctl.yaml`, which overrides the defaults.
+A fleet is a coordinator and its nodes. Options override the environment, which overrides `fogctl.yaml`, which
+overrides the defaults.
 
 The docstrings of `Settings` become the user's reference. There, a sealed fleet is one whose traffic is encrypted end to
 end, and projects and modules are the folders and single files of code that a user sends to the nodes.
@@ -65,9 +66,10 @@ def load_settings(
     broker_config = file_settings.broker
     if broker is not None:
         host, port = parse_address(broker, broker_config.has_tls)
-        broker_config = replace(broker_config, host=host, port=port, hosts=())
+        broker_config = replace(broker_config, host=host, port=port, hosts=())  # `hosts` would take precedence
     user_name = validate_id(user, "--user") if user is not None else file_settings.user
     if broker_config.username and user is not None and broker_config.username != user:
+        # The password in the file belongs to another user.
         broker_config = replace(broker_config, username=user, password="")
     if password_file is not None:
         password = _first_line(password_file)

@@ -54,7 +54,7 @@ def replay_episodes(
 
     Raises:
         ConfigError: The file is not a complete multi-agent result, or the animation cannot be made.
-        Refused: The job needs code that `allow_models` does not allow.
+        Refused: The job needs custom code that is not on the user's allow-list, `allow_models`.
     """
     status = _read_status(result_file)
     _, plan = plan_of(status.spec)
@@ -67,6 +67,7 @@ def replay_episodes(
             raise ConfigError(
                 f"--out: only uav has an animation, the job's environment is {settings.title}; leave the option out"
             )
+    # `is_joint` means that a single network chooses the actions of all agents together.
     environment = open_environment(settings, plan.agents, plan.is_joint, allow_models)
     policy = _load_policy(result_file, status, plan, environment.spaces, allow_models)
     episode_totals = play_episodes(environment, policy, seeds)
@@ -113,6 +114,7 @@ def _load_policy(
     if plan.share:  # all agents use the job's one network, which belongs to no node
         node_by_slot = dict.fromkeys(range(plan.slots), "")
     else:
+        # A model without a digest is missing from the result's files.
         node_by_slot = {model.slot: model.node for model in status.own_models or () if model.digest}
     if missing_slots := [str(slot) for slot in range(plan.slots) if slot not in node_by_slot]:
         raise ConfigError(
@@ -123,6 +125,7 @@ def _load_policy(
         fog_learning.load(result_file.with_suffix(".safetensors"), node_by_slot[slot], allow_models)
         for slot in range(plan.slots)
     ]
+    # Compare each network's input shape and number of outputs with the environment's observations and actions.
     if any((network.shape, network.card.outputs) != (spaces.observation, spaces.actions) for network in networks):
         raise ConfigError(
             f"the models beside {result_file} do not fit {plan.environment.title} as it is here; fetch the result again"

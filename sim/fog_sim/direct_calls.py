@@ -106,6 +106,7 @@ class DirectTasks:
             # A task without data has a negative slot.
             slots = sum(peer.slot >= 0 for peer in peers)
             for peer in peers:
+                # The node's secret randomness is derived from the seed here, so that a run can be repeated.
                 secrets = NodeSecrets(job.name, Random(f"{job.seed}/{peer.node}/{peer.incarnation}").randbytes)
                 self._guards[peer.task] = PrivacyGuard(
                     job, backend, slots, secrets, self.logs.__getitem__, MemoryLedgerStore()
@@ -151,8 +152,10 @@ class DirectTasks:
             if has_argument:
                 inputs["argument"] = argument
             runner = self._guards.get(task, self._backend)
+            # `run.numbers` are the op's parameters. If nodes train different models, the task's is named among them.
             outputs, metrics = runner.run(run.op, task, inputs, with_model_group(run.numbers, self._peers[task]))
             output_refs: dict[str, Ref] = {}
+            # `run.into` gives the handles under which the task wants some outputs. The others get new handles.
             for name in {**run.into, **outputs}:
                 if not (has_argument and name == "result"):
                     output_refs[name] = handle = run.into.get(name) or refs.new_handle()
@@ -160,7 +163,7 @@ class DirectTasks:
         except Exception as error:
             self._failure = f"{run.op}: {error}"
             return OpFailed(run.tag, self._failure)
-        refs.record_consumed(run.refs.values())
+        refs.record_consumed(run.refs.values())  # counts towards the next garbage collection
         return OpCompleted(run.tag, output_refs, metrics, OP_S, outputs.get("result") if has_argument else None)
 
     def _perform_commands(self, task: str, commands: list[Command]) -> None:

@@ -40,6 +40,7 @@ class SimDisk:
         self.ledgers = MemoryLedgerStore()
         """The differential-privacy budget that has been spent."""
         self.files = MemoryFileStore()
+        """The node's file store. A capacity of 0 stands for a full disk."""
         self.models: dict[str, bytes] = {}
         """For each job, the file of the personalised model that stays on this node."""
 
@@ -103,6 +104,7 @@ class JobDisk:
         other_tasks_records = [(old, is_replica) for old, is_replica in self.records if old.task != record.task]
         by_label = {old.label: (old, is_replica) for old, is_replica in self.records if old.task == record.task}
         by_label[record.label] = (record, replica)
+        # The task that leads the job may roll all tasks back to around `root_safe_label`, so those checkpoints stay.
         kept_labels = labels_to_keep(by_label, record.label, record.root_safe_label)
         self.records[:] = [*other_tasks_records, *(by_label[label] for label in kept_labels)]
         needed = {digest for old, _ in self.records for digest in old.digests()}

@@ -30,6 +30,7 @@ class NetworkInterface:
 
     def __init__(self, link: LinkModel | Terminal) -> None:
         self.terminal = link if isinstance(link, Terminal) else None
+        # An injected fault may replace `link` with a slower one, while `normal_link` keeps the original.
         self.link = self.normal_link = link.uncontended_link(0.0) if isinstance(link, Terminal) else link
         self.radio = resolve_radio(self.link.radio)
         self.up_free_at = 0.0
@@ -42,6 +43,7 @@ class NetworkInterface:
         self.allowance: BlockAllowance | None = None
         """What remains of the base station's last grant to this node."""
         self._block_free_at = 0.0
+        """When the dedicated block has carried all that was sent on it."""
 
     def send(
         self,
@@ -55,7 +57,7 @@ class NetworkInterface:
 
         The energy is added to `energy_account`, which belongs to the sending process. With `is_task_data`, which marks
         a job's traffic as opposed to control messages, the bytes use the node's dedicated block as far as its allowance
-        goes, and later frames wait behind them.
+        goes, and later sends wait behind them.
         """
         shared_bytes = size
         block_s = 0.0
@@ -111,7 +113,10 @@ class NetworkInterface:
     def _carry_on_band(
         self, kernel: Kernel, band: Band, seconds: Callable[[LinkModel], float], on_arrival: Action
     ) -> None:
+        """Queue a transfer on the cell's shared blocks. `seconds` gives its duration if it had them all."""
+
         def on_carried() -> None:
+            # Sharing may have delayed the end of the transfer, so the radio's tail starts again now.
             self.tail.record_transfer(kernel.now, kernel.now)
             kernel.after(self.link.latency_s, on_arrival)
 
@@ -138,7 +143,7 @@ class Port(NetworkInterface):
         self.is_cut = False
         """Whether an injected fault has taken the link down."""
         self.black_hole_until = 0.0
-        """Time until which frames are held back without notice to either end."""
+        """Time until which all traffic is held back without notice to either end."""
 
     def tail_j(self, now: float) -> float:
         """Return the joules that both radios have spent on tails and promotions so far."""

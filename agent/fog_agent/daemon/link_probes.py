@@ -35,7 +35,7 @@ class _SentProbe(NamedTuple):
 
 
 class LinkProber:
-    """Measures the link by sending probes through the broker to this node itself.
+    """Measures the link by sending probes through the broker to this node itself. A probe that returns is an echo.
 
     A measurement begins with a few small probes for the round-trip time. A larger one then gives the bandwidth.
 
@@ -72,7 +72,7 @@ class LinkProber:
         only once, perhaps by chance. Each is 0 if there is none.
         """
         self._overtaken_probes: dict[int, _SentProbe] = {}
-        """The large probes whose empty follower returned first, by number."""
+        """The large probes whose empty follower returned before them, by number. They are either lost or late."""
 
     @property
     def min_rtt_s(self) -> float | None:
@@ -146,7 +146,7 @@ class LinkProber:
             return None
         late_probe = self._overtaken_probes.pop(probe.number, None)
         if late_probe is not None and late_probe.size_bytes > self._largest_echoed_bytes:
-            # The probe was only overtaken, so the broker does deliver messages up to its size.
+            # The probe was late and not lost, so the broker does deliver messages up to its size.
             sent_at = late_probe.sent_at
             size_bytes = late_probe.size_bytes
             if self._smallest_dropped_bytes <= size_bytes:

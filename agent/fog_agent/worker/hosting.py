@@ -99,7 +99,7 @@ def _cached_program(
 ) -> Program:
     """Build a Program, the description of a learning method from which a host runs its tasks.
 
-    It is cached so that all hosts of a simulated fleet share one.
+    It is cached so that all hosts in a simulation share one.
 
     Args:
         lockstep: Whether all tasks advance, and roll back, together.
@@ -154,7 +154,10 @@ def program_of(job: JobFile, withhold: tuple[Statistic, ...] = ()) -> Program:
 
 
 def migrate_checkpoint(job: JobFile, codebook: MethodCodec, record: CheckpointRecord) -> CheckpointRecord:
-    """Convert a stored checkpoint to the current format. Raise FormatError if the method cannot resume from it."""
+    """Convert a stored checkpoint to the current format. Raise FormatError if the method cannot resume from it.
+
+    `codebook` encodes and decodes the method's states and messages.
+    """
     try:
         if record.format < codebook.format:
             from fog_learning.migrations import convert_checkpoint  # imports five methods, which few workers need
@@ -167,17 +170,18 @@ def migrate_checkpoint(job: JobFile, codebook: MethodCodec, record: CheckpointRe
 
 
 def open_host(setup: WorkerSetup, desired: DesiredJob, prepared: PreparedJob, sealer: Sealer | None) -> Host:
-    """Build the job's host on this node.
+    """Build the job's host on this node. `sealer` encrypts its messages end to end, if the job asks for that.
 
     Raises:
         ConfigError: The method rejects the job, or cannot resume from a checkpoint on disk.
     """
     job = prepared.job
-    name = desired.job
-    method, plan = resolve_method(job)
+    job_id = desired.job
+    method, method_settings = resolve_method(job)
     program = program_of(job, setup.withhold)
     prepared.checkpoint_index.convert(partial(migrate_checkpoint, job, MethodCodec(program)))
-    address = Address(setup.node, setup.site, setup.tier, f"{topics.BULK}~{name}")
+    # The last part is the level of the MQTT topic that marks this job's bulk data.
+    address = Address(setup.node, setup.site, setup.tier, f"{topics.BULK}~{job_id}")
     blobs = BlobTable(prepared.disk)
     peer_count = max(desired.placement.slots + 1, len(desired.placement.tasks))
     # All peers together should have at most 900 chunks in flight, because brokers drop messages once 1000 are queued.
@@ -188,15 +192,17 @@ def open_host(setup: WorkerSetup, desired: DesiredJob, prepared: PreparedJob, se
         program = replace(program, max_replica_bytes=setup.memory_bytes)
     return Host(
         address,
-        job=name,
+        job=job_id,
         incarnation=setup.incarnation,
         program=program,
-        build=lambda peer: method.build(job, plan, peer),
+        build=lambda peer: method.build(job, method_settings, peer),
         refs=RefStore(prepared.backend, blobs, f"{setup.node}-{setup.incarnation}"),
+        # The reliable transport to other nodes. `setup.fleet` names the set of a coordinator and its nodes.
         endpoint=Endpoint(
-            address, setup.fleet, name, setup.incarnation, blobs, limits, sealer=sealer, space=prepared.space
+            address, setup.fleet, job_id, setup.incarnation, blobs, limits, sealer=sealer, space=prepared.space
         ),
         shelf=prepared.checkpoint_index,
+        # Decides whether training samples (rows) may leave this node.
         gate=RowConsentGate(setup.node, job.privacy.share_samples, setup.rows.for_dataset(job.data.name)),
     )
 
@@ -219,7 +225,7 @@ def preflight(job: JobFile, backend: Backend, roles: Collection[str] | None = No
 
 
 def plane_of(route: topics.Route, host: Host, tier: str) -> str:
-    """Return the traffic category under which a received frame is counted.
+    """Return the traffic category under which a received frame (one MQTT message) is counted.
 
     It is "d2d" (device to device) within a site, that is, a local network, and "cast" for a broadcast. A frame between
     sites is "up" unless the sender's tier (thing, edge, fog or cloud) is above this node's, and then it is "down".
@@ -354,7 +360,7 @@ def run_op(
         if compute.argument is not None:
             inputs["argument"] = compute.argument
         outputs, metrics = backend.run(compute.op, compute.task, inputs, op_params(host, compute))
-        for name, handle in compute.into.items():
+        for name, handle in compute.into.items():  # the handle under which each output is stored
             host.refs.store(compute.task, handle, outputs[name], compute.epoch)
     except Exception as error:
         raise OpError(wrap_problem(f"{compute.op}: ", problem_of(error, reads_rows=reads_rows))) from error

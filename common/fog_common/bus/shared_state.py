@@ -111,6 +111,7 @@ class BusState:
         self.waker = Waker()
         self.max_payload = max_payload
         self.meter = LinkMeter()
+        """Measures the connection to the broker. The two throttles limit its rate in each direction."""
         self.up_throttle = Throttle()
         self.down_throttle = Throttle()
 
@@ -188,7 +189,8 @@ class BusState:
         """Remove and return the next message to send, or None.
 
         Nothing is returned while a change of subscriptions waits, so that it precedes the messages published after it.
-        `window` is how many more QoS 1 messages may be unacknowledged. `allow_bulk` says whether QoS 0 may be sent.
+        `window` is how many more QoS 1 messages may be unacknowledged. `allow_bulk` says whether QoS 0 messages,
+        which carry the bulk data, may be sent.
         """
         with self._lock:
             message = None if self._subscription_changes else self._queue.take(window, allow_bulk)
@@ -209,7 +211,7 @@ class BusState:
             self._connected = True
 
     def on_connection_lost(self, unacknowledged: list[QueuedMessage]) -> None:
-        """Keep QoS 1 messages for the next connection and drop the others."""
+        """Keep QoS 1 messages for the next connection, unless they have been tried too often. Drop those of QoS 0."""
         with self._lock:
             self._connected = False
             abandoned = self._queue.requeue(unacknowledged)

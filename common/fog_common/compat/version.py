@@ -50,6 +50,7 @@ def _checked_out_commit(checkout: Path) -> str | None:
     head = _read_or_empty(git / "HEAD")
     if head.startswith("ref: "):
         branch = head.removeprefix("ref: ")
+        # A worktree's `commondir` file points to the main repository, which holds the branches. Elsewhere it is absent.
         common_dir = git / _read_or_empty(git / "commondir")
         packed_commits = [
             line.split()[0]

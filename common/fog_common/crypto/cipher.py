@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from fog_common.wire.types import CipherName
 
-if TYPE_CHECKING:  # keeps the tensor module out of the agent's daemon, which does not need it
+if TYPE_CHECKING:  # so that a node's daemon, which handles no tensors, does not import that module
     from fog_common.wire.tensors import Buffer
 
 KEY_BYTES: Final = 32

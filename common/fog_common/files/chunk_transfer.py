@@ -5,7 +5,7 @@ repeats the lost ones. Each side creates an endpoint just for this chunk. The ch
 an attachment named by its digest. The message's body gives the request id, and says whether the chunk is sealed, that
 is encrypted for the receiver.
 
-Both ends return payloads without topics, and do no I/O. Their owners know who the peer is, and must pass in only that
+Both ends return payloads without topics, and do no I/O. Their callers know who the peer is, and must pass in only that
 peer's frames.
 """
 
@@ -25,7 +25,8 @@ from fog_common.wire import topics
 from fog_common.wire.control.fragments import min_known_limit
 from fog_common.wire.files.chunks import MAX_CHUNK_BYTES, MAX_QUERY_BYTES, ChunkQuery
 
-# Endpoints require addresses and a route. These are placeholders, because the owners do the routing.
+# Endpoints require addresses, a route, and the names of a fleet and a job (`topics.FILES` serves as both). All are
+# placeholders, because the callers do the routing.
 _PEER: Final = Address("peer", CLOUD_SITE, "cloud", topics.FILES)
 _LOCAL: Final = replace(_PEER, node="me")
 _ROUTE: Final = topics.Route("to", CLOUD_SITE, _LOCAL.node, _PEER.node, topics.FILES)
@@ -66,6 +67,7 @@ class OutgoingChunk:
         blobs = MemoryBlobs()
         digest = stored_file(content).digest
         blobs.put(digest, content)
+        # The endpoint's `chunk_bytes` is the size of one frame, not that of the file's chunk.
         payload_limit = min_known_limit(_LIMITS.chunk_bytes, max_payload_bytes, query.max_payload_bytes)
         limits = _LIMITS.for_max_payload(payload_limit)
         self._endpoint = Endpoint(_LOCAL, topics.FILES, topics.FILES, incarnation, blobs, limits)
@@ -87,7 +89,7 @@ class OutgoingChunk:
     def on_repeated_query(self, now: float) -> None:
         """Probe which frames the receiver lacks, because it has asked for the same chunk again."""
         self.last_received_at = now
-        self._endpoint.connected(now)
+        self._endpoint.connected(now)  # as after a reconnection, when frames may have been lost
 
     def take_frames(self) -> list[bytes]:
         frames = _take_frames(self._endpoint)
@@ -132,7 +134,7 @@ class IncomingChunk:
             if not isinstance(arrival, MessageArrived):
                 continue
             message = arrival.message
-            endpoint.accept(message)
+            endpoint.accept(message)  # acknowledges it
             blobs = message.content.blobs
             sealed = message.content.body == _message_body(self.query, sealed=True)
             max_bytes = self.query.length + (MAX_ENVELOPE_OVERHEAD_BYTES if sealed else 0)

@@ -43,7 +43,7 @@ class ChunkSender:
         self.in_flight_bytes = 0
         self._chunks: dict[Hashable, OutgoingChunk] = {}
         self._incarnation = 0
-        """Rises with each chunk, so that a receiver can tell its frames from those of earlier transfers."""
+        """Numbers the chunks, so that a receiver can tell a chunk's frames from those of earlier transfers."""
 
     def on_frame(
         self,
@@ -101,11 +101,12 @@ class ChunkSender:
         self._drop_chunk(receiver)
         equal_share_bytes = MAX_IN_FLIGHT_BYTES // (len(self._chunks) + 1)
         free_bytes = MAX_IN_FLIGHT_BYTES - self.in_flight_bytes
+        # A chunk takes at most a quarter of the free budget, which leaves room for later receivers.
         share_bytes = min(equal_share_bytes, free_bytes // 4)
         content = read(query.digest, query.offset, min(query.length, max(MIN_SHARE_BYTES, share_bytes)))
         if isinstance(content, str):  # the reason for a refusal
             return [chunks.encode(ChunkRefusal(query.request_id, content))]
-        if not content:
+        if not content:  # the file has no bytes at this offset
             return [chunks.encode(ChunkRefusal(query.request_id, "damaged"))]
         if sealer is not None:
             content = sealer(query.digest, query.offset, content)

@@ -1,4 +1,4 @@
-"""Generates, encodes and reads keys on the curve P-256. TLS, signatures and key agreement share these keys."""
+"""Generates, encodes and reads P-256 keys. The same key serves TLS, signatures and key agreement."""
 
 from __future__ import annotations
 

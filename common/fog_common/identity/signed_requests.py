@@ -53,6 +53,7 @@ def seal_reply(
 
 def open_reply(keys: IdentityKeys, session: str, request_id: str, envelope: SealedEnvelope) -> StampedReply:
     """Decrypt a reply. Raise WireError unless the coordinator sealed it for this request."""
+    # The tuples are the purpose that the envelope was sealed for, and the name and kind of its expected sender.
     content = open_envelope(keys, envelope, ("reply", session, request_id), (COORDINATOR, "coordinator"))
     try:
         return msgspec.msgpack.decode(content, type=StampedReply)

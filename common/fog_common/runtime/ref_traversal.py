@@ -1,4 +1,4 @@
-"""Finds and replaces the refs in nested data: the state of a task's state machine, a command or a message.
+"""Finds and replaces the refs in nested data, such as a message or the state of a job's server or trainer.
 
 A ref stands for a value such as a model's weights. It is either a `Blob` (bytes named by their digest) or a `Handle` (a
 value in this process). The runtime needs this to checkpoint, send and garbage-collect the values.
@@ -22,7 +22,7 @@ T = TypeVar("T")
 
 
 _REF_FREE_TYPES = frozenset({int, float, str, bytes, bool, type(None), Slots, Peer, NodeLink, RoundRecord, Waiting})
-"""Types that cannot hold refs, and so need not be searched. They make up most of a machine's state."""
+"""Types that cannot hold refs, and so need not be searched. They make up most of the data that is traversed."""
 
 
 def _holds_refs(annotation: Any) -> bool:
@@ -43,7 +43,7 @@ def _ref_fields(kind: type) -> tuple[str, ...]:
         return ()
     try:
         return tuple(field.name for field in msgspec.structs.fields(kind) if _holds_refs(field.type))
-    except NameError:  # a type that only the type checker knows
+    except NameError:  # an annotation names a type imported under TYPE_CHECKING, so search all fields
         return kind.__struct_fields__
 
 

@@ -3,7 +3,7 @@
     python -m fog_common.system.die_with_parent PARENT_PID COMMAND…
 
 This is a wrapper program and not a `preexec_fn`, because a process with threads must run no code between fork and exec.
-On other systems the wrapper only runs the command, and a worker exits when its socket to the parent closes.
+On other systems the wrapper only runs the command, and the child must notice by itself that its parent is gone.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def die_with_parent(parent_pid: int) -> None:
 def raise_oom_score() -> None:
     """Let the kernel kill this child, and not its parent, when memory runs out."""
     with contextlib.suppress(OSError), open("/proc/self/oom_score_adj", "w") as file:
-        file.write("500")
+        file.write("500")  # from -1000 (never kill) to 1000 (kill first)
 
 
 if __name__ == "__main__":

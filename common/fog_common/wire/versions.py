@@ -1,7 +1,7 @@
 """Decides which versions of foglearn work together (see docs/how-to/upgrade.md).
 
-The coordinator checks the version that each node's agent announces. The reasons that these functions return are worded
-to follow a node's name, as in 'pi-1 has foglearn 0.1.0 and …'.
+The coordinator checks the version that each node's agent (its foglearn daemon) announces. The reasons that these
+functions return are worded to follow a node's name, as in 'pi-1 has foglearn 0.1.0 and …'.
 """
 
 from __future__ import annotations

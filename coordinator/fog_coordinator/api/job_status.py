@@ -4,7 +4,7 @@ A job consists of tasks, such as one server and several trainers, and an *assign
 task with data has a *slot*, its numbered part of the training data; other tasks have a negative slot. The job's
 `roster` lists the node of each slot, and its `view` is the version of its placement. A task's `incarnation` numbers the
 worker process that runs it, and is 0 if none does. An `entry` is a job together with its parsed job file, round history
-and counters. A `sealed` job encrypts its messages end to end.
+and counters, and `core` is the coordinator's whole state. A `sealed` job encrypts its messages end to end.
 
 Some fields of the replies keep older names: `why` is the reason for the state, `headline` the primary metrics,
 `numbers` a round's metrics, `buddies` the holders of checkpoint replicas, `own_models` the personalised models, and
@@ -169,7 +169,7 @@ def displayed_state(core: Core, job: Job) -> str:
 
 
 def is_recent(job: Job, now: float) -> bool:
-    """Whether the job has not ended, or has ended so recently that the fleet's overview and metrics still show it."""
+    """Whether the job has not ended, or has ended so recently that overviews and exported metrics still show it."""
     return job.state not in ENDED_STATES or job.ended_at is None or now - job.ended_at < SHOW_ENDED_FOR_S
 
 
@@ -185,7 +185,7 @@ def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
     averaged_peers = peer_models(job, nodes_by_slot)
     round_usage = usage_by_round(core, job)
     slot_infos = () if job.serves else data_slots(entry)
-    version = core.models.get(job.name, job.registered_as)
+    registered_model = core.models.get(job.name, job.registered_as)
     return JobStatus(
         **msgspec.structs.asdict(job_summary),
         now=now,
@@ -194,7 +194,7 @@ def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
         sealed=job.sealed,
         privacy=job_privacy(entry),
         wall_s=job.wall_s(now),
-        refused=job.refused,
+        refused=job.refused,  # whether the nodes' checks before the start have failed
         problems=(
             *job.problems,
             *missing_update_lines(entry),
@@ -230,10 +230,10 @@ def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
         energy_j=job.energy(),
         # A slot without data, as in reinforcement learning, can move to another node.
         slots_move=any(assignment.dataless_slot for assignment in job.assignments),
-        step_bytes=_step_bytes(entry, records),
-        plan=plans.plan_report(job, entry.history, round_usage),
-        sources=source_infos(entry),
-        contributions=contribution_report(core, entry),
+        step_bytes=_step_bytes(entry, records),  # the traffic of one training step
+        plan=plans.plan_report(job, entry.history, round_usage),  # the predicted and the measured costs
+        sources=source_infos(entry),  # for a model with inputs from several sources
+        contributions=contribution_report(core, entry),  # each node's contribution to the model, if the job asks
         slots=slot_infos,
         by_node=node_evaluations(entry, slot_infos),
         own_models=personalised_models(job),
@@ -243,9 +243,9 @@ def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
         spec=job.spec,
         budgets=tuple(usage.to_api() for usage in budget_usages(core, job, now)),
         buddies=dict(job.replica_holders),
-        digest=job.digest,
-        version=version.ref if version is not None else "",
-        module=job.module,
+        digest=job.digest,  # of the final weights
+        version=registered_model.ref if registered_model is not None else "",
+        module=job.module,  # the Python file of a custom model
         # A warning if cluster heads (intermediate aggregators) train as well.
         heads_with_data=heads_with_data_warning(job) or "",
         # Why rows of training data may not move between some nodes, and which rows have moved.
@@ -335,6 +335,7 @@ def status_line(core: Core, now: float, job: Job) -> str:
     current_waits = job_waits(core, now, job)
     if job.state in {WAITING, QUEUED}:
         return current_waits[0].text
+    # A minor wait only follows from another one.
     texts = [_format_wait(wait, now) for wait in current_waits if not wait.minor]
     if job.state == RUNNING:
         prefix = f"round {current_round(core, job)}: " if job.rounds else ""
@@ -366,6 +367,7 @@ def _worker_problems(core: Core, job: Job) -> list[str]:
         return []
     problems: list[tuple[str, str]] = []
     for name, worker in workers_of(job, core.node_table).items():
+        # `waited_s` is set if the problems block the worker.
         if worker.phase != "exited" and worker.waited_s is None:
             problems += [(name, text) for text in worker.problems if f"{name}: {text}" not in job.problems]
     return merge_similar_problems(problems)
@@ -387,6 +389,7 @@ def _task_infos(core: Core, job: Job) -> tuple[TaskInfo, ...]:
 def _last_rounds(rounds: Sequence[ClosedRound], slots: Sequence[int]) -> dict[int, int]:
     """Return the last closed round to which each slot contributed. A round that lists no slots counts for all."""
     last_rounds: dict[int, int] = {}
+    # Bit i of each mask, and of `record.slots`, stands for slot i.
     remaining_mask = sum(1 << slot for slot in set(slots))
     for closed_round in reversed(rounds):
         counted_mask = remaining_mask
@@ -445,7 +448,7 @@ def _first_page(rounds: list[ClosedRound]) -> list[ClosedRound]:
 def _round_info(
     closed_round: ClosedRound, sums: RoundSums, primary_metrics: tuple[MetricInfo, ...], nodes_by_slot: dict[int, str]
 ) -> RoundInfo:
-    """Describe one closed round. `nodes_by_slot` has all the job's slots, in ascending order."""
+    """Describe one closed round, whose bytes and energy are `sums`. `nodes_by_slot` has all slots, ascending."""
     record = closed_round.record
     absent_slots: tuple[int, ...] = ()
     if record.updates != len(nodes_by_slot):

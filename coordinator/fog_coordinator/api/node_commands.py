@@ -59,7 +59,8 @@ def remove(core: Core, now: float, name: str) -> None:
 def set_record(core: Core, now: float, user: str, request: SetNode) -> NodeUpdated:
     """Change the fields of the node's record that the request names, and keep the rest.
 
-    Rights that nobody has set explicitly follow the tier.
+    Rights that nobody has set explicitly follow the tier. `request.link` says whether the node's network connection is
+    metered, that is, charged by volume. The reply's `seen` says whether the node has ever contacted the coordinator.
     """
     name = validate_id(request.node, "node")
     old_record = core.node_table.records.get(request.node)
@@ -73,6 +74,7 @@ def set_record(core: Core, now: float, user: str, request: SetNode) -> NodeUpdat
         node = require_node(core, name)
     sets_labels_or_link = labels is not None or request.link
     sets_record_fields = request.tier or request.site or request.rights or request.without
+    # Labels and the metered flag alone can be set on a known node without giving it a record.
     if old_record is None and sets_labels_or_link and not sets_record_fields:
         node = require_node(core, name)
         _set_labels_and_link(core, now, request, labels)
@@ -95,6 +97,7 @@ def set_record(core: Core, now: float, user: str, request: SetNode) -> NodeUpdat
             "tier": tier,
             "site": site,
             "rights": old_record.rights if old_record else None,
+            # A device is a client that only sends inference requests, and never gets tasks.
             "device": bool(old_record and old_record.device),
         },
         NodeRecord,
@@ -103,7 +106,7 @@ def set_record(core: Core, now: float, user: str, request: SetNode) -> NodeUpdat
         granted_rights = {*record.effective_rights, *request.rights} - {*request.without}
         record = replace(record, rights=tuple(right for right in RIGHTS if right in granted_rights))
     if record != old_record:
-        core.admit_node(now, name, record)
+        core.admit_node(now, name, record)  # stores the record
     _set_labels_and_link(core, now, request, labels)
     current_labels = node.labels if node is not None else core.node_table.records.labels(name)
     return NodeUpdated(
@@ -117,7 +120,7 @@ def set_record(core: Core, now: float, user: str, request: SetNode) -> NodeUpdat
 
 
 def _set_labels_and_link(core: Core, now: float, request: SetNode, labels: dict[str, str] | None) -> None:
-    """Apply the request's labels and link type, which neither admit a node nor change its rights."""
+    """Apply the request's labels and metered flag, which neither create a record nor change the node's rights."""
     if labels is not None:
         core.set_labels(now, request.node, labels)
     if request.link is not UNSET:
@@ -143,7 +146,8 @@ def _updated_labels(core: Core, name: str, request: SetNode) -> dict[str, str] |
 def revoke_node(core: Core, now: float, user: str, name: str) -> NodeRevoked:
     """Revoke a node's name for good. A repetition changes nothing.
 
-    The reply's `barred` says whether the broker has confirmed that it blocks the node.
+    The reply's `barred` says whether the broker has confirmed that it blocks the node. It is None unless the
+    coordinator manages the broker's users.
     """
     jobs: tuple[str, ...] = ()
     repeated = name in core.revocations

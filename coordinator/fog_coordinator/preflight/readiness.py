@@ -34,7 +34,7 @@ WaitReason = Literal[
 
 
 class PendingNode(Struct, frozen=True):
-    """A node for whose answer a job waits."""
+    """A node for whose preflight result a job has been waiting since the time `since`."""
 
     node: str
     wait_reason: WaitReason
@@ -57,6 +57,7 @@ def wait_reason_of(job: Job, node: Node) -> WaitReason | None:
         return "anew"
     if worker.phase == REFUSED:
         return "refused"
+    # A worker that joins late must also match the job, for example in its classes.
     return None if worker.phase == READY and not late_worker_problem(job, worker) else "worker"
 
 
@@ -66,6 +67,7 @@ def preflight(job: Job, node_table: NodeTable) -> tuple[list[PendingNode], list[
     refusals: list[tuple[str, str]] = []
     for name in sorted(job.participants()):
         node = node_table.get(name)
+        # A node is leaving if it is being drained of its tasks, or has announced that it shuts down.
         if node is None or node.state == OFFLINE or node.leaving:
             absent_since = node.since if node is not None and not node.online else job.since
             pending.append(PendingNode(name, "absent", absent_since))
@@ -76,13 +78,14 @@ def preflight(job: Job, node_table: NodeTable) -> tuple[list[PendingNode], list[
         elif wait_reason is not None:
             pending.append(PendingNode(name, wait_reason, node.since if wait_reason == "unheard" else job.since))
     problems = merge_similar_problems(refusals)
+    # Once all workers are ready, check that their data and models agree with each other.
     if not pending and not problems and (mismatch := consistency_problem(job, node_table)):
         problems.append(mismatch)
     return pending, problems
 
 
 def all_workers_failed_reason(job: Job, node_table: NodeTable) -> str | None:
-    """Return why a running job cannot go on, if the agents of all data nodes have given up on its workers."""
+    """Return why a running job cannot go on, if the daemons of all data nodes have given up restarting its workers."""
     reasons: list[tuple[str, str]] = []
     for assignment in job.assignments:
         if assignment.movable:

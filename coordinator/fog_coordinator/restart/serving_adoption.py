@@ -25,23 +25,27 @@ LOST_REASON: Final = "the reason was lost with the coordinator's journal"
 def adopt_serving_state(now: float, job: Job, node: str, deployment: Deployment, view: int) -> ServingJobState:
     """Merge one node's deployment into the job's serving state, and return that state.
 
-    `view` is the version of the node's placement table. A rollout that was under way ends with the job's version
-    according to the newest table. A node that is stuck on another version keeps it.
+    `view` is the version of the node's placement table, its copy of where the job's tasks run. If the nodes disagree
+    because a rollout was under way, the one with the newest table decides the job's model version. A node that is stuck
+    on another version keeps it.
     """
     serving = job.serving
     stable_release = deployment.stable_release or deployment.active
-    # A rollout that this coordinator has started is newer than any adopted view.
+    # The `view` of the node from which the active version was adopted. It is 0 if the version was not adopted, or if
+    # this coordinator has started a rollout since. The node's table must then be newer than the coordinator's own.
     adopted_view = serving.active.adopted_view if serving is not None and _has_no_known_rollout(serving) else 0
     if serving is None or view > (adopted_view or job.view):
-        scales = {}
+        input_scaling_by_node = {}
         if serving is not None and serving.active.export == stable_release.export:
-            scales = dict(serving.active.scales)
-        active = ServedVersion(stable_release.version, stable_release.export, scales, view, stable_release.exits)
+            input_scaling_by_node = dict(serving.active.scales)
+        active = ServedVersion(
+            stable_release.version, stable_release.export, input_scaling_by_node, view, stable_release.exits
+        )
         if serving is not None and _has_no_known_rollout(serving) and serving.active.version == stable_release.version:
             serving.active = active
         else:
             serving = ServingJobState(deployment.model, active, memory=serving.memory if serving else {})
-    if deployment.max_batch:
+    if deployment.max_batch:  # the node was given a lower batch limit, for lack of memory
         serving.memory.setdefault(node, NodeMemory(deployment.max_batch))
     if (
         deployment.stable_release is not None
@@ -68,18 +72,20 @@ def adopt_serving_state(now: float, job: Job, node: str, deployment: Deployment,
 
 def adopt_cuts(now: float, job: Job, split_state: SplitState, deployment: Deployment) -> None:
     """Let an entry keep its helpers and its chains, so that no request is disturbed."""
+    # `deployment.links` names the helper tasks to which the entry may send.
     cuts = split_state.entries[deployment.task] = EntryCuts(
         [task for task in deployment.links if job.assignment_of(task) is not None]
     )
     chains = deployment.active.split.chains if deployment.active.split is not None else ()
     chains = tuple(chain for chain in chains if set(chain.tasks[1:]).issubset(cuts.helpers))
     if chains:
-        # If the plan wants a split, a chain without helpers is only a fallback.
+        # `hops` are a chain's helpers. If the job's settings (`plan`) ask for a split, a chain without any is only a
+        # fallback. `measured` keeps the choice from counting as a first guess, which measurements would replace.
         is_local_fallback = not chains[0].hops and bool(split_state.plan.cuts)
         cuts.versions[deployment.active.version] = CutChoice(
             now, None if is_local_fallback else chains[0], older_chains=list(chains[1:]), measured=True
         )
-    split_state.invalidate_index()
+    split_state.invalidate_index()  # drops the cached lookup tables
 
 
 def _has_no_known_rollout(serving: ServingJobState) -> bool:

@@ -24,7 +24,7 @@ def list_(session: Session) -> None:
     """List the methods that a job file can name."""
     from fog_learning.core.registry import METHODS
 
-    session.allow_methods()
+    session.allow_methods()  # the plug-in methods that the user's settings name
     methods = [METHODS[name] for name in sorted(METHODS)]
     data = [{"name": method.name, "title": method.title, "source": method.source} for method in methods]
     session.out.table(
@@ -32,7 +32,7 @@ def list_(session: Session) -> None:
         ("name", "what", "source"),
         [(method.name, method.title, method.source) for method in methods],
         "no methods",
-        ("source",),
+        ("source",),  # the optional columns
     )
 
 
@@ -53,7 +53,7 @@ def show(
             "name": role.name,
             "bound": role.bound,
             "where": _LEGACY_WHERE_BY_BOUND[role.bound],
-            "stateful": role.stateful,
+            "stateful": role.stateful,  # whether its checkpoints are replicated to another node
             "talks_to": list(role.talks_to),
         }
         for role in method.roles

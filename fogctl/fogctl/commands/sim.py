@@ -185,7 +185,8 @@ def sim(
         raise ConfigError("--ui shows one run with its links; leave out --seeds and --local")
     if ui:
         require_web_packages()
-    session.allow_methods()
+    session.allow_methods()  # the plug-in learning methods that the user's settings name
+    # Without --topology the fleet is flat: its data nodes are all of one kind and on one local network.
     spec = read_job_spec(job, name=name, overrides=sets, flat_fleet=not topology)
     check_folder((out or Path()).expanduser())
     setting = SimSetting(
@@ -318,6 +319,7 @@ def _simulate(
         texts = [f"round {closed_rounds} of {rounds}"]
         if not setting.local:
             texts.append(f"{format_duration(simulation.kernel.now)} simulated")
+        # The bar stays just short of full until the job has ended.
         fraction_done = 1.0 if ended else min(closed_rounds / max(1, rounds), 0.999)
         show_progress(fraction_done, *texts)
 
@@ -334,7 +336,7 @@ def _simulate(
     if status.warnings:
         result.data["warnings"] = list(status.warnings)
     result.lines.extend(_tree_lines(simulation, status.job))
-    if status.contributions:
+    if status.contributions:  # what each node has contributed to the model
         result.data.setdefault("contributions", reply_to_json(status.contributions))
         result.lines.extend(["", *contribution_lines(status.contributions)])
     if out is not None:
@@ -370,6 +372,7 @@ def _local_result(setting: SimSetting, simulation: Simulation, status: JobStatus
     from fogctl.show.heat_map import heat_map_lines
     from fogctl.show.watch import model_quality_rows
 
+    # Under differential privacy, the error bar of the noisy accuracy is reported too.
     reported_metrics = names_with_error_bar((metric.name for metric in status.headline), status.metrics)
     data: dict[str, Any] = {"job": status.job, **{name: status.metrics.get(name) for name in reported_metrics}}
     data |= {
@@ -387,13 +390,14 @@ def _local_result(setting: SimSetting, simulation: Simulation, status: JobStatus
         ("rounds", f"{status.round} of {status.rounds}"),
         ("real time", format_duration(real_s)),
     ]
+    # `status.pairs` has a value, such as a similarity, for each pair of nodes.
     lines = [*align_columns(rows), *heat_map_lines(status.pairs), *class_metric_lines(status.class_metrics)]
     return SimResult(data, lines, {"job seed": str(setting.spec["seed"]), **_metric_cells(status)})
 
 
 def _metric_cells(status: JobStatus) -> dict[str, str]:
     cells = {metric_label(metric): format_metric(status.metrics, metric) for metric in status.headline}
-    if status.by_node:
+    if status.by_node:  # the nodes have evaluated the model on their own data
         cells["worst node"] = format_metric_value(status.by_node.worst, status.headline[0].unit)
     return cells
 

@@ -1,8 +1,8 @@
 """The parts that compression adds to the messages between a server and its clients.
 
 Models go to the clients as compressed changes. Updates come back compressed with error feedback, and the root (the
-server that aggregates them) says in receipts which it has counted, so that their senders can add the others back to
-their residuals. A `Ref` refers to tensors that travel with the message.
+server that aggregates them) says in receipts which it has counted, that is, included in the model. Their senders add
+the others back to their residuals. A `Ref` refers to tensors that travel with the message.
 
 The structs are encoded as lists, without field names, because a compressed model may be only a few hundred bytes long.
 """
@@ -24,7 +24,7 @@ ShortHash = Annotated[int, Meta(ge=0, lt=1 << 32)]
 
 
 class ModelDelivery(Struct, frozen=True, array_like=True, omit_defaults=True):
-    """What a receiver needs to reach the model with this digest: compressed changes, or the full model.
+    """What a receiver needs to build the model whose hash is `digest`: compressed changes, or the full model.
 
     It may arrive twice, late or never, because the receiver only records it, and applies it when needed.
     """
@@ -45,7 +45,7 @@ class UpdateId(Struct, frozen=True, array_like=True):
     residual_start_round: Round
     """The round in which the sender's residual began. A new value shows that the sender has lost its disk."""
     residual_norm: NonNegativeFloat
-    """Euclidean norm of the residual behind this update."""
+    """The Euclidean norm of the residual that was left after compressing this update."""
 
 
 class Receipt(Struct, frozen=True, array_like=True):

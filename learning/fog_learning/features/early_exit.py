@@ -1,8 +1,9 @@
 """Validates the job file's key `model.exits`, which adds side heads: small classifiers at which easy examples leave the
 model early.
 
-Each `Conflict` gives a setting that cannot be combined with it, the reason that the user is shown, and optionally the
-test that detects it. `fog_learning.models.exits` reads the keys of the heads themselves.
+Each `Conflict` gives a setting that cannot be combined with it, and the reason that the user is shown. It applies if
+the job has that setting, unless a third argument tests for it. In the reasons, to "cut" a model is to split it across
+nodes, and "blocks" are its top-level layers. `fog_learning.models.exits` reads the keys of the heads themselves.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from fog_learning.features.personalisation import has_personalised_blocks
 FEATURE: Final = Feature(
     "model.exits",
     "Early exit",
-    error_template=BLAME_FEATURE,
+    error_template=BLAME_FEATURE,  # errors name `model.exits` as the key at fault
     rules=(
         Conflict(
             "method.name",

@@ -2,10 +2,11 @@
 
 The config is a few settings for a round, and the extras are arrays, such as control variates, that go to the nodes and
 back. Both travel in a "sidecar": additional tensors stored with the model's own, so that every protocol moves them
-unchanged. These tensors are named `~DTYPE/NAME` and count as untrained. The config is JSON stored as bytes, which
-survive any mean, and its NAME is empty.
+unchanged. These tensors are named `~DTYPE/NAME` and count as untrained, like running statistics that no optimiser
+changes. The config is a tensor of JSON bytes with an empty NAME. All nodes return the same bytes, so averaging keeps
+them intact.
 
-Only a job with a Learner (a user's own training class) has a sidecar. The backend that runs the Learner adds it to the
+Only a job with a Learner (a user's own training class) has a sidecar. The code that runs the Learner adds it to the
 first weights, and takes it out again for training, evaluation and the final model (ADR 61).
 """
 
@@ -55,6 +56,7 @@ def aggregate(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: 
     round_number = int(params["round"])
     weights = model_of(sent_weights)
     state = Arrays(inputs.get("state"))
+    # Updates whose tensors do not match those that were sent are left out.
     individual_updates = [
         replace(update, weights=model_of(update.weights), extras=extras_of(update.weights))
         for update in matching_updates(inputs, params, sent_weights)
@@ -76,6 +78,7 @@ def aggregate(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: 
         strategy, new_weights, state, round_number + 1, always_send_config=CONFIG_TENSOR_NAME in sent_weights
     )
     config_is_new = CONFIG_TENSOR_NAME in sidecar and CONFIG_TENSOR_NAME not in sent_weights
+    # Equal lengths mean that the weights were sent without a sidecar.
     sidecar_is_new = bool(sidecar) and len(sent_weights) == len(weights)
     if config_is_new or sidecar_is_new:
         raise OpError(

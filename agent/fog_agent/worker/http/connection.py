@@ -105,12 +105,13 @@ class HttpConnection(HttpToolsProtocol):
     @property
     def is_waiting_for_client(self) -> bool:
         """Whether it is the client's turn: to finish the handshake, send a request's headers, or read a response."""
+        # `cycle` is uvicorn's state of the newest request and its response.
         return self.cycle is None or self.cycle.response_complete or self.flow.write_paused
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
         if hasattr(transport, "max_size"):
-            transport.max_size = MAX_READ_BYTES
+            transport.max_size = MAX_READ_BYTES  # asyncio's undocumented size of one read
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
@@ -135,6 +136,7 @@ class HttpConnection(HttpToolsProtocol):
             self._close_with_error(_headers_too_large_error())
 
     def on_headers_complete(self) -> None:
+        # `_header_bytes` counts whole socket reads, which may include a body, so the exact size is checked as well.
         is_too_long = (
             self._header_bytes > MAX_HEADER_BYTES
             and len(self.url) + sum(len(name) + len(value) for name, value in self.headers) > MAX_HEADER_BYTES
@@ -179,12 +181,12 @@ class HttpConnection(HttpToolsProtocol):
         """Close the connection. Send the error first, unless the client would mistake it for an earlier response."""
         if self.transport.is_closing():
             return
-        cycle = self.cycle  # uvicorn's state of the newest request and its response
-        idle = cycle is None or cycle.response_complete
-        in_body = not idle and cycle.more_body and not self.pipeline
-        if not in_body:  # otherwise the application counts the request
+        cycle = self.cycle
+        all_answered = cycle is None or cycle.response_complete
+        is_receiving_body = not all_answered and cycle.more_body and not self.pipeline
+        if not is_receiving_body:  # otherwise the application already has the request, and records its failure
             self._on_error(error.reason)
-        if idle or in_body:
+        if all_answered or is_receiving_body:
             self.transport.write(closing_response(error))
         self.transport.close()
 

@@ -45,18 +45,20 @@ class ServingHandler:
         }
 
     def take_request_sample(self, max_requests: int) -> Any:
+        """Return a sample of the requests served since the last call. The next one holds at most `max_requests`."""
         return None if self._task is None else self._task.machine.take_request_sample(max_requests)
 
     def deploy(self, deployment: Deployment | None) -> bool:
         """Pass the deployment to the serving task if it has changed, and return whether it was passed on."""
         if self._task is None:
             for task in self._host_state.tasks.values():
+                # `serving()` returns None for a task that serves no model.
                 if task.machine.serving() is not None and not task.finished:
                     self._task = task
                     break
         if self._task is None:
             return False
-        self._host_state.event_log.omit_details()
+        self._host_state.event_log.omit_details()  # a serving task's events contain users' inputs
         if deployment is None or deployment == self._posted_deployment:
             return False
         self._posted_deployment = deployment

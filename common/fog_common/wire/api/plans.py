@@ -48,8 +48,8 @@ class PlanInfo(Struct, frozen=True, kw_only=True):
     """The watts and joules per byte that were assumed, because they are not configured."""
     source: str = "modelled"
     messaging_s: float = 0.0
-    """The part of `step_s` that is the fixed cost of messages, which a step would take with empty messages and no other
-    work.
+    """The part of `step_s` that is the fixed cost of messages. A step would take this long even if its messages were
+    empty and it computed nothing.
     """
 
     @property
@@ -59,7 +59,7 @@ class PlanInfo(Struct, frozen=True, kw_only=True):
 
 
 class MeasuredStepCosts(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The measured costs of one training step, over all closed rounds except the first one or two."""
+    """The measured costs of one training step, over all finished rounds except the first one or two."""
 
     step_s: float
     steps: float
@@ -71,7 +71,7 @@ class PlanReport(Struct, frozen=True, kw_only=True):
     predicted: PlanInfo
     runner_up: PlanInfo | None
     measured: MeasuredStepCosts | None
-    """Null before two rounds are closed."""
+    """Null before two rounds have finished."""
     error: float | None
     """(predicted - measured step_s) / measured."""
 
@@ -105,7 +105,7 @@ class PlannedTask(Struct, frozen=True, kw_only=True):
 
 
 class RowMoveRefusal(Struct, frozen=True, kw_only=True):
-    """The nodes to which one node's training rows may not move, in a job that moves rows. `why` is the reason."""
+    """The nodes to which one node's training examples (rows) may not move, in a job that moves them, and why."""
 
     sender: str
     receivers: tuple[str, ...]
@@ -125,6 +125,7 @@ class DryRun(Struct, frozen=True, kw_only=True):
     name: str
     method: str
     objective: str
+    """What the planner minimises."""
     automatic: bool
     """The job leaves the planner something to choose."""
     rounds: int
@@ -149,7 +150,7 @@ class DryRun(Struct, frozen=True, kw_only=True):
     coordinator does not know the model's costs.
     """
     codecs: tuple[str, ...] = ()
-    """With `compression.up: auto`: sentences on the nodes' codecs, by their announced links."""
+    """With `compression.up: auto`: sentences on the codec that each node gets for its network connection."""
     memory_bytes: dict[str, int] = {}
     """The estimated memory of a worker, by role."""
     checkpoint_bytes: int = 0

@@ -1,4 +1,4 @@
-"""What a data set on a node holds, as the node's agent announces it to the coordinator for display to operators."""
+"""What a data set on a node holds, as its agent (daemon) announces it to the coordinator for display to operators."""
 
 from __future__ import annotations
 
@@ -24,11 +24,12 @@ class DatasetContents(Struct, frozen=True):
     columns: Names = ()
     """The first few column names, if the data set is a table."""
     notes: Texts = ()
+    """Further remarks for the user."""
     problem: Text = ""
     """The first error in reading the data set."""
     open: bool = False
-    """The `problem` only leaves open what the data set holds. It does not affect a job that specifies how to read the
-    files.
+    """Whether `problem` only means that the contents are unknown, for example because the files can be read in several
+    ways. A job that specifies how to read them can still use the data set.
     """
 
     @property

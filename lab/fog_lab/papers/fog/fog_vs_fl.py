@@ -57,6 +57,7 @@ ENERGY_HEADINGS: Final = {
 """The same for each energy model.
 
 "Radio states" adds the energy of waking a radio up (promotion), and of its staying awake after a transfer (the tail).
+"Apart" does so for rounds that are so far apart that the radios fall asleep between them.
 """
 
 
@@ -105,7 +106,7 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
     outcome = compare_with_stars(
         settings, QUICK_WORKLOAD if settings.quick else FULL_WORKLOAD, grid_points(settings.quick)
     )
-    if settings.run_live is not None:
+    if settings.run_live is not None:  # also run both methods on real processes and brokers
         report_live_runs(outcome, settings.log, settings.run_live)
     return outcome
 
@@ -141,11 +142,11 @@ def compare_with_stars(
         assumptions=_assumptions(),
         simulated=[
             (
-                "Training is real (torch): the jobs' training ops in one process, "
+                "Training is real (torch): the jobs' training code in one process, "
                 "averaged with the weights and the sampled members of the consensus."
             ),
             "Bytes, seconds and joules are those of one simulated round per point (seed 0; "
-            "real state machines, transfer and frames), repeated for the rounds that each seed needs.",
+            "with the real protocol code and message encoding), repeated for the rounds that each seed needs.",
             "Time and energy are modelled. Nothing was measured on a device.",
         ],
     )
@@ -298,10 +299,12 @@ def _assumptions() -> list[str]:
         "Savings count against the baseline, fedavg over LTE with period 1 on as many devices, "
         "until the first round whose test accuracy reaches the target; -100 % is twice the cost. "
         "They are means over the seeds; `goal, seeds` also counts the seeds that meet the goal on their own.",
-        "Traffic is whole frames, up and down; a broadcast counts at each receiver. cloud: to and from the cloud. "
+        "Traffic is whole encoded messages, up and down; a broadcast counts at each receiver. "
+        "cloud: to and from the cloud. "
         "above device: also device - edge node and edge node - edge node. all: also device - device.",
-        f"Energy is that of the devices. per byte: ops at {board.core_w:g} W, and the radios while bytes move. radio "
-        "states: also promotions and tails, with each round right after the last; the goal is judged by this model. "
+        f"Energy is that of the devices. per byte: computing at {board.core_w:g} W, and the radios while bytes move. "
+        "radio states: also promotions and tails, with each round right after the last; "
+        "the goal is judged by this model. "
         "apart: radio states if each round of the cloud finds the radios asleep and pays a whole tail. with idle: "
         f"radio states, and the board's {board.idle_w:g} W at rest while the job runs.",
         "Heartbeats are not simulated. At their default interval they keep an LTE radio awake, "

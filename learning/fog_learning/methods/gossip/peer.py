@@ -127,6 +127,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
     """
 
     plan: Plan
+    """The job's settings for gossip."""
     task_id: str = field(name="me")
     slot: int
     seed: int
@@ -249,6 +250,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
             case OpCompleted(("evaluated", instance, request), _, metrics):
                 return [Send(self.observer, EvaluationResult((int(instance), int(request)), metrics))]
             case OpCompleted(("init",), refs, metrics):
+                # With compression, the op calls the initial weights "reference".
                 self.weights = refs.get("reference") or refs["weights"]
                 self.examples = int(metrics["examples"])
                 self.initial_digest = int(metrics.get("digest", 0))
@@ -367,6 +369,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
             self.correction = None
         self.announcements = {}
         self.sync_number = sync_number or self.sync_number + 1
+        # Only the clipping setting and the state of compression (`public_copies`) carry over.
         self.consensus = ConsensusState(clip=self.consensus.clip, public_copies=self.consensus.public_copies)
         self.waiting_since = now
         self.stall_deadline_at = None
@@ -387,6 +390,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
             initial_digest,
         )
         self.announcements[self.task_id] = announcement
+        # With `latest`, this replaces an older announcement that is still queued.
         return [Broadcast("peer", announcement, latest=True), *self._finish_sync_if_ready(now)]
 
     def _on_announcement(self, sender: str, announcement: SyncAnnouncement, now: float) -> list[Command]:
@@ -411,6 +415,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         if self.initial_digest and all(
             announcement.initial_digest == self.initial_digest for announcement in self.announcements.values()
         ):
+            # All peers still have the same initial model, so compression can encode changes against it.
             self.consensus.channel.restart(self.weights)
         # If any peer skips a round, all peers see that and reset their corrections.
         if any(announcement.next_round < target_round for announcement in self.announcements.values()):
@@ -541,8 +546,8 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         if self.nearby:
             self.phase = "linking"
             link = self.nearby.link
-            share_s = (link.rtt_s or 0.0) + (self.size_bytes or 0) / (link.bandwidth_bytes_s or math.inf)
-            own_report = ContactReport(self._epoch(), self.nearby.seconds, share_s)
+            share_transfer_s = (link.rtt_s or 0.0) + (self.size_bytes or 0) / (link.bandwidth_bytes_s or math.inf)
+            own_report = ContactReport(self._epoch(), self.nearby.seconds, share_transfer_s)
             return [Broadcast("peer", own_report), *self._on_contact_report(self.task_id, own_report, now)]
         names = list(self.peers)
         settings = self.plan.consensus
@@ -584,13 +589,14 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
             max_degree = max(map(len, graph))
             return link_s * max_degree
 
+        # Contacts are given as the seconds until they end, so the current time is 0.
         return self._start_exchange(contact_graph(list(self.peers), contacts, 0.0, exchange_seconds), now)
 
     @property
     def _iterations(self) -> int:
         if len(self.peers) <= 1:
             return 0
-        return int(self.plan.consensus.turns) or 1
+        return int(self.plan.consensus.turns) or 1  # `turns` is the job file's word for iterations
 
     def _start_exchange(self, graph: Graph, now: float) -> list[Command]:
         assert self.unmixed_weights is not None
@@ -604,6 +610,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
             link_weights,
             self._iterations,
             self.unmixed_weights,
+            # The peers' masses are already part of the mixing weights, so the consensus treats all peers alike.
             n=1,
             max_examples=1,
             weights_before=self.weights,
@@ -637,7 +644,10 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         return [(n + sum(examples) / len(examples)) / 2 for n in examples]
 
     def _gain(self) -> float:
-        """Return the factor that scales this peer's training step: its example count over its mass. It is below 2."""
+        """Return the factor that scales the change made by this peer's training.
+
+        It is the example count over the mass, so that the mean weighs each change by its examples. It is below 2.
+        """
         examples = self.announcements[self.task_id].examples
         mass = self._masses()[list(self.peers).index(self.task_id)]
         return examples / mass
@@ -653,7 +663,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         if self.consensus.phase != "settled" or self.phase != "mixing" or self.consensus.value is None:
             return commands
         self.phase = "settling"
-        # The op divides the mixed value by the mass `m`. Part 0 of 1 is the full model, as opposed to a slice.
+        # The op divides the mixed value by its total weight `m`. Part 0 of 1 is the full model, as opposed to a slice.
         settle = RunOp(
             "settle",
             {"value": self.consensus.value},
@@ -686,6 +696,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         return [RunOp("sketch", {"value": self.consensus.value}, ("sketched", *self.consensus.epoch), params)]
 
     def _finish_round(self, sketch: Ref | None, is_exact: bool, now: float) -> list[Command]:
+        """Save a checkpoint, report and go on. `is_exact` says that the model is so small that it is its own sketch."""
         self.rounds_done += 1
         self.skipped_rounds = 0
         self.unmixed_weights = None
@@ -702,4 +713,5 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         return [SaveCheckpoint(self.rounds_done), *report_commands, *report_loss(metrics), *self._start_training(now)]
 
     def _send_report(self, report: RoundReport) -> list[Command]:
+        # With `keep`, the report can be sent again until the observer's checkpoint of that round is safely stored.
         return [Send(self.observer, report, keep=report.round)]

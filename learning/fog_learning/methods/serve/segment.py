@@ -58,7 +58,7 @@ class ChainPosition(Struct, frozen=True, gc=False):
 
 
 class QueuedRows(Struct, frozen=True, gc=False):
-    """A message of rows that has been accepted, with the loaded blocks that will compute it."""
+    """A message of rows that has been accepted, with the inference session of the blocks that will compute it."""
 
     position: ChainPosition = field(name="leg")
     loaded: LoadedSpan
@@ -78,7 +78,9 @@ class HelperTask(Machine, kw_only=True):
     """
 
     plan: Plan
+    """The job's serving settings. `plan.activations` is the codec of the rows that travel between tasks."""
     name: str
+    """This task's id."""
     prober: LinkProber
     """Measures the links to the tasks in `probe_targets`, with pings that they answer with a LinkPong."""
     model: str = ""
@@ -90,6 +92,7 @@ class HelperTask(Machine, kw_only=True):
     ready_chains: dict[str, tuple[int, ...]] = field(default_factory=dict, name="ready")
     """For each entry, the keys of its chains that can be computed here now."""
     pong_serial: int = field(default=0, name="serial")
+    """Numbers the LinkPongs, so that their receiver can tell which is the newest."""
     queue: list[QueuedRows] = field(default_factory=list)
     batch: list[QueuedRows] = field(default_factory=list)
     batch_count: int = field(default=0, name="batches")
@@ -98,6 +101,7 @@ class HelperTask(Machine, kw_only=True):
         commands = self._handle_event(event, now)
         if self.queue and not self.batch:
             commands.append(self._begin_batch())
+        # The prober has one estimator for each link that it measures.
         if self.prober.estimators and self.blocks.is_idle:
             task = self.prober.due_target(now)
             if task:
@@ -112,7 +116,7 @@ class HelperTask(Machine, kw_only=True):
         return ServingState(
             loaded_versions=loaded,
             failed_versions=blocks.failures(),
-            attempt=blocks.attempt,
+            attempt=blocks.attempt,  # the number of the coordinator's rollout of a model version
             loading_version=blocks.loading_version,
             split=split,
         )
@@ -226,6 +230,10 @@ class HelperTask(Machine, kw_only=True):
         )
 
     def _forward_result(self, queued: QueuedRows, result: AdvanceResult) -> Send:
+        """Send the unfinished rows to the next task or, if there are none, all scores to the entry.
+
+        `newest` limits how many unacknowledged messages of one type are kept for a receiver that does not respond.
+        """
         position, forwarded = queued.position, queued.forwarded
         outcomes = forwarded.outcomes.merge(result.outcomes, queued.score_bytes)
         if not result.pending_rows.count:
@@ -280,9 +288,9 @@ class HelperTask(Machine, kw_only=True):
         )
 
     def _on_probed(self, sender: str, now: float) -> list[RunOpOnMessage]:
-        """Refresh this task's measurements too, since a probe from another task means that requests are coming."""
+        """Measure links and the blocks' compute times again when due, since a ping means that requests are coming."""
         if sender not in self.probe_targets:
-            self.prober.uses += 1
+            self.prober.uses += 1  # the prober measures again only after some activity
         return self.blocks.retime_if_due(self.plan, self.prober.interval_s, now)
 
     def _served_versions(self) -> ServedVersions:

@@ -3,7 +3,8 @@
 In hierarchical federated learning, the head (leader) of a cluster sends each member a Call with the round's starting
 weights. A member is a trainer, which holds one slot (a numbered part of the training data), or the head of a cluster
 further down the tree. To save uplink traffic, one member may relay the weights to the others in its site (local
-network). Members are named by the ids of their tasks, and a `Ref` is a reference to tensors.
+network). Members are named by the ids of their tasks, and `children` always holds the live ones. A `Ref` is a
+reference to tensors.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ class Cohort(Struct, frozen=True):
         return cls(fraction, chosen_slots, {} if chosen_slots is None else subtrees.group_by_member(chosen_slots))
 
     def with_gains(self, gains: Mapping[int, float] | UnsetType, children: Mapping[str, Child]) -> Cohort:
-        """Return a copy in which the slots' `gains` are divided among the live members `children`."""
+        """Return a copy in which the slots' `gains` are grouped by the member that has each slot at or below it."""
         if gains is UNSET or not gains:
             return self
         slots = {name: self.slots_by_member.get(name, (child.slot,)) for name, child in children.items()}
@@ -56,7 +57,7 @@ class Cohort(Struct, frozen=True):
         return UNSET if self.gains is UNSET else self.gains.get(name, UNSET)
 
     def filter_eligible(self, names: Iterable[str], children: Mapping[str, Child]) -> tuple[str, ...]:
-        """Return those of `names` that hold a chosen slot, or have one below them. `children` are the live members."""
+        """Return those of `names` that hold a chosen slot, or have one below them."""
         if self.chosen_slots is None:
             return tuple(names)
         slots = set(self.chosen_slots)
@@ -75,6 +76,7 @@ class Cohort(Struct, frozen=True):
         """
         heads = sorted({*awaited_heads, *(name for name, child in children.items() if child.is_head)})
         if self.fraction < 1.0 and heads:
+            # The 1e-9 keeps a rounding error from lifting a whole number to the next one.
             sample_size = max(1, math.ceil(self.fraction * len(heads) - 1e-9))
             heads = random.Random(rng_seed).sample(heads, sample_size)
         trainers = (name for name, child in children.items() if not child.is_head)
@@ -100,7 +102,7 @@ class CallState(Struct):
     round_number: int = field(default=-1, name="number")
     root_round: int = field(default=0, name="root")
     lineage: Lineage = field(default=(), name="line")
-    """Identifies the running processes of all heads from the root down to this one. It grows when one restarts."""
+    """Identifies the running processes of all heads from the root down to this one. A restart makes it greater."""
     weights: Ref | None = None
     is_full_model: bool = field(default=True, name="whole")
     """Whether `weights` holds all blocks (top-level layers) of the model."""
@@ -233,12 +235,15 @@ class CallState(Struct):
     def send_call(
         self, names: tuple[str, ...], children: Mapping[str, Child], channel: HeadChannel, subtrees: SubtreeIndex
     ) -> list[Command]:
-        """Return the commands that send the Call to the members `names`. `children` are all live members.
+        """Return the commands that send the Call to the members `names`.
 
         With `downlink: direct`, each Call carries the weights, which `channel` may compress. With `relay`, which rules
         out compression, a neighbour in the same site that has the weights forwards them. If there is none, in d2d mode
-        the first of `names` becomes the relay. In every case each member gets the Call itself from the head, and acts
-        only on that. A Call is sent as `latest`, so it replaces an older one that is still queued.
+        the first of `names` becomes the relay.
+
+        A member with a relay still gets its Call from the head, and acts only on that, but the head holds back the
+        bytes of the weights for `defer_s`. A Call is sent as `latest`, so it replaces an older one that is still
+        queued.
         """
         commands: list[Command] = []
         direct_targets = list(names)

@@ -25,9 +25,9 @@ def inline_external_data(file: Path) -> tuple[bytes, list[str]] | None:
     except Exception:  # the upload or the coordinator's check says what is wrong
         return None
     tensors = [
-        message
-        for message in walk_messages(model)
-        if isinstance(message, TensorProto) and message.data_location == TensorProto.EXTERNAL
+        protobuf_message
+        for protobuf_message in walk_messages(model)
+        if isinstance(protobuf_message, TensorProto) and protobuf_message.data_location == TensorProto.EXTERNAL
     ]
     if not tensors:
         return None
@@ -61,6 +61,7 @@ def _locate_tensor_data(file: Path, tensor: TensorProto) -> tuple[Path, int, int
     location = entries.get("location", "")
     prefix = f"{file} keeps its weights in {printable(location, 200)!r}"
     remedy = "or export the model as one file (torch.onnx.export: external_data=False)"
+    # The model may come from Windows, and a NUL character would make `resolve` raise ValueError.
     path = (folder / location.replace("\\", "/").replace("\0", "")).resolve()
     if not path.is_relative_to(folder) or any(part.startswith(".") for part in path.relative_to(folder).parts):
         raise ConfigError(

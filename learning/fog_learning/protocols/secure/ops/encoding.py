@@ -10,8 +10,8 @@ overflow. An encoded update has three arrays:
 | metrics | sums and counts, packed into one big integer                 | its length   | 2⁻⁹⁶ for sums, 1 for counts |
 
 A *digit* is one signed bit field of that big integer. Each metric has a digit for its sum, and one, named with
-ROWS_PREFIX, for the rows behind that sum. The digit MEMBERS counts the updates, which shows whether the masks have
-cancelled.
+ROWS_PREFIX, for the rows (examples) behind that sum. The digit MEMBERS counts the updates, which shows whether the
+masks have cancelled. The digit CLIPPED_COUNT_METRIC counts the values that were clipped.
 """
 
 from __future__ import annotations
@@ -48,7 +48,10 @@ COUNT_TABLES: Final = {
     "classes": [f"{COUNT_PREFIX}{kind}/{number}" for kind in ClassTotals._fields for number in range(MAX_CLASSES)],
     "scores": [f"{SCORES_PREFIX}{number}" for number in range(LOWEST_BIN, HIGHEST_BIN + 1)],
 }
-"""Tables of counts that are always sent in full, because the entries that a node has would reveal its data."""
+"""Tables of counts that are always sent in full, because the entries that a node has would reveal its data.
+
+They are the confusion matrix, the totals of each class, and the histogram of anomaly scores.
+"""
 _TABLE_OF: Final = {name: table for table, names in COUNT_TABLES.items() for name in names}
 
 
@@ -86,7 +89,9 @@ class FixedPointEncoding:
             for name in sorted(template)
         }
         self._bound = {VALUES: bound, BUFFERS: BUFFER_BOUND}
+        # Rounding may add one step per member, so that many steps of the int32 range are kept free.
         self._step_size = {VALUES: bound / (2**31 - 1 - scale.members), BUFFERS: BUFFER_STEP}
+        # MEMBERS is wide so that masks that fail to cancel do not give the right count by chance.
         self._digit_bits = {MEMBERS: 128, CLIPPED_COUNT_METRIC: COUNT_BITS}
         for name in scale.metrics:
             if name in COUNT_TABLES:
@@ -115,8 +120,8 @@ class FixedPointEncoding:
             old = self._template[name].reshape(-1)[span]
             bound = self._bound[vector]
             change = np.subtract(new, old, dtype=np.float64) if vector == VALUES else to_float64(new) - to_float64(old)
-            if not -bound <= change.min() <= change.max() <= bound:
-                change[new == old] = 0.0  # a buffer may hold infinity
+            if not -bound <= change.min() <= change.max() <= bound:  # also true if there is a NaN
+                change[new == old] = 0.0  # a buffer may hold infinity, and inf - inf is NaN
                 clipped_count += int(np.count_nonzero(np.abs(change) > bound))
                 np.clip(change, -bound, bound, out=change)
             change *= update.examples / self._scale.examples / self._step_size[vector]
@@ -156,7 +161,7 @@ class FixedPointEncoding:
         return _metrics_from_digits(digits)
 
     def _blocks(self, encoded: Arrays) -> Iterator[tuple[str, str, slice, Array]]:
-        """Yield the tensors in runs of at most BLOCK_VALUES values.
+        """Yield the tensors in blocks of at most BLOCK_VALUES values.
 
         Each item is (tensor name, name of its array in `encoded`, slice of the flat tensor, view into `encoded`).
         """
@@ -173,7 +178,10 @@ def _is_mean(digit: str) -> bool:
 
 
 def _squared_mean(variance_name: str, metrics: Mapping[str, Fraction]) -> Fraction | int:
-    """Return the square of the mean that belongs to a variance of regression targets, or 0 if it is missing."""
+    """Return the square of the mean that belongs to a variance of regression targets, or 0 if it is missing.
+
+    That mean is the metric of the same name with TARGET_PREFIX.
+    """
     return metrics.get(variance_name.replace(VARIANCE_PREFIX, TARGET_PREFIX), 0) ** 2
 
 
