@@ -84,7 +84,7 @@ class Declaration(NamedTuple):
 def _checked_classes(classes: Any, proto: Any) -> list[str] | dict[str, list[str]]:
     """Validate the class names against the model's outputs, and return them in the form that is stored.
 
-    The check happens here because the coordinator would accept the model without its classes.
+    The check happens here because the coordinator would not refuse invalid names, but only ignore them.
     """
     from fog_learning.serving.export.class_output import find_class_output
     from fog_learning.serving.export.declarations import tensor_spec
@@ -93,6 +93,7 @@ def _checked_classes(classes: Any, proto: Any) -> list[str] | dict[str, list[str
     outputs = [tensor_spec(info) for info in proto.graph.output]
     plain_classes = to_json_value(classes)
     try:
+        # A plain list of names is taken to describe the first output, and a dict names its output.
         scores, names = find_class_output(plain_classes, outputs, first_has_scores=not isinstance(plain_classes, dict))
     except ValueError as error:
         raise ConfigError(f"classes: {error}") from None

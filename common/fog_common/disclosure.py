@@ -26,8 +26,10 @@ PUBLIC_PREFIX: Final = "privacy.dp:"
 
 _QUOTED: Final = re.compile(r"""(?<!\w)b?['"].*['"]""")
 _NUMBER: Final = re.compile(
+    # A number after a space, unless it is a position ("line 7"), a size ("has 7", "more than 7") or in "since 1970".
     r"(?<=\s)(?<!line )(?<!row )(?<!column )(?<!has )(?<!than )(?!(?<=since )1970)"
     r"[+-]?\.?\d[\d.e+-]*(?![\d.e+-])"
+    # Nor does it match a count such as "7 fields", or the start of a word or path.
     r"(?! (?:fields|files|columns))(?![\w/])"
 )
 """Matches a number that is neither a position in a file nor a size."""
@@ -71,7 +73,8 @@ def as_problem(text: str) -> Problem:
 def problem_of(error: BaseException, *, reads_rows: bool = True) -> Problem:
     """Return the text of an error together with its redacted forms.
 
-    If the exception is not one of foglearn's, only its type may leave the node.
+    If the exception is not one of foglearn's, only its type may leave the node. The texts of an ImportError and of
+    `Refused` (a policy or a missing permission forbids a request) are public.
 
     Args:
         error: Any exception.

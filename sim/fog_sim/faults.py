@@ -26,7 +26,7 @@ FaultKind = Literal[
     "lose_disk",  # as power_loss, and the node comes back with an empty disk; in the simulator only
     "stop",  # SIGTERM: the node's work is handed over cleanly; started again after `seconds`
     "leave",  # SIGTERM, for good
-    "join",  # a new edge node of the site `home` starts
+    "join",  # a new edge node starts, in the site that is named "home"
     "freeze",  # SIGSTOP for `seconds`
     "cut",  # the node's link is dead for `seconds`, and both ends see it
     "black_hole",  # the node's link is dead for `seconds`, and neither end sees it
@@ -59,6 +59,7 @@ NODE_FAULTS: Final[tuple[FaultKind, ...]] = (
     "clock_behind",
 )
 FLEET_FAULTS: Final[tuple[FaultKind, ...]] = ("kill_coordinator", "restart_broker", "pause")
+"""The faults that affect all nodes, and so name none."""
 SLOW_LATENCY_S: Final = 0.25
 SLOW_RATE_BYTES_S: Final = 20_000.0
 CLOCK_SKEW_S: Final = 600.0
@@ -74,11 +75,11 @@ class Fault(Struct, frozen=True, forbid_unknown_fields=True):
     kind: FaultKind
     """What happens. `kill_worker` and `kill_agent` kill those processes. `power_loss` ends all of a node's processes,
     and `lose_disk` also empties its disk. `stop` shuts a node down cleanly, `leave` does so for good, `join` adds a
-    node, `freeze` suspends one, and `drain` drains one. `cut` takes a node's link down, `black_hole` does so without
-    either end noticing, and `half_open` so that only the broker notices. `reset` resets the node's connections, `slow`
-    slows its link, and `cut_site` cuts a site off from the cloud. `disk_full` makes writes fail. `clock_ahead` and
-    `clock_behind` shift the wall clock, which has no effect in the simulator. `kill_coordinator`, `restart_broker` and
-    `pause` affect the coordinator, the broker and the job.
+    node, `freeze` suspends one, and `drain` moves all work off one. `cut` takes a node's link down, `black_hole` does
+    so without either end noticing, and `half_open` so that only the broker notices. `reset` resets the node's
+    connections, `slow` slows its link, and `cut_site` cuts a site off from the cloud. `disk_full` makes writes fail.
+    `clock_ahead` and `clock_behind` shift the wall clock, which has no effect in the simulator. `kill_coordinator`,
+    `restart_broker` and `pause` affect the coordinator, the broker and the job.
     """
     node: str = ""
     """The name of the affected node, or of the site for `cut_site`."""

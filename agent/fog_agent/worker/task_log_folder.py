@@ -21,7 +21,7 @@ _CHECKSUM_BYTES: Final = 4
 
 
 class LogFolder:
-    """The TaskLog of one task, kept in a folder. It is not thread-safe, and no method raises OSError."""
+    """One task's log, kept in a folder. It is not thread-safe, and no method raises OSError."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -83,7 +83,8 @@ class LogFolder:
             for name in folder.names():
                 if not _ENTRY_NAME.fullmatch(name):
                     folder.remove(name)
-            for parent in self._path.parents[:2]:  # the names of new folders become durable
+            # This folder and its parent may both be new. A new folder survives a power cut once its parent is synced.
+            for parent in self._path.parents[:2]:
                 DurableFolder(parent).sync()
             self._open_folder = folder
         return self._open_folder

@@ -111,7 +111,7 @@ if TYPE_CHECKING:
 def measure_speed_gauges(
     setup: WorkerSetup, backend: Backend, folder: Path, connect: Callable[[OnEvent], Bus]
 ) -> dict[str, float]:
-    """Measure this node's speed, and return it as the gauges that placement uses.
+    """Measure this node's speed, and return it as the gauges by which the coordinator places tasks.
 
     They cover a benchmark op, scaled by the node's duty cycle and CPU quota, one message and one checkpoint. The result
     is empty if the backend does not measure its speed.
@@ -133,7 +133,7 @@ def measure_speed_gauges(
 
 
 log = logging.getLogger(__name__)
-keep_old_names(__name__)
+keep_old_names(__name__)  # renamed or moved names can still be imported from here
 
 RSS_READ_INTERVAL_S: Final = 1.0
 """The minimum seconds between two reads of the resident memory.
@@ -142,7 +142,7 @@ Short rounds cause frequent reports, and this read is the most expensive part of
 """
 OPEN_FILES_LIMIT: Final = 16_384
 MAX_INLINE_FLUSH_BYTES: Final = 16 << 10
-"""Frames up to this total size are sent by the thread that made them, which is faster than waking the bus."""
+"""MQTT messages up to this total size are sent by the thread that made them, which is faster than waking the bus."""
 CONGESTED_BYTES: Final = 4_000_000
 """While more than this many bytes are queued for the broker, replies to devices are dropped."""
 
@@ -202,6 +202,7 @@ class Worker:
         """Wraps the backend of a job with privacy settings, and enforces them on its ops."""
         self._ended = threading.Event()
         self._throttle = TrainingThrottle()
+        """Pauses training when the daemon says so. This comes on top of `setup.duty`, the fixed limit for all ops."""
         self.monitor: Monitor | None = None
         """In a serving job, measures drift, and stores sampled requests and their labels."""
 
@@ -378,6 +379,7 @@ class Worker:
                     case AssignSlots(desired):  # a slot is one numbered part of the training data
                         assert self._prepared is not None
                         local_slots, slot_count = hosting.slots_of(desired, self._setup.node)
+                        # `desired.inputs` describes the model's inputs and outputs.
                         self._prepared.backend.assign(local_slots, slot_count, desired.inputs)
                     case StateReport():
                         self._send_report(effect)
@@ -394,6 +396,7 @@ class Worker:
                     case Connect(filters):
                         self._connect(filters)
         if published_bytes:
+            # A serving worker sends from this thread at any size, since waking the bus would delay its replies.
             self._connection.flush(inline=published_bytes <= MAX_INLINE_FLUSH_BYTES or bool(self.served_versions.model))
 
     @property
@@ -449,7 +452,7 @@ class Worker:
         self._spill_folder = SpillFolder(
             self._store.folder,
             self._free_memory_bytes,
-            prefer_memory=setup.sd_card or job.checkpoint_every_s > 0,
+            prefer_memory=setup.sd_card or job.checkpoint_every_s > 0,  # in both cases, disk writes should be rare
             overflow_bytes=setup.memory_bytes // 2,
         )
         checkpoints = self._store.load()
@@ -460,6 +463,7 @@ class Worker:
         return self._prepared
 
     def _connect_probe_bus(self, on_event: OnEvent) -> Bus:
+        """Create a connection on which the worker sends messages to itself (a "rally"), to measure their cost."""
         client_id = f"{self._setup.node}-{self._setup.job}-rally"
         bus = MqttBus(self._setup.broker, client_id, on_event)
         self._probe_buses.append(bus)
@@ -509,6 +513,7 @@ class Worker:
             report.state.counters.update(
                 {LINK_SENT_COUNTER: float(sent_bytes), LINK_RECEIVED_COUNTER: float(received_bytes)}
             )
+        # The endpoint sends and receives the host's messages, and splits large ones into chunks.
         active_transfers = self.core.host.endpoint.transfers() if self.core.host is not None else []
         transfers = tuple(
             TransferState(self._setup.job, active.node, active.sending, max(0, active.done_bytes), active.size_bytes)
@@ -534,7 +539,7 @@ class Worker:
                 )
 
         serving_settings: Any
-        _, serving_settings = plan_of(self._prepared.job)
+        _, serving_settings = plan_of(self._prepared.job)  # parses the job file's `method` section
         self.monitor = Monitor(
             self._setup,
             deployment.model,
@@ -565,6 +570,7 @@ class Worker:
             self._last_trimmed_versions = served_versions
             threading.Thread(target=return_freed_memory, name="trim", daemon=True).start()
         if self._prepared is not None:
+            # Add the ONNX execution provider and the memory of each served model.
             report = StateReport(with_providers(report.state, self._prepared.backend), report.urgent)
         if self.monitor is not None:
             report = StateReport(self.monitor.add_to_report(report.state), report.urgent)
@@ -621,7 +627,7 @@ class Worker:
             self.core.host.on_op_started(compute)
 
     def _run_op(self, compute: Compute) -> OpSucceeded | OpErrored:
-        release_spare_buffer()
+        release_spare_buffer()  # frees memory that was kept for reuse, since the op allocates its own
         host = self.core.host
         prepared = self._prepared
         assert host is not None and prepared is not None

@@ -255,7 +255,7 @@ class ProxyLane:
         if self.rate_bytes_s:
             self._free_at = max(self._free_at, now) + size / self.rate_bytes_s
         else:
-            self._free_at = min(self._free_at, now)
+            self._free_at = min(self._free_at, now)  # without a limit, a backlog from an earlier one is forgotten
         return max(self._free_at, now) + self.latency_s
 
 

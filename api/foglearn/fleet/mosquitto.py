@@ -225,7 +225,7 @@ log_type notice
 def bridge_config(site: str, cloud: str, folder: str = "") -> str:
     """Return the configuration lines that bridge a site's broker to the cloud's broker at `cloud` (host:port).
 
-    They match deploy/mosquitto/site.conf without its users. The topics `to` and `cast/all` cross the bridge, but
+    They match the bridge in deploy/mosquitto/site.conf. The topics `to` and `cast/all` cross the bridge, but
     traffic within the site (`d2d` and the site's broadcasts) never does. The client id is random, because anyone who
     knew it could keep disconnecting the site.
 
@@ -267,6 +267,7 @@ def bridge_acl(fleet: str, site: str, sites: Sequence[str]) -> str:
     target_sites = [CLOUD_SITE, *(other for other in sites if other != site)]
     rules = []
     for target in target_sites:
+        # The levels after the site are the receiver and the sender. No site may send in the coordinator's name.
         rules += [f"write {prefix}/to/{target}/#", f"deny {prefix}/to/{target}/+/{COORDINATOR}/#"]
     rules += [
         f"write {prefix}/node/#",

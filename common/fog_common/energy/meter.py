@@ -48,7 +48,7 @@ class EnergyMeter:
             config: The agent's `energy` section.
             root: The folder that contains `sys`.
             readers: Readers to use instead of detecting this machine's sensors.
-            tier: The kind of node, such as `edge` or `cloud`, which selects the default board of the model.
+            tier: The kind of node, such as `edge` or `cloud`, which selects the hardware that the model assumes.
             wait_s: The longest wait for a sensor. A slower reading is counted at a later sample.
         """
         self.config = config
@@ -76,7 +76,7 @@ class EnergyMeter:
     def source(self) -> str:
         """The source as it is shown to the user, such as 'measured rapl+nvml', 'fitted pmic' or 'modelled'.
 
-        It is empty if the energy is unknown.
+        It is empty if the energy is unknown: no sensor works, and `reader: none` or `idle_w: null` turns the model off.
         """
         if working_readers := [reader for reader in self._readers if reader.name not in self._failed_readers]:
             return f"{working_readers[0].source} {'+'.join(reader.name for reader in working_readers)}"
@@ -93,7 +93,7 @@ class EnergyMeter:
         faults = [
             f"the sensor {name} cannot be read ({reason})"
             for name, reason in self.sensor_failures.items()
-            if reason != ON_MAINS
+            if reason != ON_MAINS  # a battery measures nothing while the node is plugged in, which is no fault
         ]
         if not faults:
             return None
@@ -229,7 +229,7 @@ class EnergyMeter:
         if on_air_s:
             self._tail.record_transfer(since, since + min(on_air_s, seconds))
         agent_j = model.work_energy(agent_cpu_s, agent_sent_bytes, agent_received_bytes).work
-        idle_j = model.board.idle_w * seconds + agent_j
+        idle_j = model.board.idle_w * seconds + agent_j  # the agent's own work belongs to no job, so it counts as idle
         workers_energy = model.work_energy(workers_cpu_s, workers_sent_bytes, workers_received_bytes)
         tail_j = max(0.0, self._tail.joules(since + seconds) - tail_before_j)
         return workers_energy + EnergyBreakdown(idle=idle_j, tail=tail_j)

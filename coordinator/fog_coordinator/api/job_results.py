@@ -26,13 +26,13 @@ def job_result(core: Core, now: float, job: Job, requested_round: str) -> JobRes
             f"{job.id} is a serving job and has no result; "
             f"`fogctl model pull {serving.model}:{serving.version}` fetches its model"
         )
-    # A job that was cancelled, or that failed at its end, may have a model too.
+    # A job that was cancelled, or that failed at its end, may have a model too. It then has a digest (a hash).
     has_model = job.state in ENDED_STATES and (job.digest or job.personalised_digests)
     if job.state != FINISHED and not has_model:
         reason_suffix = f": {job.reason}" if job.reason else ""
         raise Refused(f"{job.id} is {job.state.replace('_', ' ')} and has no result{reason_suffix}")
     history = core.job_table[job.id].history
-    round_ = _resolve_round(core, job, requested_round)
+    round_ = _resolve_round(core, job, requested_round)  # 0 stands for the final model
     metrics = history.rounds[round_].record.numbers if round_ in history.rounds else job.metrics
     return JobResult(
         now=now,
@@ -44,6 +44,7 @@ def job_result(core: Core, now: float, job: Job, requested_round: str) -> JobRes
         round=round_,
         status=job_status.status(core, now, job),
         model=build_model_card(core.job_table[job.id], round_),
+        # `gives_model` is false for a method whose result is something other than the weights of the job's model.
         overlaid=bool(job.personalised_models) and core.job_table[job.id].method.gives_model,
     )
 

@@ -24,7 +24,7 @@ from fog_coordinator.state.jobs.usage import UsageSpan
 
 
 class RoundSums(Struct, frozen=True, gc=False):
-    """The usage fields of RoundInfo.
+    """The bytes and joules that a reply shows for one round.
 
     `bytes` and `joules` are cumulative, and the `round_` fields cover this round alone. `counted` is "pending" while
     reports are outstanding, "spread" if a report covered several rounds, and otherwise "exact".
@@ -52,6 +52,7 @@ def usage_by_node(core: Core, job: Job) -> dict[str, NodeUsage]:
     def down_bytes(node: str) -> float:
         return sum(worker_counters.node_total(node, f"received_bytes/{route}") or 0 for route in ("down", "cast"))
 
+    # The byte counts are capped at 2**53, beyond which a float cannot hold every integer.
     return {
         node: NodeUsage(
             sent_bytes=int(min(sent, MAX_SAFE_INTEGER)),
@@ -73,7 +74,7 @@ def usage_by_round(core: Core, job: Job) -> dict[int, RoundSums]:
     round_numbers = sorted(entry.history.rounds)
     if not round_numbers:
         return {}
-    spans = list(entry.usage)
+    spans = list(entry.usage)  # `entry.usage.joules` is their sum
     total_bytes = job.sent_bytes().payload
     total_j = job.energy().value
     # What no span covers is spread over all rounds. The spans' joules serve only as weights for the job's total, so
@@ -128,6 +129,7 @@ def _cumulative_usage(spans: Iterable[UsageSpan], round_numbers: Sequence[int]) 
         start = bisect_left(round_numbers, span.first)
         end = min(count, bisect_left(round_numbers, span.last) + 1)
         if start < count:
+            # The span may reach beyond the last closed round. Those later rounds get their share once they close.
             rounds = end - start + max(0, span.last - round_numbers[-1])
             for index, sign in ((start, 1), (end, -1)):
                 byte_deltas[index] += sign * span.sent_bytes / rounds
@@ -158,8 +160,10 @@ def _last_fully_reported_round(core: Core, job: Job, round_numbers: Sequence[int
         if node is None or not node.online:
             continue
         worker = node.workers.get(job.id)
+        # A snapshot is the worker's running totals in one round. It has none before it begins to work on the job.
         if worker is None or not worker.usage.snapshots:
             continue
+        # `age_s` is how old the worker's report was when the node's heartbeat carried it.
         reported_at = node.last_heartbeat_at - min(worker.age_s, core.rules.offline_after_s)
         reported_count = bisect_left(received_at, reported_at)
         last_round_before_report = round_numbers[reported_count - 1] if reported_count else 0

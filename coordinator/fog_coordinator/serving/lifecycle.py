@@ -47,6 +47,7 @@ def check_serving_job(
     if (other := job_table.serving_entry(version.name)) is not None:
         advice = f"`fogctl rollout {version.ref}` changes its version, `fogctl job stop {other.job.id}` ends it"
         raise Refused(f"job {other.job.id} serves {version.name} already; {advice}")
+    # The model card says whether each node scaled its training inputs by its own statistics.
     if version.card is not None and version.card.scale == "per_node":
         scaled_nodes = sorted(version.card.scales)
         selected = {
@@ -63,7 +64,10 @@ def check_serving_job(
 
 
 def admit_serving_jobs(now: float, fleet_state: FleetState) -> Iterator[tuple[Job, str]]:
-    """Advance the queued and waiting serving jobs, and yield (job, log line) for each whose state or reason changed."""
+    """Advance the queued and waiting serving jobs, and yield (job, log line) for each whose state or reason changed.
+
+    An entry of the job table holds a job's state (`job`), its parsed job file and its method.
+    """
     pending = (entry for entry in fleet_state.job_table if entry.job.serves and entry.job.state in (WAITING, QUEUED))
     for entry in sorted(pending, key=lambda entry: entry.job.order):
         job = entry.job
@@ -98,7 +102,7 @@ def start_serving_if_ready(now: float, job: Job, fleet_state: FleetState) -> Non
         for node in map(fleet_state.node_table.get, job.roster)
     ):
         return
-    fleet_state.log(now, job, "serving resumes" if job.under_way else "serving begins")
+    fleet_state.log(now, job, "serving resumes" if job.under_way else "serving begins")  # under way: it has run before
     job.paused_s = job.total_paused_s(now)
     job.paused_at = None
     job.state = RUNNING
@@ -112,7 +116,8 @@ def start_serving_if_ready(now: float, job: Job, fleet_state: FleetState) -> Non
 def _new_serving_state(file: JobFile, models: ModelRegistry, start: bool) -> ServingJobState | None:
     """Return the state with which the job starts, or None while the export is pending.
 
-    With `start`, a missing export is queued. The split state is None unless the model runs block by block.
+    With `start`, a missing export is queued. The split state is None unless the job cuts the model into parts, or lets
+    requests exit early.
     """
     requested = registered_model(file)
     assert requested is not None

@@ -21,7 +21,7 @@ class Credentials:
     dynamic_security: bool = False
     """Whether the broker is a Mosquitto whose users the coordinator may change, through its dynamic security plugin."""
     password_port: int = 0
-    """The port of the broker's listener at which one-time users log in to enrol a node."""
+    """The port of the broker's listener at which a new node logs in, with a one-time user, to get its certificate."""
     fleet: str = "main"
     """The name of the fleet whose topics those one-time users may access."""
     rabbitmq: bool = False
@@ -33,7 +33,10 @@ class Credentials:
         return self.keys is not None and not self.insecure
 
     def verify_certificate(self, certificate: bytes, name: str, kind: HolderKind) -> CertificateHolder | None:
-        """Return the holder of a certificate, or None unless the fleet's CA has issued it for this name and kind."""
+        """Return the holder of a certificate, or None unless the fleet's CA has issued it for this name and kind.
+
+        The kind is the holder's role, such as "node" or "operator".
+        """
         if self.keys is None or not certificate:
             return None
         try:

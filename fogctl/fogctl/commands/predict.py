@@ -35,6 +35,7 @@ def predict(
         Path,
         typer.Argument(metavar="RESULT", help="JOB.safetensors, as `fogctl job result` wrote it, or an ONNX file."),
     ],
+    # A model has several sources if it joins features that different nodes hold about the same example.
     files: Annotated[
         list[str],
         typer.Argument(
@@ -53,6 +54,7 @@ def predict(
             metavar="NODE", help="Use this node's personalised model, or its input scaling (data.scale: per_node)."
         ),
     ] = "",
+    # A shipped module is a Python file that was sent to the nodes with the job, instead of being installed there.
     allow_model: Annotated[
         list[str] | None,
         typer.Option(
@@ -136,6 +138,7 @@ def _predict_as_served(
     source_info = {"result": str(path), "file": " ".join(files)}
 
     def predict_files(file_args: Sequence[str]) -> dict[str, Any]:
+        # A request's id and deadline matter only for a model that is served on a node.
         answers = served_answers(local_model, file_args, id="", deadline_s=0.0, format=parse_table_format(format))
         return source_info | answers
 

@@ -56,8 +56,8 @@ class StarSettings(OptimizerSettings, frozen=True, forbid_unknown_fields=True, k
 
     local_steps: Count | Literal["auto"] = 10
     """The number of optimiser steps that each node takes in a round. With 1, federated averaging becomes FedSGD. When
-    examples arrive during the job (`data.arrive`), this is the number of intervals in a round. With `auto`, the server
-    of `fedavg` chooses the number for each round.
+    examples arrive during the job (`data.arrive`), time is divided into intervals of one step each, and this is the
+    number of intervals in a round. With `auto`, the server of `fedavg` chooses the number for each round.
     """
     prox_mu: NonNegative = 0.0
     """The weight of FedProx's proximal term, which adds `prox_mu / 2` times the squared distance from the round's

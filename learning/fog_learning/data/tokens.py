@@ -49,7 +49,7 @@ class TextTokenizer:
         self.max_tokens = max_tokens
 
     def __call__(self, texts: Sequence[str]) -> np.ndarray[Any, Any]:
-        """Return int32 ids of shape (texts, max_tokens). Texts are stripped and normalised as in the table reader."""
+        """Return int32 ids of shape (texts, max_tokens). Texts are stripped and normalised, like a table's cells."""
         rows = np.full((len(texts), self.max_tokens), PADDING_TOKEN, np.int32)
         for row, text in zip(rows, texts, strict=True):
             try:

@@ -54,7 +54,7 @@ class DeviceGateway:
         host: Host,
         emit: Callable[[PublishReply | LogMessage | LogException | SubmitLabels], None],
     ) -> None:
-        """`host` is the runtime that runs the serving task. `emit` hands a request for I/O to the worker."""
+        """`host` is the runtime that runs the serving task. `emit` asks the surrounding process to perform I/O."""
         self.kind = topics.infer_kind(model)
         """The last level of the topic of a request."""
         self.feedback_kind = topics.feedback_kind(model)
@@ -151,7 +151,7 @@ class DeviceGateway:
             http_error = self._to_http_error(error)
             self._increment(ERROR_COUNTERS[http_error.reason])
             payload = request.format.encode_error(http_error)
-            del http_error
+            del http_error  # its traceback holds the answer
         self.send_reply(request.user, payload)
 
     def _increment(self, name: str) -> None:
@@ -159,7 +159,7 @@ class DeviceGateway:
 
     def _encode_answer(self, request: _PendingRequest, answer: InferAnswer) -> bytes:
         limit = self._max_reply_bytes
-        if tensor_bytes(answer.outputs) <= MAX_MESSAGE_BYTES:
+        if tensor_bytes(answer.outputs) <= MAX_MESSAGE_BYTES:  # otherwise it is refused without the cost of encoding
             payload = request.format.encode_answer(self._model, request.signature, answer)
             if len(payload) <= limit:
                 return payload
@@ -180,6 +180,7 @@ class DeviceGateway:
         count_request(self.counters, "unauthorized")
         self._unauthorised_count += 1
         if self._unauthorised_count.bit_count() == 1:
+            # "infer" names the right to send inference requests, which a device gets when it is registered.
             text = (
                 f"requests without the right infer are dropped last={printable(user, 40)} "
                 f"so_far={self._unauthorised_count}; see `fogctl device add`"

@@ -37,11 +37,12 @@ def training_snapshot_path(setup: WorkerSetup, model: str) -> Path:
     allowed = model in setup.capture.models
     if allowed and file.exists():
         return file
-    signature = store.signature() if allowed else None
+    signature = store.signature() if allowed else None  # the model's inputs and class names
     max_age_days = max(setup.capture.max_days - MIN_REMAINING_DAYS, 0.9 * setup.capture.max_days)
     cutoff = time.time() - 86_400 * max_age_days
     rows = []
     if signature:
+        # Oldest first. `row.at` is the time of capture.
         rows = [row for row in reversed(store.rows("training")) if row.label in signature.classes and row.at > cutoff]
     inputs_by_key = store.inputs(row.key for row in rows) if rows else {}
     if signature and signature.text:  # leave out rows that a client sent as token ids instead of text

@@ -63,12 +63,16 @@ class CheckpointFetcher:
         address = table.address_of(source)
         key = self._outbox.send_to_host(now, address, Fetch(task, after)) if address is not None else None
         other_timed_out = tuple(node for node in timed_out_nodes if node != source)
+        # A node that was asked before keeps its first view, so that its answer to that request still counts.
         tried_views = {source: table.view_of(source), **tried_views}
         self._pending[task] = _PendingFetch(table_source, source, key, tried_views, other_timed_out)
         self.timeouts.start(now, task, source)
 
     def is_answer(self, message: ReceivedMessage, task: str) -> bool:
-        """Whether the message answers the task's open fetch. Its view may be older than the newest table."""
+        """Whether the message answers the task's open fetch.
+
+        Nodes get new tables at different times, so the sender need only have the view for which it was first asked.
+        """
         pending = self._pending.get(task)
         if pending is None or message.node not in pending.tried_views:
             return False
@@ -132,6 +136,6 @@ class _PendingFetch(Struct, frozen=True):
     key: MessageKey | None
     """Identifies the request in the outbox, so that it can be cancelled. It is None if no request was sent."""
     tried_views: dict[str, int]
-    """For each node that was asked, the view of its table when it was first asked."""
+    """For each node that was asked, the oldest view in which its table agreed with ours at the first request."""
     timed_out_nodes: tuple[str, ...]
     """The nodes that have not answered in time, oldest first."""

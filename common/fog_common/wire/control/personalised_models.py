@@ -29,6 +29,7 @@ def owner_names(nodes: Mapping[int, str]) -> dict[int, str]:
 
     A node's first slot is named after the node, and its further slots are named `slot-N`.
     """
+    # In descending order, each node's lowest slot comes last, and so stays in the dict.
     first_slots = {node: slot for slot, node in sorted(nodes.items(), reverse=True)}
     return {slot: node if first_slots[node] == slot else f"slot-{slot}" for slot, node in nodes.items()}
 

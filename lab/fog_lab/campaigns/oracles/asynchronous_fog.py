@@ -50,6 +50,7 @@ class AsyncFogOracle(BufferedOracle):
         round_number = int(params["round"])
         old_weights = inputs["weights"]
         marks = np.array(old_weights["marks"])
+        # `round_number` counts the cluster's own rounds, of which `_period` start from each version.
         marks[slot, (round_number - 1) // self._period] += 1
         new_w = old_weights["w"] + training_change(old_weights["w"], slot, round_number)
         return {"weights": Arrays({"w": new_w, "marks": marks})}, {"examples": float(examples(slot)), "loss": 1.0}
@@ -60,7 +61,10 @@ class AsyncFogOracle(BufferedOracle):
         return int(self.job.method.get("period", 1))
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
-        """Compare a finished job with its history."""
+        """Compare a finished job with its history.
+
+        The verdict lists the differences, and says whether each round had the `rounds.buffer` updates that close it.
+        """
         assert self.job.rounds is not None
         history = status["history"]
         violations = list(self.differences([record["order"] for record in history], self.decode(weights)))

@@ -1,4 +1,4 @@
-"""Trains a model by split learning and by two baselines, on a simulated star, and counts the bytes of each.
+"""Trains a model by split learning and by two baselines, in a simulated star topology, and counts the bytes of each.
 
 It serves the experiments that reproduce Qian and Barzegaran 2021, "A Decomposed Deep Training Solution for Fog
 Computing Platforms". In that paper's method, FCDDT, the nodes run the layers before a cut and the cloud runs the rest
@@ -113,7 +113,7 @@ class TrainingSetup(Struct, frozen=True, kw_only=True):
         return [(float(step), accuracy) for step, accuracy in step_accuracies if accuracy is not None]
 
     def setting(self, seeds: Sequence[int], nodes_key: str = "nodes") -> dict[str, Any]:
-        """Return the parameters to list in the report."""
+        """Return the parameters to list in the report, with the number of nodes under the heading `nodes_key`."""
         training = {"steps": self.steps, "learning rate": self.lr, "momentum": self.momentum}
         return {"data": self.data, "model": self.model["name"], nodes_key: self.nodes, **training, "seeds": list(seeds)}
 
@@ -121,14 +121,14 @@ class TrainingSetup(Struct, frozen=True, kw_only=True):
         return resolve_model(self.model, *(known_shape(self.data) or (None, None)))
 
     def run(self, column: Column, seed: int) -> FixedFleetResult:
-        """Run a column in the simulator, on a local network, with real tensors."""
+        """Run a column's method with real tensors, on a fixed set of simulated nodes that never fail."""
         from fog_lab.papers.backend import open_backend
 
-        spec = self.spec(column, seed)
+        job = self.spec(column, seed)
         fixed_fleet = FixedFleet(
-            spec,
-            star_tasks(spec, self.nodes),
-            links=lambda task: (LAN, None),
+            job,
+            star_tasks(job, self.nodes),
+            links=lambda task: (LAN, None),  # each node has one network interface, on a LAN
             backend=partial(open_backend, device=self.device),
             seed=seed,
             redraw_s=self.redraw_s,
@@ -160,13 +160,13 @@ class StepBytes(Struct, frozen=True):
 
 def bytes_per_step(setup: TrainingSetup, column: Column, run: FixedFleetResult, rows: int) -> StepBytes:
     """Return a run's measured and predicted bytes per step. `rows` counts the training examples of all nodes."""
-    spec = setup.model_spec()
+    model_spec = setup.model_spec()
     node_count = setup.nodes
     batches = [min(setup.batch, rows // node_count)] * node_count
-    devices = [name for name in run.far if not name.startswith(("center", "server", "trunk"))]
-    # `far` and `near` are a node's two network interfaces. The "ideal" counters hold the bytes of tensors alone, and
-    # count a broadcast ("cast") only once.
-    measured = sum(run.far[name].total + run.near[name].total for name in devices) / setup.steps
+    data_nodes = [name for name in run.far if not name.startswith(("center", "server", "trunk"))]
+    # `far` and `near` hold each node's traffic on its interfaces to other sites and within its own. The "ideal"
+    # counters hold the bytes of tensors alone, and count a broadcast ("cast") only once.
+    measured = sum(run.far[name].total + run.near[name].total for name in data_nodes) / setup.steps
     tensors = (run.ideal_bytes + (node_count - 1) * run.ideal_cast_bytes) / setup.steps
     match column:
         case "FCDDT":
@@ -177,21 +177,21 @@ def bytes_per_step(setup: TrainingSetup, column: Column, run: FixedFleetResult, 
                 straggler_rate=setup.straggler_rate,
             )
             awaited_nodes = plan.quorum_size(node_count)
-            traffic = fcddt.traffic_per_step(spec, plan, batches[:awaited_nodes], FLOAT_BYTES)
+            traffic = fcddt.traffic_per_step(model_spec, plan, batches[:awaited_nodes], FLOAT_BYTES)
             # A straggler sends activations and gets no gradient back, just like a node whose layers are frozen.
             late_traffic = fcddt.traffic_per_step(
-                spec, Plan(cut=setup.cut, backward="frozen_front"), batches[awaited_nodes:], FLOAT_BYTES
+                model_spec, Plan(cut=setup.cut, backward="frozen_front"), batches[awaited_nodes:], FLOAT_BYTES
             )
             formula = traffic.up + traffic.down + node_count * traffic.broadcast + late_traffic.up
-            trunk_start, _ = trunk_block_range(plan, spec.block_names)
-            paper_values = fcddt.paper_values_per_step(spec, trunk_start, batches)
+            trunk_start, _ = trunk_block_range(plan, model_spec.block_names)
+            paper_values = fcddt.paper_values_per_step(model_spec, trunk_start, batches)
         case "FL":
-            traffic = fedavg.traffic_per_step(spec, node_count, 1, FLOAT_BYTES)
+            traffic = fedavg.traffic_per_step(model_spec, node_count, 1, FLOAT_BYTES)
             formula = traffic.up + traffic.down + node_count * traffic.broadcast
-            paper_values = fedavg.paper_values_per_step(spec, node_count)
+            paper_values = fedavg.paper_values_per_step(model_spec, node_count)
         case "CC":
-            formula = centralized.traffic_per_step(spec, rows, setup.steps, 1).total
-            paper_values = centralized.paper_values_per_step(spec, batches)
+            formula = centralized.traffic_per_step(model_spec, rows, setup.steps, 1).total
+            paper_values = centralized.paper_values_per_step(model_spec, batches)
     return StepBytes(measured, tensors, formula, FLOAT_BYTES * paper_values)
 
 
@@ -241,10 +241,10 @@ class ByteTable:
         """Return a verdict on whether the tensors are within 5 % of the formula, and state the protocol's overhead."""
         deviation = {" ".join(name): step_bytes.tensors / step_bytes.formula - 1 for name, step_bytes in self.lines}
         worst = max(deviation, key=lambda name: abs(deviation[name]))
-        headers = [step_bytes.measured / step_bytes.tensors - 1 for _, step_bytes in self.lines]
+        overheads = [step_bytes.measured / step_bytes.tensors - 1 for _, step_bytes in self.lines]
         evidence = (
             f"worst: {worst} {deviation[worst]:+.1%}; "
-            f"headers, acknowledgements and repairs add {min(headers):.1%} to {max(headers):.1%}"
+            f"headers, acknowledgements and repairs add {min(overheads):.1%} to {max(overheads):.1%}"
         )
         return format_verdict(
             "the tensors that were sent are within 5 % of the formula", abs(deviation[worst]) <= 0.05, evidence
@@ -266,11 +266,12 @@ COMMON_ASSUMPTIONS: Final = [
     ),
     (
         "CC sends every sample once, as stored (one byte a pixel); "
-        "the paper's p·B·d counts a new batch from each node in each step."
+        "the paper's formula p·B·d (nodes, batch size, values per sample) "
+        "counts a new batch from each node in each step."
     ),
-    "The paper counts values; the last column of the table of bytes takes four bytes a value.",
+    "The paper counts values, not bytes; the last column of the table of bytes assumes four bytes per value.",
 ]
 SIMULATION_NOTES: Final = [
-    "Training is real (torch, CPU), by the same state machines, transfer and messages as on a fleet.",
+    "Training is real (torch, CPU), and uses the same protocol code, transport and messages as on real nodes.",
     "The network is simulated in virtual time: bytes are those of the real frames, counted at the nodes' links.",
 ]

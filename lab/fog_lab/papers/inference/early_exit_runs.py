@@ -1,8 +1,8 @@
 """One run of the experiment `early-exit`, which follows BranchyNet (Teerapittayanon et al. 2016).
 
-A simulated fleet trains a model with two side heads, which are extra classifiers after early blocks (groups of layers).
-It exports the model as one ONNX file per block and per head. The test rows (images) then pass through these files as
-they would pass through three tiers: a device, an edge node and the cloud. A row ends at the first head that is
+Simulated nodes train a model with two side heads, which are extra classifiers after early blocks (groups of layers).
+The model is exported as one ONNX file per block and per head. The test rows (images) then pass through these files
+as they would pass through three tiers: a device, an edge node and the cloud. A row ends at the first head that is
 confident enough.
 """
 
@@ -40,7 +40,7 @@ LIMIT_S: Final = 1e5
 PayloadKind = Literal[
     "picture float32", "picture uint8", "activations float32", "activations float16", "activations int8"
 ]
-"""The payload of a request from one tier to the next."""
+"""The payload of a request from one tier to the next: the input image ("picture"), or the activations at the cut."""
 PAYLOADS: Final[dict[PayloadKind, Coding]] = {
     "picture float32": "plain",
     "picture uint8": "bytes",
@@ -149,9 +149,10 @@ class ExitSetup(Struct, frozen=True, kw_only=True):
         cut_tensors = [files.export.borders[name].tensor for name in self.exits]
         for payload, coding in PAYLOADS.items():
             scores = _head_scores(files, self.exits, dataset.test_x, payload)
+            # The tensors that leave the device and the edge.
             tensors = [files.export.signature.inputs[0]] * 2 if payload.startswith("picture") else cut_tensors
             for exit_option, tiers in EXIT_OPTIONS.items():
-                threshold = exits[exit_option][0].threshold if tiers else 1.0
+                threshold = exits[exit_option][0].threshold if tiers else 1.0  # all exits have the same one
                 link_bytes = [row_bytes(tensor, coding) for tensor in tensors]
                 metrics[exit_option][payload] = serving_metrics(scores, dataset.test_y, tiers, threshold, link_bytes)
         return ExitRun(metrics, exits, files.export.exit_table.rows, len(dataset.test_y))
@@ -195,6 +196,7 @@ def as_received(values: Array, payload: PayloadKind) -> Array:
 
 def _head_scores(files: ExportFiles, cuts: Sequence[str], rows: Array, payload: PayloadKind) -> list[Array]:
     """Return the class scores of the side head before each cut point, followed by those of the full model."""
+    # One onnxruntime session for each file.
     blocks = {name: ProbeSession(files.contents[file.digest]) for name, file in files.export.blocks.items()}
     heads = {name: ProbeSession(files.contents[files.export.exits[name].file.digest]) for name in cuts}
 
@@ -212,7 +214,7 @@ def _head_scores(files: ExportFiles, cuts: Sequence[str], rows: Array, payload: 
 
 
 def _run_to_end(world: Simulation, job: dict[str, Any]) -> dict[str, Any]:
-    """Run a job and return its final status. Raise JobFailed if it does not finish."""
+    """Run a job in the simulation `world`, and return its final status. Raise JobFailed if it does not finish."""
 
     def on_progress(closed_rounds: int, rounds: int) -> None:
         if rounds:

@@ -100,18 +100,20 @@ class AirStudy(Struct, frozen=True, kw_only=True):
         if case.compressed:
             job["compression"] = {"up": {"ternary": COMPRESSED_FRACTION}, "down": "none"}
         cell_model = case.cell()
-        fixed_fleet = CellRun(job=job, nodes=case.nodes, cell=cell_model).build_fleet(seed)
-        run = fixed_fleet.run()
+        simulation = CellRun(job=job, nodes=case.nodes, cell=cell_model).build_fleet(seed)
+        run = simulation.run()
         # A terminal is a node's radio in the cell, and `run.far` counts the digital bytes that pass through it.
         terminals = {
-            name: node.port.terminal for name, node in fixed_fleet.nodes.items() if node.port.terminal is not None
+            name: node.port.terminal for name, node in simulation.nodes.items() if node.port.terminal is not None
         }
         digital_s = sum(
             run.far[name].sent / terminal.uncontended_link(0.0).up_bytes_s for name, terminal in terminals.items()
         )
-        air = fixed_fleet.station and fixed_fleet.station.air
-        transmissions = air.log if air else []
+        # The base station has an analogue uplink only if the case is over the air.
+        analogue_uplink = simulation.station and simulation.station.air
+        transmissions = analogue_uplink.log if analogue_uplink else []
         uplink_s = digital_s + sum(each.seconds for each in transmissions)
+        # `up_dbm` is the power in each of the cell's resource blocks, and a sender uses them all.
         digital_j = digital_s * dbm_to_watts(cell_model.up_dbm) * cell_model.blocks
         analogue_j = sum(sum(each.radiated_j.values()) for each in transmissions)
         radiated_j = digital_j + analogue_j
@@ -123,7 +125,7 @@ class AirStudy(Struct, frozen=True, kw_only=True):
             "radiated mJ": 1e3 * radiated_j / self.rounds,
             "round ms": 1e3 * run.history[-1].closed_at / self.rounds,
         }
-        if not air:
+        if not analogue_uplink:
             return metrics
         # With Rayleigh fading the gain is exponentially distributed, around a mean that falls with distance.
         silence_probabilities = [
@@ -137,7 +139,7 @@ class AirStudy(Struct, frozen=True, kw_only=True):
             "error dB": fmean(10 * math.log10(each.squared_error / each.signal_energy) for each in transmissions),
             "formula dB": fmean(10 * math.log10(each.expected_error / each.signal_energy) for each in transmissions),
             "first error dB": 10 * math.log10(transmissions[0].squared_error / transmissions[0].signal_energy),
-            "silent %": 100 * sum(map(len, air.channel.silent.values())) / (case.nodes * self.rounds),
+            "silent %": 100 * sum(map(len, analogue_uplink.channel.silent.values())) / (case.nodes * self.rounds),
             "formula %": 100 * fmean(silence_probabilities),
         }
 
@@ -197,6 +199,7 @@ def _findings(study: AirStudy, runs: Runs, by_snr: Sequence[AirCase]) -> list[st
     ]
     for case in by_snr:
         claim = f"at {case.snr_db:g} dB the air loses less than {100 * ACCURACY_TOLERANCE:g} point of accuracy"
+        # The claim holds if the accuracy minus the digital one, scaled by 100 to points, is above the last argument.
         findings.append(
             verdict_above(
                 claim,
@@ -211,6 +214,7 @@ def _findings(study: AirStudy, runs: Runs, by_snr: Sequence[AirCase]) -> list[st
         air_uses = _metric_by_seed(runs, AirCase(nodes, 0.0, DEFAULT_CUTOFF), "channel uses")
         digital_uses = _metric_by_seed(runs, AirCase(nodes, 0.0, None), "channel uses")
         ratios = [digital_count / air_count for digital_count, air_count in zip(digital_uses, air_uses, strict=True)]
+        # A node that sends over the air also sends a small digital report, with the norm of its signal.
         claim = f"with {nodes} nodes float32 takes more channel uses than the air with its reports"
         findings.append(verdict_above(claim, ratios, [0.0] * len(ratios), " times", margin=1.0))
     return findings
@@ -275,22 +279,22 @@ def run(settings: ExperimentSettings, study: AirStudy | None = None) -> Experime
         findings=_findings(study, runs, by_snr),
         assumptions=[
             (
-                "The SNR is that of a node at the cell's edge at full power, in the mean over fading; "
+                "The SNR is that of a node at the cell's edge at full power, averaged over fading; "
                 "it is set by `up_dbm`."
             ),
-            "The digital sum is exact at any SNR, which changes only its time. "
-            "Its nodes send float32 at the Shannon rate, without errors; `ternary` compresses only the updates.",
+            "With digital transmission the sum is exact, and the SNR changes only how long it takes. "
+            "The nodes send float32 at the Shannon rate, without errors; `ternary` compresses only the updates.",
             "A channel use is a complex symbol: 1 / bandwidth seconds of the whole band. "
-            "Bytes take their seconds at their node's rate, times the bandwidth.",
+            "For digital bytes, the channel uses are their sending time at the node's rate, times the bandwidth.",
             "`channel uses`, `uplink ms` and `radiated mJ` include everything that the nodes send, "
-            "which over the air includes reports and acknowledgements.",
+            "which over the air includes acknowledgements and small digital reports with each signal's norm.",
             "The error is the squared distance to the exact sum of the nodes that send, "
             "divided by the squared norm of that sum. The figure for a run is the mean of its rounds in dB.",
         ],
         simulated=[
             (
                 "Training and messages are real; fading, noise, rates and power are modelled. "
-                "Nodes know their channel exactly, and send in step."
+                "Nodes know their channel exactly, and are perfectly synchronised."
             )
         ],
     )

@@ -62,7 +62,7 @@ def load_image_folders(name: str, path: Path, options: LoadOptions) -> Dataset |
     all_files = [file for part in files_by_part for file in part]
     if not all_files:
         return None
-    refuse_column_keys(path, options)
+    refuse_column_keys(path, options)  # images have no columns, so settings such as `data.label` are errors
     reader = ImageRowReader(path, all_files, options)
     parts = []
     row_by_file = {file: row for row, file in enumerate(all_files) if row not in reader.broken_rows}
@@ -70,7 +70,7 @@ def load_image_folders(name: str, path: Path, options: LoadOptions) -> Dataset |
         images = [file for file in part_files if file in row_by_file]
         labels = _folder_labels(root, images_by_class, row_by_file)
         ids, no_ids_reason = None, None
-        if options.with_ids:
+        if options.with_ids:  # the file names may serve as the examples' ids
             stems = [file.stem for file in images]
             ids, no_ids_reason = try_parse_ids(f"{root}, names of the images", stems, required=False)
         pixels = reader.select_rows([row_by_file[file] for file in images])
@@ -79,7 +79,7 @@ def load_image_folders(name: str, path: Path, options: LoadOptions) -> Dataset |
     notes = (*reader.notes, *_skipped_file_notes(path, all_files))
     test = parts[1] if len(parts) > 1 else None
     dataset = assemble_dataset(name, path, parts[0], test, notes=notes, hold_out_test=options.hold_out_test)
-    return replace(dataset, image=reader.image)
+    return replace(dataset, image=reader.image)  # records how the images were resized and cropped
 
 
 def read_prediction_images(
@@ -139,8 +139,8 @@ def _walk_files(folder: Path, max_depth: int = MAX_FOLDER_DEPTH) -> Iterator[Pat
 def _find_part_roots(path: Path) -> list[Path]:
     """Return the folder that holds the training classes, followed by the test folder if there is one.
 
-    Exact names such as `train` win over names such as `seg_train`. The latter are ignored if a sibling folder holds
-    images directly and is not named for training or testing, since all of these folders are then classes.
+    Exact names such as `train` win over names such as `seg_train`. The latter do not count if another subfolder,
+    say `cat`, holds images directly. That one is a class, so `seg_train` is then taken for a class too.
     """
     subfolders = [entry for entry in list_visible(path) if entry.is_dir()]
     subfolders.sort(key=lambda entry: len(entry.name))

@@ -1,5 +1,4 @@
-"""The method `export`: a job in which one node converts a model version from the registry to ONNX files of
-`model.precision`.
+"""The method `export`, in which one node converts a model from the registry to ONNX files of `model.precision`.
 
 It is used when the export needs data or torch. The node runs the state machine `Converter`, which turns events into
 commands and so requests two ops (named tensor computations):
@@ -106,6 +105,7 @@ class Converter(Machine, kw_only=True):
         )
 
     def _refusal_reason(self) -> str | None:
+        # `limited_metric` names the metric whose worsening has a limit, accuracy or R², if either was measured.
         if not limited_metric(self.metric_degradation) and self.precision == "int8":
             reason = "has held-out targets that do not vary" if self.metric_degradation else _WITHHOLDS_REASON
             return (
@@ -127,6 +127,8 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
 
 
 def check(job: JobFile, plan: Struct) -> None:
+    """Raise ConfigError if the job file does not suit an export. `plan` is its parsed `method` section."""
+    # A view is what one source sees of each example, in a model that joins the features of several sources.
     refuse_ineffective_keys(
         job.data, "data", ("views",), "one node has the rows of all views, which method.views names"
     )
@@ -138,12 +140,13 @@ def check(job: JobFile, plan: Struct) -> None:
         card = registry_model.card
         if card_learner(card) is not None:  # the model was trained by a user's own code
             raise ConfigError(f"model.precision: {NO_INT8_MESSAGE}")
+        # Quantisation measures value ranges on the rows, which would leak those that differential privacy protected.
         if card and card.privacy and card.privacy.data == job.data.name:
             raise ConfigError(
                 f"data.name: the model protects the rows of {job.data.name}, "
                 "but the ranges of int8 would get no noise; name public rows"
             )
-    if job.stated_slots != 1:
+    if job.stated_slots != 1:  # the number of nodes with data that the job file asks for
         raise ConfigError("nodes: one node exports a model; set `nodes: {count: 1}`")
 
 
@@ -159,9 +162,9 @@ METHOD = Method(
         Op(
             name="convert_model",
             function="fog_learning.serving.export.ops:convert_model",
-            family="convert",
-            engine="exports",
-            files=True,
+            family="convert",  # its group in telemetry
+            engine="exports",  # the kind of backend that runs it
+            files=True,  # it gets the node's file store
             tells="rating",  # its metrics are evaluation results, which a node's policy may withhold
         ),
         Op(

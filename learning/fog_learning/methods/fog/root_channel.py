@@ -53,7 +53,7 @@ class SenderTable(Struct):
         head_by_sender = {str(slot): head for slot, head in head_by_slot.items()}
         head_by_sender |= {name: head for name, head in subtrees.parent_by_head.items() if name in self.is_uncompressed}
         return {
-            key: receipts.receipt_for(self.client_ids.get(key, -1))
+            key: receipts.receipt_for(self.client_ids.get(key, -1))  # -1: a new sender, with nothing counted yet
             for key, head in head_by_sender.items()
             if not self.is_uncompressed.get(head)
         }
@@ -112,13 +112,14 @@ class CompressedRootChannel(RootChannel):
     member_links: CompressedHeadChannel
     head: ClusterHead
     now: float = 0.0
-    """The job time of the event that was last passed to `receive`."""
+    """The time, on the job's own clock, of the event that was last passed to `receive`."""
 
     def receive(self, event: Event, now: float) -> list[Command]:
         self.now = now
         return self.member_links.receive(event, self, self.head.children)
 
     def add_peers(self, peers: Iterable[Peer], members: Iterable[Peer]) -> None:
+        # An aggregator is a head. Layer 1 is directly above the trainers, and a head without a layer (0) counts as 1.
         self.senders.is_uncompressed |= {
             peer.task: max(1, peer.layer) <= self.senders.uncompressed_layers
             for peer in peers
@@ -127,6 +128,7 @@ class CompressedRootChannel(RootChannel):
         if self.server.chooser is None:
             return
         subtrees = self.head.intake.subtrees
+        # `intake` checks the members' updates. Its `add_peer` is false for a node excluded for too many refused ones.
         for peer in filter(self.head.intake.strikes.add_peer, members):
             examples = sum(
                 rows for slot, rows in subtrees.rows_by_slot.items() if subtrees.member_of_slot(slot) == peer.task
@@ -146,11 +148,11 @@ class CompressedRootChannel(RootChannel):
         )
 
     def downlink(self, member: str) -> Downlink:
-        """Return the member's reference model, the log of its changes, and the codec chosen for the member, if any."""
-        client_id = next(iter(self._client_ids([member])), -1)
+        """Return the member's reference model, the log of its changes, and the codec chosen for its updates, if any."""
+        client_id = next(iter(self._client_ids([member])), -1)  # -1 selects the main reference model
         reference = self.server.reference_for(client_id)
-        schemes = self.server.schemes.get(client_id)
-        return Downlink(reference.current, reference.log, schemes[0] if schemes else None)
+        codecs = self.server.schemes.get(client_id)  # the codecs for (up, down)
+        return Downlink(reference.current, reference.log, codecs[0] if codecs else None)
 
     def record_sent(self, member: str, model: ModelDelivery | None) -> None:
         """Record the size of a call, from which the speed of the link is estimated.
@@ -191,6 +193,7 @@ class CompressedRootChannel(RootChannel):
         if ops:
             self.server.assign_new_clients()
             self.member_links.base = self.server.main_reference.current
+            # Members that ask for the changes that they have missed must wait until the op has rebuilt the model.
             self.member_links.deferred_catch_ups = {}
         return weights, ops
 

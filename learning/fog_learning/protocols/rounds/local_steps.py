@@ -25,7 +25,7 @@ from fog_learning.job.sections import Budgets, JobFile
 MAX_STEPS: Final = 1000
 Steps = Annotated[int, Meta(ge=1, le=MAX_STEPS)]
 TRAINING_S: Final = "training_s"
-"""The name of the metric for the seconds that an update took to train. A cluster reports its slowest node."""
+"""The name of the metric for the seconds that an update took to train. For a mean of updates, it is the longest."""
 HORIZON_SCALE: Final = 700.0
 """h = HORIZON_SCALE · (mean loss of a round / starting loss of the next)³. Constant and exponent are empirical."""
 TIMING_WINDOW_ROUNDS: Final = 3
@@ -50,7 +50,7 @@ def with_training_time(metrics: Metrics, seconds: float, steps: int | UnsetType)
 def pacing_metrics(updates: Iterable[tuple[int, Metrics]]) -> Metrics:
     """Return the longest TRAINING_S and the mean START_LOSS of updates given as (examples, metrics).
 
-    The result is empty if no update was timed.
+    Updates whose time is missing or out of range are left out. The result is empty if none remains.
     """
     timed_updates = [(n, metrics) for n, metrics in updates if is_plausible(metrics.get(TRAINING_S), 0.0)]
     if not timed_updates:
@@ -99,7 +99,8 @@ class StepChooser(Struct):
     def set_roster(self, roster: Iterable[Peer]) -> None:
         """Set `power` from the job's live participants. Those with a negative `slot` hold no data, and are ignored.
 
-        A node's power is estimated from the typical hardware of its tier (thing, edge, fog or cloud).
+        A node's power is estimated from the typical hardware of its tier (thing, edge, fog or cloud). Its `link`
+        may override the watts of a busy core and the joules per byte.
         """
         nodes = [
             (resolve_board(None, peer.tier, core_w=peer.link.core_w), peer.link.byte_j or DEFAULT_BYTE_J)
@@ -148,7 +149,7 @@ class StepChooser(Struct):
         energy_budgets = [joules for joules in (budgets.node_joules, job_joules_per_node) if joules]
         if idle_w and energy_budgets:
             step_cost = (idle_w + core_w) * step_s
-            exchange_cost = idle_w * exchange_s + 2 * self.model_bytes * byte_j
+            exchange_cost = idle_w * exchange_s + 2 * self.model_bytes * byte_j  # the model goes down and up
             self.spent_j += exchange_cost + self.steps * step_cost
             step_limits.append(((min(energy_budgets) - self.spent_j) / 2 - exchange_cost) / step_cost)
         return float(min([sqrt(horizon * exchange_cost / step_cost), *step_limits]))

@@ -27,6 +27,7 @@ OPS: Final = (
         log=True,
         secrets=True,
         # The param `masks` is 1 for the answer that masks the update, and 0 for the others, which cost next to nothing.
+        # Masking is estimated to cost as much as compressing the model whose size `work` gives.
         flops=lambda work, params: codec_flops(work, params) * float(params["masks"]),
     ),
     Op(name="add_masked", function=f"{_OPS_PACKAGE}.head:add_masked", family="average", engine="plain"),

@@ -20,7 +20,8 @@ def find_class_output(
 
     Args:
         classes: The value in the metadata, either the names or `{OUTPUT: names}`.
-        outputs: The model's outputs. A plain list of names belongs to the first, unless another has a column for each.
+        outputs: The model's outputs. A plain list of names is taken to describe the first output. That is ambiguous if
+            another output has as many columns as there are names.
         first_has_scores: Whether the graph shows that the first output has the scores.
 
     Raises:

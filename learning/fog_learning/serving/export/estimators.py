@@ -34,8 +34,8 @@ _TENSOR_TYPES: Final = {"f": FloatTensorType, "i": Int64TensorType, "O": StringT
 def convert_estimator(estimator: Any, example: Any, opset: int, synthetic: bool) -> ConvertedModel:
     """Convert an estimator to an ONNX model that computes in float32, with a test case that the model must reproduce.
 
-    With `synthetic`, the example's numbers are replaced by made-up ones. Raises ConfigError if the estimator fails on
-    the example or cannot be converted.
+    With `synthetic`, the example's numbers, which may be private, are replaced by made-up ones. Raises ConfigError if
+    the estimator fails on the example or cannot be converted.
     """
     steps = [step for _, step in estimator.steps] if isinstance(estimator, Pipeline) else [estimator]
     columns = list(example.columns) if hasattr(example, "columns") else None
@@ -45,6 +45,7 @@ def convert_estimator(estimator: Any, example: Any, opset: int, synthetic: bool)
     else:
         inputs = {"input": _example_array(example, float_kinds="fiub")}
     inputs = {name: _randomise_rows(rows, synthetic) for name, rows in inputs.items()}
+    # Give the estimator the same rows as the export, in a DataFrame if the example is one.
     if columns is None:
         estimator_input = inputs["input"]
     elif one_input_per_column:
@@ -68,14 +69,15 @@ def convert_estimator(estimator: Any, example: Any, opset: int, synthetic: bool)
                 estimator, "model", types, target_opset={"": opset, "ai.onnx.ml": 3}, options=options
             )
     except Exception as error:  # skl2onnx's exceptions have no common base class
+        # `module()` is the Learner's method that returns the estimator.
         remedy = "replace that step, or let module() return an onnx.ModelProto"
         raise ConfigError(_make_problem(f"skl2onnx cannot convert the {estimator_name}", error, remedy)) from None
     _check_encoders(proto.graph)
     if isinstance(steps[-1], SGDClassifier) and len(steps[-1].coef_) > 1:
         _rank_raw_scores(proto.graph)
     _rename_outputs(proto.graph, list(expected))
-    features = [str(name) for name in columns or ()] if not one_input_per_column else []
-    return ConvertedModel(proto, {"the example": inputs | expected}, features=features)
+    feature_names = [str(name) for name in columns or ()] if not one_input_per_column else []
+    return ConvertedModel(proto, {"the example": inputs | expected}, features=feature_names)
 
 
 def _make_problem(summary: str, error: Exception, remedy: str) -> Problem:

@@ -70,12 +70,13 @@ def _input_spec(learner: Learner, kind: str) -> TensorSpec:
 class _FileReader:
     """Decodes files into a tensor, following the Learner's declaration.
 
-    The declaration is validated only when files are passed, so that a wrong one does not stop a result from loading.
+    The declaration is validated only when files are passed, so that a model with a wrong one still loads.
     """
 
     def __init__(self, kind: str, declaration: Any, spec: TensorSpec) -> None:
         self._kind = kind
         self._keys = declaration
+        """The declaration, a dict of settings."""
         self._spec = spec
 
     def read(self, module: torch.nn.Module, inputs: tuple[Any, ...]) -> tuple[Any, ...]:
@@ -88,5 +89,6 @@ class _FileReader:
             sources = [file if isinstance(file, bytes) else Path(file).expanduser() for file in files]
             rows = torch.from_numpy(file_rows(sources, Signature((spec,), (), **field)))
         except ConfigError as error:
-            raise ValueError(str(error)) from None  # as the loaded models of other jobs do
+            raise ValueError(str(error)) from None  # loaded models without a Learner raise ValueError too
+        # Move the rows to the module's device. If it has no parameters, they stay where they are.
         return (rows.to(next(module.parameters(), rows).device),)

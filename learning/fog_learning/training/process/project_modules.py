@@ -1,5 +1,4 @@
-"""Gives each simulated node a separate copy of the Python modules in a user's project folder, as a real node would
-have.
+"""Gives each simulated node its own copy of the Python modules in a user's project folder, as real nodes have.
 
 In a simulation, one process holds the Learners (instances of the user's training code) of many nodes. This module
 imports only the standard library.
@@ -60,7 +59,7 @@ class ProjectModules:
         if first_owner_modules is None:
             return False
         sys.modules.update(first_owner_modules)
-        self._folder = ""
+        self._folder = ""  # from now on, no module counts as the project's, so none is swapped
         self._packages = set()
         self._project_module_names = set()
         self._inactive_modules = {}

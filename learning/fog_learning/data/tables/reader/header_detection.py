@@ -76,6 +76,7 @@ class Layout:
         if is_comment(first_field) and self._is_comment_row(fields):
             skipped_counts["comment"] += 1
             return True
+        # A cheap test on the first field comes before the comparison of the whole row.
         if self.header and first_field.strip('"') in self.header[:20]:
             row_fields = (first_field.strip('"'), *(field.strip() for field in fields[1:count]))
             if row_fields == self.header[:count] and not all(map(is_number, row_fields)):
@@ -152,6 +153,7 @@ def find_layout(
     rows = [row for row in non_empty_rows(first_rows) if not _ANNOTATION.match(row.fields[0])]
     if not rows:
         raise Empty(f"{location} is empty; its first line must be the names of the columns", "a file is empty")
+    # Refuse a table that is too wide. The last argument is the remedy that the error suggests.
     source.check_limit(
         location, max(len(row.fields) for row in rows), source.MAX_COLUMNS, "columns", "put the rows into an npz file"
     )
@@ -311,7 +313,11 @@ def _is_data_row(fields: list[str], width: int, typed_columns: Mapping[int, Call
 def _is_units_row(
     fields: list[str], below: list[Row], width: int, typed_columns: Collection[int], min_units: int
 ) -> bool:
-    """Whether a row under the header holds units such as `[m/s]`, or the dashes of a Markdown table."""
+    """Whether a row under the header holds units such as `[m/s]`, or the dashes of a Markdown table.
+
+    Units must stand above at least `min_units` typed columns (one is enough in brackets), and must not recur below.
+    """
+    # A field that begins with a digit is data, unless it is a unit such as 1/s.
     if (
         len(fields) != width
         or is_comment(fields[0])
@@ -368,6 +374,7 @@ def _find_header_row(
             or (len(fields) == width - 1 and last_column_empty)
         )
         word_count = sum(bool(field) and not is_typed_value(field) for field in fields)
+        # Whether a blank line lies between this row and the data, which suggests a title.
         has_gap_below = any(
             rows[below + 1].line > rows[below].line + 1
             for below in range(row_index, min(first_data_row, len(rows) - 1))

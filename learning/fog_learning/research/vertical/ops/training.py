@@ -69,11 +69,13 @@ class VerticalModel:
     """The job's model over all its sources, cut into branches and segments."""
 
     wire: CutCodec
+    """Encodes the activations and gradients that are sent across a cut."""
     bounds: tuple[int, ...]
     """First block of each segment behind the branches, and the number of blocks."""
     init: str
     """How the junction layer is initialised: average, random or first. If empty, features are only concatenated."""
     spec: JointSpec
+    """Describes the joint model, which consists of all branches and the shared blocks."""
     branches: dict[tuple[Shape, tuple[Block, ...], bool], nn.Module] = field(default_factory=dict)
     """Cached modules by (input shape, blocks, built for training), so that slots with equal blocks share one."""
     segments: dict[tuple[int, bool], nn.Module] = field(default_factory=dict)
@@ -91,18 +93,19 @@ def vertical_model_of(backend: TensorBackend) -> VerticalModel:
 
 
 def _build_vertical_model(backend: TensorBackend) -> VerticalModel:
-    plan = resolve_method(backend.job)[1]
-    assert isinstance(plan, JointSettings)
+    settings = resolve_method(backend.job)[1]
+    assert isinstance(settings, JointSettings)
     spec = backend.models.spec
     check_no_side_heads(spec)  # side heads are early exits
     spec = _outline_custom_module(spec) if spec.factory else spec
-    bounds = (*cut_points(plan, spec.block_names), len(spec.block_names))
+    bounds = (*cut_points(settings, spec.block_names), len(spec.block_names))
+    # `roster_size` is the number of slots in the job.
     branches = tuple(backend.models.branch_spec(slot, bounds[0]) for slot in range(backend.roster_size))
-    joint = JointSpec(branches, spec, bounds[0], junction=bool(plan.junction_init)).with_branch_outlines(
+    joint_spec = JointSpec(branches, spec, bounds[0], junction=bool(settings.junction_init)).with_branch_outlines(
         _outline_custom_module
     )
-    joint.check(plan.junction_init)
-    return VerticalModel(plan.wire, bounds, plan.junction_init, joint)
+    joint_spec.check(settings.junction_init)
+    return VerticalModel(settings.wire, bounds, settings.junction_init, joint_spec)
 
 
 def _outline_custom_module(spec: ModelSpec) -> ModelSpec:
@@ -113,10 +116,10 @@ def _outline_custom_module(spec: ModelSpec) -> ModelSpec:
 def result_shapes(backend: TensorBackend) -> dict[str, Shape]:
     """Return the names and shapes of the tensors that `joint_whole` gives."""
     # Not cached, because this runs in a check before the job starts, which may see fewer columns or slots than the job.
-    joint = _build_vertical_model(backend)
-    if not joint.spec.full_model.factory:
-        return joint.spec.parameter_shapes()
-    return {name: tuple(tensor.shape) for name, tensor in _custom_tensors(backend, joint).items()}
+    model = _build_vertical_model(backend)
+    if not model.spec.full_model.factory:
+        return model.spec.parameter_shapes()
+    return {name: tuple(tensor.shape) for name, tensor in _custom_tensors(backend, model).items()}
 
 
 def _custom_tensors(backend: TensorBackend, joint: VerticalModel) -> dict[str, Tensor]:
@@ -144,6 +147,7 @@ def segment_of(backend: TensorBackend, segment_number: int, training: bool = Tru
 
 def _cached_branch(backend: TensorBackend, joint: VerticalModel, slot: int, training: bool) -> nn.Module:
     spec = joint.spec.branches[slot]
+    # A part of a custom module is traced, which fixes its mode. A built-in one serves both training and evaluation.
     key = (spec.input_shape, spec.blocks, training or not spec.factory)
     if key not in joint.branches:
         joint.branches[key] = (
@@ -154,7 +158,7 @@ def _cached_branch(backend: TensorBackend, joint: VerticalModel, slot: int, trai
 
 
 def _cached_segment(backend: TensorBackend, joint: VerticalModel, segment_number: int, training: bool) -> nn.Module:
-    key = (segment_number, training or not joint.spec.full_model.factory)
+    key = (segment_number, training or not joint.spec.full_model.factory)  # as in `_cached_branch`
     if key not in joint.segments:
         first, last = joint.bounds[segment_number : segment_number + 2]
         if segment_number:
@@ -174,7 +178,7 @@ def _init_junction_columns(junction: nn.Module, init: str, seed: int) -> None:
     size = len(junction.bias)
     widths = {slot: columns.shape[1] for slot, columns in junction.columns.items()}
     bound = 1 / sqrt(sum(widths.values()))
-    rng = stream("weights", seed, "junction")
+    rng = stream("weights", seed, "junction")  # a generator that is seeded by these three values
     with torch.no_grad():
         for position, (slot, width) in enumerate(widths.items()):
             if init == "random":
@@ -201,6 +205,7 @@ def branch_init(backend: TensorBackend, task: str, inputs: dict[str, Any], param
 
 
 def _labelled_examples(backend: TensorBackend, slot: int) -> Weights:
+    """Return the ids and labels of the slot's examples. `Weights` is a dict of any tensors, not only of parameters."""
     ids = backend.rows.ids(slot)
     index, _ = backend.rows.find_by_ids(slot, ids.numpy())
     rows = backend.rows.train(slot)
@@ -213,11 +218,11 @@ def _labelled_examples(backend: TensorBackend, slot: int) -> Weights:
 
 def try_branch(backend: TensorBackend, slot: int) -> None:
     """Dry-run the branch's forward and backward pass, with a gradient of zeros."""
-    joint = vertical_model_of(backend)
+    model = vertical_model_of(backend)
     weights = _initial_parameters(backend, branch_of(backend, slot))
     outputs = branch_forward(backend, "", {"weights": weights}, {"slot": slot, "step": 1})[0]
     backend.encode(outputs["features"])
-    gradient = Weights(pack_activations("z", torch.zeros_like(outputs["graph"].output), joint.wire))
+    gradient = Weights(pack_activations("z", torch.zeros_like(outputs["graph"].output), model.wire))
     segment_step(backend, "", {"weights": weights, "graph": outputs["graph"], "gradient": gradient}, {})
 
 
@@ -226,7 +231,7 @@ def branch_forward(backend: TensorBackend, task: str, inputs: dict[str, Any], pa
 
     The input `ids` (R,) lists the job's examples if this slot has different ones. An example that it lacks gives zeros.
     """
-    joint = vertical_model_of(backend)
+    model = vertical_model_of(backend)
     slot = backend.slot_of(task, params)
     step = int(params["step"])
     ids = inputs.get("ids")
@@ -237,24 +242,24 @@ def branch_forward(backend: TensorBackend, task: str, inputs: dict[str, Any], pa
     if not bool(is_present.all()):
         mask_shape = (-1,) + (1,) * (z.dim() - 1)
         z = z * is_present.reshape(mask_shape)
-    return {"features": Weights(pack_activations("z", z, joint.wire)), "graph": ForwardGraph(z, parameters)}, {}
+    return {"features": Weights(pack_activations("z", z, model.wire)), "graph": ForwardGraph(z, parameters)}, {}
 
 
 def branch_held(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Compute the `features` of the held-out examples `ids`. An example that the slot lacks gives zeros."""
     slot = backend.slot_of(task, params)
-    joint = vertical_model_of(backend)
+    model = vertical_model_of(backend)
     ids = inputs["ids"]["ids"]
     index, is_present = backend.rows.find_by_ids(slot, ids.numpy())
     rows = backend.rows.train(slot)
-    z = torch.zeros(len(ids), *joint.spec.feature_shapes[slot], dtype=backend.dtype, device=backend.device)
+    z = torch.zeros(len(ids), *model.spec.feature_shapes[slot], dtype=backend.dtype, device=backend.device)
     positions = torch.from_numpy(is_present).nonzero().flatten()
     batch_size = evaluation_batch_size(backend)
     with torch.no_grad():
         for batch in (slice(start, start + batch_size) for start in range(0, len(index), batch_size)):
             x, _ = rows.take(torch.from_numpy(index[batch]))
             z[positions[batch]] = forward_in_eval_mode(branch_of(backend, slot, training=False), inputs["weights"], x)
-    return {"features": Weights(pack_activations("z", z, joint.wire))}, {}
+    return {"features": Weights(pack_activations("z", z, model.wire))}, {}
 
 
 # -- the segments behind them -----------------------------------------------------------------
@@ -266,7 +271,7 @@ def segment_init(backend: TensorBackend, task: str, inputs: dict[str, Any], para
 
 
 def align(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Match the sources' examples by id, and settle which examples the job uses.
+    """Match the sources' examples, the inputs `rows{slot}`, by id, and settle which examples the job uses.
 
     The output `ids` (R,) lists all examples with a known label in ascending order, and `rows` adds their labels. With
     `own` = 1 the labels come from this node's data, and otherwise from the sources. The fraction `holdout` of the
@@ -373,7 +378,7 @@ def resize_junction(backend: TensorBackend, task: str, inputs: dict[str, Any], p
     `add{slot}` = 1 zeroes the columns of a source that starts from scratch, and their optimiser state. `drop{slot}` = 1
     removes those of a source that is gone. Neither changes what the other sources contribute.
     """
-    weights = inputs["weights"].own()
+    weights = inputs["weights"].own()  # copies them if they are read-only
     opt = prepare_optimizer_state(inputs.get("opt"))
     for slot in (*suffix_numbers(params, "add"), *suffix_numbers(params, "drop")):
         name = f"{COLUMNS_PREFIX}{slot}"
@@ -424,13 +429,13 @@ def _backward_and_update(
 ) -> dict[str, Any]:
     """Run the backward pass and, unless deferred, the optimiser step. Absent sources' columns get a zero gradient."""
     defer = bool(params.get("defer"))
-    wire = vertical_model_of(backend).wire
+    codec = vertical_model_of(backend).wire
     if output.requires_grad:
         input_gradients, grads = backward(graph, output, gradient, defer_weight_gradients=defer)
     else:  # a frozen branch
         input_gradients, grads = {}, WeightGradients()
     cut_gradients = {
-        f"gradient{slot}": Weights(pack_activations("z", input_gradient, wire))
+        f"gradient{slot}": Weights(pack_activations("z", input_gradient, codec))
         for slot, input_gradient in input_gradients.items()
     }
     if defer:
@@ -464,16 +469,16 @@ def joint_whole(backend: TensorBackend, task: str, inputs: dict[str, Any], param
     for segment_number in suffix_numbers(inputs, "segment"):
         available_tensors |= inputs[f"segment{segment_number}"]
     zeros = partial(torch.zeros, dtype=backend.dtype)
-    joint = vertical_model_of(backend)
-    if joint.spec.full_model.factory:  # untrained tensors are never sent, so they come from this node's modules
-        tensors = _custom_tensors(backend, joint)
+    model = vertical_model_of(backend)
+    if model.spec.full_model.factory:  # untrained tensors are never sent, so they come from this node's modules
+        tensors = _custom_tensors(backend, model)
         untrained = backend.models.untrained
         available_tensors |= {
             name: tensor.cpu() for name, tensor in tensors.items() if re.sub(r"^branches\.\d+\.", "", name) in untrained
         }
         shapes = {name: tuple(tensor.shape) for name, tensor in tensors.items()}
     else:
-        shapes = joint.spec.parameter_shapes()
+        shapes = model.spec.parameter_shapes()
     weights = {
         name: available_tensors[name].clone() if name in available_tensors else zeros(shape)
         for name, shape in shapes.items()
