@@ -41,6 +41,7 @@ def run_capture(folder: Path, arguments: argparse.Namespace) -> CommandOutput:
         )
     models = stored_models(folder)
     if not (arguments.model or arguments.labels or arguments.erase or arguments.erase_all):
+        # The version only matters for the accuracy, which is not shown here.
         states = {model: CaptureStore(folder, model).state(version=0) for model in models}
         lines = [
             f"{model}: {state.rows} examples in {state.size_bytes / 1e6:.1f} MB, {state.labelled} labelled"
@@ -123,6 +124,7 @@ def _read_label_file(file: Path, classes: Sequence[str], overwrite: bool) -> lis
     The column `id` names an example by the id of its request, and the column `key` by its key in the store. The
     optional `row` is the example's index in a request with several, and `device` is the client that sent it.
     """
+    # A class named "NA" must not be read as an empty cell. The column names help to find the header.
     reader = open_table([file], TableFormat(not_missing=tuple(classes)), ("id", "key", "label"))
     names = [name.strip().lower() for name in reader.names]
     column_names = {"id": "key" if "key" in names else "id", "label": "label", "row": "row", "device": "device"}

@@ -247,6 +247,7 @@ class Supervisor:
         for supervised in self.jobs.values():
             supervised.reported_bytes = supervised.downloaded_bytes
             if supervised.state is not None:
+                # `usage` has a snapshot of the counters for each round. The newest is provisional, so it stays.
                 supervised.state = replace(supervised.state, usage=supervised.state.usage.keep_newest(1))
         return states
 
@@ -317,11 +318,12 @@ class Supervisor:
             has_older_view = (
                 supervised.is_serving_job and previous is not None and job.placement.view < previous.placement.view
             )
+            # The coordinator asks for a restart by setting `stale_incarnation`.
             needs_new_worker = is_different_job or has_older_view or supervised.incarnation <= job.stale_incarnation
             supervised.desired = job
             supervised.is_serving_job = job.deployment is not None
             if resets_backoff and not supervised.running:
-                supervised.retry_at = 0.0
+                supervised.retry_at = 0.0  # it may start at once
                 supervised.failures = supervised.crashes_without_progress = 0
                 supervised.refused = supervised.given_up = False
             elif supervised.denied_by_policy and not supervised.running:  # its new placement may be allowed
@@ -374,6 +376,7 @@ class Supervisor:
         if supervised.state is None:
             supervised.state = state
         else:
+            # Keep the snapshots of `usage` (bytes and energy by round) that no heartbeat has carried yet.
             supervised.state = replace(state, usage=state.usage.merge_earlier(supervised.state.usage))
         supervised.state_received_at = now
         self.enforcer.on_worker_state(state)
@@ -645,6 +648,7 @@ class Supervisor:
         # Each incarnation counts from 0, so only the bytes that were not reported yet carry over.
         supervised.downloaded_bytes -= supervised.reported_bytes
         supervised.reported_bytes = 0
+        # This stores the incarnation. After a jump, the worker starts even if that write fails.
         self._cleanup.prepare_worker_start(desired, supervised.incarnation, required=not jumps_incarnation)
         self.enforcer.on_time(now, running=True)
         supervised.running = True

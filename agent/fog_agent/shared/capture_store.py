@@ -66,6 +66,7 @@ _HAS_CURRENT_INPUTS: Final = "form = (SELECT form FROM facts)"
 """Excludes the rows that were captured for a model version with different inputs."""
 _IS_LABELLED: Final = f"label IS NOT NULL AND {_HAS_CURRENT_INPUTS}"
 _MATCHES_ID: Final = "key = :id OR (id = :id AND device = :device AND (row IS :row OR (row IS NULL AND :row = 0)))"
+"""Finds an example by its key or its request. The only example of a request has no `row`, and also matches 0."""
 _SELECTIONS: Final = {
     "all": "1",
     "unlabelled": f"label IS NULL AND {_HAS_CURRENT_INPUTS}",
@@ -101,6 +102,7 @@ class CaptureStore:
         """
         if shutil.disk_usage(self.state_dir).free < MIN_FREE_DISK_BYTES:
             raise StoreError(f"its disk has less than {MIN_FREE_DISK_BYTES // 10**6} MB free; make room")
+        # `units` describes the values of an image or sound input, such as "pixels from 0 to 255".
         units = (signature.declared_input.units,) if signature.declared_input else ()
         input_digest = blake3(msgspec.json.encode((signature.inputs, signature.features, *units))).hexdigest(8)
         with self._open(create=True) as database:
@@ -326,7 +328,7 @@ def _apply_label(
             f"the model has no class {str(feedback.label)[:80]!r}, only {format_names(classes)}",
         )
     query_params = {
-        "id": short_id(str(feedback.id)),
+        "id": short_id(str(feedback.id)),  # a long id is stored as its hash
         "row": feedback.row,
         "device": sender if feedback.device is None else feedback.device,
     }

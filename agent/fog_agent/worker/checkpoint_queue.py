@@ -1,7 +1,8 @@
 """Decides which checkpoint a worker writes to disk next. This module does no I/O.
 
-One checkpoint is written at a time. There are two queues: one for the checkpoints of local tasks, and one for replicas,
-which are copies of other nodes' checkpoints.
+A worker is the process that runs this node's tasks in a job, such as a trainer or the server. It writes one checkpoint
+at a time. There are two queues: one for the checkpoints of these local tasks, and one for replicas, which are copies of
+other nodes' checkpoints.
 
 - Local checkpoints are written in order, because an older one that was written after a newer one would undo it. For the
   same reason, a replica never overtakes a local checkpoint of the same task.
@@ -82,6 +83,7 @@ class CheckpointQueue:
     def on_write_ended(self) -> None:
         """Record that the current write has ended, either on disk or with an error that no retry can fix."""
         assert self._writing is not None
+        # A local checkpoint does not clear the error of a refused replica, which still awaits its retry.
         if self._writing.replica or not self._refused_was_replica:
             self.disk_error = None
             self._failing_since = None

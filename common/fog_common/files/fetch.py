@@ -219,7 +219,9 @@ class FileFetch:
 
     def _adapt_chunk_size(self, size_bytes: int, seconds: float) -> None:
         """Fit the size of the next chunk to the rate at which this one arrived."""
+        # The round trip is no part of the transfer, but at most half of the time is taken off for it.
         bytes_per_s = size_bytes / max(seconds - self.rtt_s, seconds / 2, 1e-6)
+        # A chunk is at most 4 times the size of the last, or more where long round trips call for longer chunks.
         max_growth = 4 * self._target_chunk_s / TARGET_CHUNK_S
         wanted_bytes = min(bytes_per_s * self._target_chunk_s, max_growth * self._chunk_bytes, MAX_CHUNK_BYTES)
         self._chunk_bytes = int(max(MIN_CHUNK_BYTES, wanted_bytes))
@@ -237,7 +239,7 @@ class FileFetch:
                     "true` under `broker:`"
                 )
             self._store.append(self._partial_name, chunk.content)
-        elif policy.opener is not None:
+        elif policy.opener is not None:  # the receiver can decrypt it itself
             self._store.append(self._partial_name, policy.opener(digest, offset, chunk.content))
         elif policy.spool_sealed:
             self._spooled_bytes += spool_chunk(self._store, digest, offset, chunk.content)
@@ -293,6 +295,7 @@ class FileFetch:
         if self.max_bytes_per_s:
             rate_limited_bytes = int(self.max_bytes_per_s * self._target_chunk_s)
             self._chunk_bytes = max(MIN_CHUNK_BYTES, min(self._chunk_bytes, rate_limited_bytes))
+        # The id follows the clock, so that it is also higher than those of earlier processes.
         self._request_id = next_serial(now, self._request_id)
         query = ChunkQuery(
             self._request_id, self.file.digest, self.stored_bytes, self._chunk_bytes, self.max_payload_bytes

@@ -58,6 +58,7 @@ class FolderFileStore:
     def read(self, name: str, offset: int, length: int) -> bytes:
         with open(self.path(name), "rb") as file:
             file.seek(offset)
+            # `read` allocates as many bytes as it is asked for, so ask for no more than the file has.
             return file.read(min(length, os.fstat(file.fileno()).st_size))
 
     def put(self, content: bytes | memoryview) -> StoredFile:

@@ -31,14 +31,17 @@ def check_certificates(user: str, broker: BrokerConfig, identity: IdentityConfig
             raise ConfigError(f"{config_key}: every user of this machine can read {path}; `chmod 600` it")
     expiry_times = []
     if identity is not None:
-        holder = Keyring.read(identity).local_holder
+        own_identity = Keyring.read(identity).local_holder
         expiry_times.append(
-            _check_certificate("identity.certificate", identity.certificate, user, [holder.name], holder.expires_at)
+            _check_certificate(
+                "identity.certificate", identity.certificate, user, [own_identity.name], own_identity.expires_at
+            )
         )
     if broker.tls_cert:
         certificate = read_certificate(broker.tls_cert, "broker.tls_cert")
         names = [str(name.value) for name in certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)]
-        # Check the name only if the fleet's own CA issued it. A third-party broker may name its clients differently.
+        # Check the name only if the CA of the fleet (the coordinator and its nodes) issued it. A third-party broker may
+        # name its clients differently, so `[user]` lets its certificates pass.
         issued_by_fleet = identity is not None and broker.tls_ca == identity.ca
         holder_names = names if issued_by_fleet else [user]
         expires_at = certificate.not_valid_after_utc.timestamp()

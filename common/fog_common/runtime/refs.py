@@ -39,7 +39,7 @@ class CompletingCodec(Protocol):
 
 
 class Disk(Protocol):
-    """Read access to the blobs that checkpoints have made durable."""
+    """Read access to the blobs that checkpoints have written to disk (made durable)."""
 
     def read(self, digest: str) -> memoryview | None: ...
 
@@ -130,6 +130,7 @@ class RefStore:
         self._encoded: dict[tuple[str, str], Blob] = {}
         self._transient: dict[tuple[str, str], tuple[int, Any]] = {}  # holds (epoch of the task, value)
         self._one_time_prefix = one_time_prefix
+        """Keeps the names of this host's one-time blobs (see `blob`) apart from those of other hosts."""
         self._one_time_count = 0
         self._handle_count = 0
         self._size_after_gc = (0, 0)  # entries and bytes left by the last garbage collection
@@ -255,8 +256,8 @@ class RefStore:
         Args:
             handles: The (task, handle name) pairs whose values, and their encodings, are still needed.
             digests: The further blobs that are still needed.
-            peer_count: The number of the job's tasks known here. More tasks make a collection slower, so the next one
-                waits for more new entries.
+            peer_count: The number of the job's tasks known here. More tasks make a collection slower, so eight tasks
+                count as one entry when the next one is timed.
         """
         # Iterate over a copy, because op threads may store values meanwhile.
         for key in [key for key in list(self._values) if key not in handles]:

@@ -83,6 +83,7 @@ class Sender:
             content, blobs, has_overflow, connection.peer_info.down_bytes_per_s
         )
         self.outbox.add(message)
+        # A flow's `ref_count` is the number of messages that need it, so 1 means that it is new.
         for flow in message.flows:
             if defer_s <= 0.0:
                 flow.deferred_until = 0.0
@@ -210,6 +211,7 @@ class Sender:
 
     def on_ack(self, now: float, node: str, ack: Ack) -> None:
         """Handle an Ack. Raises WireError if it is meant for another incarnation or contradicts the outbox."""
+        # A peer that has not heard from us yet announces its reconnection with 0 in place of our incarnation.
         is_reconnect_notice = ack.sender_incarnation == 0 and ack.reconnected
         if ack.sender_incarnation != self._incarnation and not is_reconnect_notice:
             raise WireError(
@@ -261,6 +263,7 @@ class Sender:
         outbox.outputs.append(PublishFrame(connection.topic, frame, connection.plane))
         outbox.count("probes")
         for broadcast in outbox.broadcasts.values():
+            # `recheck` works out again whether a broadcast has to wait for these members.
             broadcast.recheck((connection.peer,))
         for message in messages:
             if message.broadcast is not None:
@@ -270,6 +273,7 @@ class Sender:
     def _encode_probe(self, connection: PeerConnection, messages: list[OutgoingMessage]) -> bytearray:
         flows = {flow.blob.number: flow for message in messages for flow in message.flows}
         blob_numbers = tuple(flows)[: min(MAX_STATES, self.outbox.limits.chunk_bytes // _PROBE_BYTES_PER_BLOB)]
+        # Note how far each broadcast has got, so that the answer does not make unsent chunks count as lost.
         connection.probe_positions = {
             number: flow.broadcast_pass.next_index
             for number in blob_numbers
@@ -288,7 +292,7 @@ class Sender:
             blob_numbers,
             limits.window_chunks,
         )
-        return frames.encode(probe, limits.sealed)
+        return frames.encode(probe, limits.sealed)  # a frame that will be sealed (encrypted) needs no CRC
 
     # -- sending frames --------------------------------------------------------------------
 
@@ -298,7 +302,11 @@ class Sender:
         return self._online and bool(self.outbox.ready_connections or self.outbox.ready_broadcasts)
 
     def send_frames(self, now: float) -> None:
-        """Send as much as the windows allow. Offers go first, and then the chunks of all flows in turn."""
+        """Send as much as the windows allow. Offers go first, and then the chunks of all flows in turn.
+
+        Each frame has two labels for the traffic statistics: its direction (`plane`, which is "cast" for a broadcast)
+        and its purpose (`use`).
+        """
         while self.busy:
             self._send_ready(now)
 
@@ -490,7 +498,7 @@ class Sender:
             ask_first=ask_first,
             window=outbox.limits.window_chunks,
             rollbacks=outbox.rollbacks,
-            view_lag=outbox.lag_of(node),
+            view_lag=outbox.lag_of(node),  # by how many views the receiver may be behind
         )
         return frames.encode(offer, outbox.limits.sealed)
 

@@ -2,9 +2,7 @@
 
 A *source* is one *view* (a set of features) of the data. It is held by one node in a numbered *slot*; tasks without
 data have a negative slot. The task that closes the job's rounds reports the values among each round's metrics
-(`numbers`). A value that is implausible, such as one above the metric's maximum (`most`), counts as unknown, and slots
-that the job does not have are ignored. An `entry` is a job together with its parsed job file, round history and
-counters.
+(`numbers`). An `entry` is a job together with its parsed job file, round history and counters.
 """
 
 from __future__ import annotations
@@ -25,6 +23,9 @@ def source_infos(entry: JobEntry) -> tuple[SourceInfo, ...]:
     `adds` is how much better the job's first primary metric is with the source than without it, and `share` is its part
     of the weights by which the model joins the sources. `serves` lists the other tasks whose traffic is included,
     because the same node runs them or holds replicas of their checkpoints.
+
+    An implausible value, such as one above the metric's maximum (`most`), counts as unknown. Slots that the job does
+    not have are ignored.
     """
     job = entry.job
     history = entry.history

@@ -95,7 +95,7 @@ def job_waits(core: Core, now: float, job: Job) -> list[JobWait]:
     waits = list(_oversized_table_waits(core, job))
     root_report, root_node = root_state(core, job) or (None, None)
     root_finished = root_report is not None and root_report.finished
-    if job.stop_reason and not root_finished:
+    if job.stop_reason and not root_finished:  # the root was asked to finish early
         assignment = job.assignment_of(job.root)
         nodes = (assignment.node,) if assignment is not None else ()
         waits.append(JobWait(f"{job.stop_reason}; waiting for the model from {format_list(nodes)}", nodes, now))
@@ -204,7 +204,8 @@ def _merge_waits(text: str, nodes: tuple[str, ...], similar_waits: list[JobWait]
 def _live_task_wait(core: Core, job: Job, assignment: Assignment, busy_nodes: Mapping[str, str]) -> JobWait | None:
     """Return the coordinator's wait for a live task, or None if its node is running it and is not leaving.
 
-    `busy_nodes` maps each node that another job occupies to that job.
+    A node is leaving if it is draining (handing over its work) or has announced its shutdown. `busy_nodes` maps each
+    node that another job occupies to that job.
     """
     task = assignment.task
     name = assignment.node
@@ -239,7 +240,7 @@ def _gone_text(job: Job, task: str, node: Node) -> str:
     missing_text = _wait_reason_text(job, node, "absent" if node.awaits_heartbeat else "worker")
     if job.lockstep:  # the root decides how long all wait, and says so
         return f"{prefix}: {reason}; offline" if node.awaits_heartbeat else f"{prefix}: {missing_text}"
-    if not job.rounds:
+    if not job.rounds:  # the job does not work in rounds
         return f"{prefix}: {missing_text}; it counts as lost in"
     if node.awaits_heartbeat:
         return f"{node.node} is gone, {reason}; the round continues without {task} in"
@@ -271,6 +272,7 @@ def _absent_task_wait(
             f"{assignment.task} is about to join on {assignment.node}", (assignment.node,), node.silent_since
         )
     text = _wait_reason_text(job, node, "worker")
+    # At the last heartbeat, the worker had been blocked for `waited_s` and was to be restarted in `retry_s`.
     since = node.last_heartbeat_at - (worker.waited_s or 0.0)
     if worker.retry_s is None:
         return make_wait(text, since)
@@ -323,6 +325,7 @@ def _wait_reason_text(job: Job, node: Node | None, wait_reason: WaitReason) -> s
         return absence.text
     if wait_reason == "unheard":
         return NOT_SEEN_YET.text
+    # Checking for a task with data ("slot") and no role finds a node that is excluded or lacks a valid certificate.
     if job.sealed and node is not None and (refusal := rights_refusal(node, "", "slot", job)) is not None:
         return refusal.text
     if wait_reason == "start" or worker is None:
@@ -370,13 +373,14 @@ def _machine_wait(job: Job, state: TaskState, node: Node) -> JobWait:
     if waiting.until is not None:
         text += f", {waiting.then} in"
     worker = worker_of(job, node)
-    offset = node.last_heartbeat_at - (worker.age_s if worker is not None else 0.0) - state.now
+    # The task made its report at `state.now` on the job's clock, which was `age_s` before the last heartbeat.
+    clock_offset = node.last_heartbeat_at - (worker.age_s if worker is not None else 0.0) - state.now
     return JobWait(
         text,
         nodes,
-        waiting.since + offset,
-        None if waiting.until is None else waiting.until + offset,
-        reported_at=state.now + offset,
+        waiting.since + clock_offset,
+        None if waiting.until is None else waiting.until + clock_offset,
+        reported_at=state.now + clock_offset,
         awaited_tasks=waiting.who,
     )
 

@@ -33,7 +33,7 @@ def validate_personalised_models(
     Args:
         entry: The job, with its parsed job file.
         reported: The models as the job's root task (the one that delivers the result) has reported them, by slot.
-        shared: The weights of the result's global model.
+        shared: The weights of the model that all nodes share.
         contents: The received files, by digest.
 
     Returns:
@@ -42,15 +42,18 @@ def validate_personalised_models(
     """
     if (settings := personalised_model_policy(entry.file)) is None:
         return {}
+    # In a job with several architectures, `assignment.model` names the group of slots that train the same one.
     groups = {assignment.slot: assignment.model or "" for assignment in entry.job.assignments if assignment.slot >= 0}
     models = {slot: reported.get(slot, "silent") for slot in sorted(groups)}
     blobs = {slot: model for slot, model in models.items() if isinstance(model, Blob)}
+    # With `stays_on_node`, the nodes must keep their models, so none is accepted.
     received = {
         slot: contents[blob.digest]
         for slot, blob in blobs.items()
         if is_hash(blob.digest) and blob.digest in contents and not settings.stays_on_node
     }
     if entry.job.layout:  # a job without a layout may deliver files that hold no tensors
+        # With `overlays_shared`, the shared model supplies the tensors that a personalised one lacks.
         underlying_weights = shared if settings.overlays_shared else None
         layouts = {slot: _layout(content, underlying_weights) for slot, content in received.items()}
         expected_layouts = {

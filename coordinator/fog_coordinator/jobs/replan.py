@@ -47,6 +47,7 @@ def replan(job: Job, file: JobFile, method: Method, node_table: NodeTable, busy_
 
 
 def _replan(job: Job, file: JobFile, method: Method, node_table: NodeTable, busy_nodes: Mapping[str, str]) -> str:
+    """Revise the plan, which happens only once (`job.replanned`). `job.runner_up` is the second-best plan."""
     if not job.blocks and is_custom_model(file.model):
         job.blocks = next((worker.blocks for worker in workers_of(job, node_table).values() if worker.blocks), ())
     if job.replanned or (job.plan is None and not planner.can_plan(file, job.blocks)):
@@ -77,6 +78,7 @@ def _replan(job: Job, file: JobFile, method: Method, node_table: NodeTable, busy
         if assignment.binding == "free" and node is not None:
             assignment.node, assignment.site, assignment.tier = node.node, node.profile.site, node.profile.tier
             job.assignment_index.reindex(assignment)
+    # A plan's `seconds` is the predicted time of one training step.
     return (
         f"measured: a step takes {current_plan.seconds * 1000:.1f} ms with {current_plan.title}; better: "
         f"{better_plan.title}, {better_plan.seconds * 1000:.1f} ms"
@@ -94,7 +96,8 @@ def relocate(
     assignments = [assignment for assignment in job.assignments if assignment.binding == "free"]
     if not assignments or file.placement is None or not planner.can_plan(file, job.blocks):
         return ""
-    # Wait while a task is not running or is already moving.
+    # Wait while a task is not running (its incarnation is 0) or is already moving. A move has a `preferred_node`, or a
+    # `successor`, the node that is being prepared to take the task.
     if any(
         not assignment.incarnation or assignment.successor or assignment.preferred_node for assignment in assignments
     ):

@@ -38,7 +38,8 @@ class BrokerUsers:
     The desired state is not in the journal, the coordinator's database. Callers set it again whenever the coordinator
     reloads its state. Only `remove` unblocks a user, so a lost journal unblocks nobody.
 
-    Unless `managed` is set, nothing is sent and nothing is confirmed. `nonce` identifies this instance in batch ids.
+    `managed` says whether the coordinator is configured to manage the broker's users. If not, nothing is sent and
+    nothing is confirmed. `nonce` identifies this instance in batch ids.
     """
 
     def __init__(self, managed: bool, nonce: str, effects: EffectQueue, directory: UserDirectory | None = None) -> None:
@@ -59,6 +60,7 @@ class BrokerUsers:
         self._batch_users: list[str] = []
         """The users that the last batch changes."""
         self._due_at: float | None = None
+        """When the next batch is due. 0 means at once, and None that there is nothing to do."""
         self._unconfirmed_since: float | None = None
         self._error: str | None = None
 

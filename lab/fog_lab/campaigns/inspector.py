@@ -71,7 +71,7 @@ class Inspector:
         self.trees: set[object] = set()
         """The aggregation trees that the job has had. Kept only if the nodes move."""
         self.all_live = True
-        """Whether all tasks but the top server were live in every placement table of the running job."""
+        """Whether all tasks but the root (the top server) were live in every placement table of the running job."""
         self.on_machine: Callable[[str, Machine, Mapping[str, memoryview]], None] | None = None
         """Called with (task, its state machine, blobs on that disk) for each checkpoint that is not a replica."""
         world.on_checkpoint = self.on_checkpoint
@@ -119,13 +119,15 @@ class Inspector:
             self.closed_at.setdefault(record.label, []).append(self.world.kernel.now)
         if self.on_machine is not None and not replica and record.machine:
             sim_node = self.world.nodes[node]
-            desired = sim_node.workers[self.job].core.desired
-            assert desired is not None
-            roles = method_of(self.world.prepare_backend(desired).job).roles
+            assigned_job = sim_node.workers[self.job].core.desired
+            assert assigned_job is not None
+            # The job's learning method says which class of state machine each role has.
+            roles = method_of(self.world.prepare_backend(assigned_job).job).roles
             machine_type = next(role_spec.machine for role_spec in roles if role_spec.name == record.role)
             self.on_machine(record.task, decoder_of(machine_type).decode(record.machine), sim_node.disk.blobs[self.job])
 
     def inspect(self) -> None:
+        """Check the coordinator and all hosts. A `core` is the I/O-free logic of the coordinator or of a worker."""
         core = self.world.coordinator.core
         for violation in core.validate_state() if core is not None else ():
             self.coordinator_violations.setdefault(

@@ -70,6 +70,7 @@ def as_arrays(value: Mapping[str, Tensor]) -> Arrays:
 def as_weights(value: Arrays) -> Weights:
     """Return torch tensors that share the arrays' memory."""
     weights = Weights({name: _to_tensor(array) for name, array in value.items()}, value.frozen)
+    # Keeping the buffer saves a copy in `encode`, which matters only for a large one.
     if value.content is not None and is_large(len(value.content)):
         weights.content = value.content
     return weights

@@ -72,11 +72,13 @@ def class_names(location: object, label_names: Iterable[str]) -> tuple[tuple[str
     """Return the ordered class names and the number of classes. The names are empty if the labels are class indices.
 
     Raises:
-        Unclear: The labels are numbers but not all integers, so the job may have been meant as a regression.
+        Unclear: The `DataError` for ambiguous data. The labels are numbers but not all integers, so the job may have
+            been meant as a regression.
     """
     names = set(label_names)
     if all(_INTEGER_PATTERN.fullmatch(name) for name in names):
         values = sorted(map(int, names))
+        # Labels beyond the limit are indices too if they are exactly 0, 1, 2, … without a gap.
         if not values or (values[0] >= 0 and values[-1] < max(CLASS_INDEX_LIMIT, len(values))):
             return (), max(values, default=-1) + 1
         return tuple(map(str, values)), len(values)

@@ -19,7 +19,8 @@ from fog_learning.job.sections import JobFile
 def check_parameters(job: JobFile) -> None:
     """Refuse parameters that the chosen rule does not read, and a `byzantine` that needs more nodes than train."""
     aggregation = job.averaging
-    nodes = job.training_slots
+    trainer_count = job.training_slots  # 0 if the job file leaves the number of nodes open
+    # That table lists the rules that are told how many hostile nodes to withstand (`byzantine`).
     if aggregation.rule not in EXTRA_UPDATES_NEEDED:
         refuse_ineffective_keys(
             aggregation,
@@ -31,10 +32,10 @@ def check_parameters(job: JobFile) -> None:
         refuse_ineffective_keys(
             aggregation, "aggregation", ("clip",), f"only clipped reads it, this is {aggregation.rule}"
         )
-    if nodes and nodes < aggregation.min_updates:
+    if trainer_count and trainer_count < aggregation.min_updates:
         raise ConfigError(
             f"aggregation.byzantine: {aggregation.rule} with {aggregation.byzantine} needs {aggregation.min_updates} "
-            f"nodes, the job has {nodes}; lower one of them"
+            f"nodes, the job has {trainer_count}; lower one of them"
         )
 
 
@@ -57,12 +58,13 @@ def check_decentralised_rule(job: JobFile, aggregators: str | None) -> None:
         )
 
 
+# A Feature is an option of a job, with the `rules` that the job must obey if `when` says that it uses the option.
 ROBUST_RULE: Final = Feature(
     "aggregation",
     "Robust rules",
     when=lambda job: job.averaging.rule != "mean",
     name="robust_rule",
-    error_template=BLAME_SETTING,
+    error_template=BLAME_SETTING,  # the error begins with the conflicting key, not with `aggregation`
     rules=(
         Conflict(
             "stragglers.late: accept", "$rule compares updates of one round; set late: drop, or aggregation: mean"

@@ -85,6 +85,7 @@ def job_keys(strategy: FlowerStrategy) -> dict[str, Any]:
 
 def format_job_keys(strategy: FlowerStrategy) -> str:
     """Return `job_keys` for a person to copy."""
+    # Going through Decimal writes a float without an exponent and without rounding: 1e-09 becomes 0.000000001.
     arguments = ", ".join(f"{key}: {Decimal(repr(value)):f}" for key, value in validate_arguments(strategy).items())
     section = f'`strategy: {{import: "{STRATEGY_MODULE}:{strategy.name}", arguments: {{{arguments}}}}}`'
     return f"{section} and `aggregation: each`" if strategy.name in CLOSEST_RULE else section
@@ -134,6 +135,7 @@ def explicit_aggregation_keys(job: JobFile) -> str | None:
 
 def describe_strategy(job: JobFile) -> str:
     """Return the strategy with which a Flower app's job runs, for its log and its result."""
+    # `factory` holds the key `strategy.import`, as "module:name".
     if job.strategy is not UNSET and is_built_in(job.strategy.factory):
         return format_call(job.strategy.factory.partition(":")[2], job.strategy.arguments)
     return explicit_aggregation_keys(job) or ("gossip" if job.method["name"] == "gossip" else "FedAvg")

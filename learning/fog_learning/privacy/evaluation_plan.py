@@ -26,6 +26,7 @@ def planned_evaluations(job: JobFile) -> dict[Purpose, Charge]:
     dp = job.privacy.per_row_dp
     if dp is None or not job.evaluates_privately:
         return {}
+    # A run costs Rényi DP in proportion to 1/sigma², so a fraction f of a budget needs 1/sqrt(f) times the noise.
     sigma = noise_multiplier(dp.epsilon, dp.delta, sample_rate=1.0, steps=1) / sqrt(EVALUATION_BUDGET_SHARE)
     earlier_evaluations = (job.train.rounds - 1) // job.evaluation.every
     if not earlier_evaluations:

@@ -71,6 +71,7 @@ def features_of(signature: Signature, inputs: Mapping[str, Array], first_output:
     features = {}
     if is_classifier(signature):
         features["predicted class"] = first_output.argmax(1)
+        # `signature.probabilities` says whether the output needs no softmax.
         features["top probability"] = class_probabilities(first_output, signature.probabilities).max(1)
     else:
         features |= _column_features(signature.outputs[0], first_output, ())
@@ -85,7 +86,7 @@ def _column_features(spec: TensorSpec, array: Array, columns: Sequence[ServedCol
     """Return one feature for each monitored column, which is a position along the tensor's second axis.
 
     The feature is the mean over all further axes. A tensor without a fixed second axis counts as one column, and
-    strings are hashed into categories.
+    strings are hashed into `BINS**2` categories.
     """
     width = max(1, spec.shape[1]) if len(spec.shape) > 1 else 1
     step = math.ceil(width / MAX_COLUMNS)

@@ -20,7 +20,8 @@ def make_private_gradient_fn(backend: TensorBackend, slot: int, mechanism: DpSgd
     """Return a gradient function that ignores its arguments, samples its own batches and reports a loss of 0.
 
     It trains the model in `backend` on the rows of `slot`, the node's numbered part of the data. `mechanism` holds the
-    settings of DP-SGD and a secret key, which here also seeds the augmentation of images.
+    settings of DP-SGD and a secret key, which here also seeds the augmentation of images. The real loss is withheld,
+    because it has no noise and would reveal something about the rows.
     """
     job = backend.job
     module = backend.models.training_module()
@@ -39,6 +40,7 @@ def make_private_gradient_fn(backend: TensorBackend, slot: int, mechanism: DpSgd
             module(x), y, class_weights, reduction="none", label_smoothing=job.train.label_smoothing or 0.0
         )
 
+    # `separable` promises that `row_losses` does not mix rows, so that a whole batch can be clipped in one pass.
     step_gradients = noisy_gradients(module, row_losses, len(rows), mechanism, separable=True)
 
     def compute_gradients(x: Tensor, y: Tensor) -> tuple[Tensor, Gradients]:

@@ -68,8 +68,8 @@ class DeclaredImage(ImageInput, frozen=True):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        lengths_fit = {len(self.mean), len(self.std)} <= {0, self.channels}
-        if self.scale[0] >= self.scale[1] or min(self.std, default=1) <= 0 or not lengths_fit:
+        empty_or_per_channel = {len(self.mean), len(self.std)} <= {0, self.channels}
+        if self.scale[0] >= self.scale[1] or min(self.std, default=1) <= 0 or not empty_or_per_channel:
             raise ValueError("scale rises, std is positive, and mean and std have a value for each channel")
 
     @property

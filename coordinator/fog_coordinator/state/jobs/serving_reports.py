@@ -53,11 +53,12 @@ def failed_on_helpers(job: Job, node: Node, state: ServingState) -> dict[int, st
 
     `state` is that entry's last report. Only failures in the current attempt to roll out a version count.
     """
-    if (serving := job.serving) is None or serving.split_state is None:
+    if (serving := job.serving) is None or serving.split_state is None:  # the model is not split
         return {}
     entry_task = job.assignment_index.on_node(node.node)[0].task
-    cuts = serving.split_state.entries.get(entry_task)
-    chain_choices = {} if cuts is None else cuts.versions
+    entry_split = serving.split_state.entries.get(entry_task)
+    # For each version, the coordinator chooses a chain of helpers for the entry, or records why there is none.
+    chain_choices = {} if entry_split is None else entry_split.versions
     return {
         version: choice.reason
         for version, choice in chain_choices.items()

@@ -2,7 +2,8 @@
 
 In FPL (Malandrino and Chiasserini 2021, section II), several sources see the same examples, and a junction layer merges
 their features. The claim is about the weights of that layer. Here one source, identified by its number (slot), turns to
-noise halfway through training. Each arm in JOINT_ARMS is FPL with the junction at another depth.
+noise halfway through training. Each arm (compared variant) in JOINT_ARMS is FPL with the junction at another
+depth.
 """
 
 from __future__ import annotations
@@ -114,6 +115,7 @@ def _report_comparison(
     shares = {
         stage: [measured.share for measured in contributions] for stage, contributions in contributions_by_stage.items()
     }
+    # Each claim holds if its first list exceeds its second. The factor 100 gives percentage points.
     outcome.findings += [
         verdict_above(
             f"{arm}: the share falls once the source is noise",
@@ -153,5 +155,6 @@ def _train_epoch(setup: FiveSourceSetup, model: JointModel, epoch: int, slot: in
 
 
 def _turn_to_noise(backend: TorchBackend, slot: int, rng: torch.Generator) -> None:
+    """Replace all training and test images of one source by random pixels."""
     for rows in (backend.rows.train(slot), backend.rows.held_out(slot)):
         rows.x = rows.unscaled_inputs(slice(None)).random_(0, 256, generator=rng)

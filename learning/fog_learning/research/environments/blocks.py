@@ -30,6 +30,7 @@ class CompetingLinks:
     def __init__(self, settings: BlocksSettings, agents: int) -> None:
         self._settings = settings
         self.spaces = settings.spaces(agents)
+        """The number of agents, and the sizes of their observations and actions."""
 
     def reset(self, seeds: Sequence[int]) -> Observed:
         settings = self._settings
@@ -38,11 +39,12 @@ class CompetingLinks:
         link_shape = (len(seeds), self.spaces.agents)
         self._gains = np.empty((draw_count, *link_shape, settings.blocks), np.float32)
         self._arrivals = np.empty((draw_count, *link_shape), np.int64)
-        for env_index, seed in enumerate(seeds):
+        for episode, seed in enumerate(seeds):
             for link in range(self.spaces.agents):
                 rng = np.random.default_rng([seed, link])
-                self._gains[:, env_index, link] = rng.exponential(size=(draw_count, settings.blocks))
-                self._arrivals[:, env_index, link] = rng.poisson(settings.load, draw_count)
+                # Under Rayleigh fading, the power gain is exponentially distributed.
+                self._gains[:, episode, link] = rng.exponential(size=(draw_count, settings.blocks))
+                self._arrivals[:, episode, link] = rng.poisson(settings.load, draw_count)
         self._step = 0
         self._queues = np.zeros(link_shape, np.int64)
         all_false = np.zeros(link_shape, bool)
@@ -78,4 +80,5 @@ class CompetingLinks:
         self._queues = np.minimum(self._queues + self._arrivals[self._step], self._settings.queue)
         link_features = np.stack([self._queues / self._settings.queue, served, collided], 2)
         observations = np.concatenate([self._gains[self._step], link_features], 2, dtype=np.float32)
+        # The global state is the observations of all links, concatenated.
         return Observed(observations, observations.reshape(len(observations), -1))

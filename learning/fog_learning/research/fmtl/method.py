@@ -64,7 +64,10 @@ SERVER_COPIES: Final = 10
 
 
 def mixing_flops(parameters: int, slots: float) -> float:
-    """Estimate the FLOPs of solving for a (slots, slots) matrix and multiplying it with the nodes' models."""
+    """Estimate the FLOPs of solving for a (slots, slots) matrix and multiplying it with the nodes' models.
+
+    `UPDATE_FLOPS` is the cost per parameter of one pass over a model's weights.
+    """
     return slots * (UPDATE_FLOPS * parameters + 2.0 * slots * (parameters + slots))
 
 
@@ -81,7 +84,10 @@ def take_sums_flops(workload: Workload, params: Arguments) -> float:
 def requirements(
     job: JobFile, plan: MultiTaskPlan, spec: ModelSpec, slots: int, test_examples: int
 ) -> tuple[Requirements, ...]:
-    """Estimate the FLOPs, bytes, checkpoints (`saves`) and memory of a round, by which the job is placed on nodes."""
+    """Estimate the FLOPs, bytes, checkpoints (`saves`) and memory of a round, by which the job is placed on nodes.
+
+    A training step costs `TRAINING_STEP_COST` forward passes. `spec.facts()` has the sizes of the model's layers.
+    """
     steps = plan.local_steps
     layer_parameters = spec.facts()[-1].parameters
     layer_bytes = float(layer_parameters * value_bytes(job))
@@ -91,6 +97,7 @@ def requirements(
         TRAINING_STEP_COST * spec.flops * job.train.batch_size * steps,
         to="server",
         bytes=layer_bytes,
+        # A step's overhead is measured on a benchmark model with this many layers, and only one layer trains here.
         steps=steps / BENCHMARK_MODEL_BLOCKS,
         saves=1,
     )
@@ -135,7 +142,8 @@ RELATION_OPS_PREFIX: Final = "fog_learning.research.fmtl.ops.relations:"
 def build(job: JobFile, plan: MultiTaskPlan, peer: Peer) -> Machine:
     star_settings = StarSettings(local_steps=plan.local_steps)
     if peer.role == "trainer":
-        # With `keeps`, the trainer keeps local state between rounds: its duals.
+        # With `keeps`, the trainer keeps local state between rounds: its duals. `work_s` is how long it should
+        # compute in a round.
         ops = TrainerOps("ascend_duals", "rate_last_layer", keeps=True)
         return SubproblemSolver(
             plan=star_settings, slot=peer.slot, ops=ops, max_steps=plan.local_steps, work_s=plan.work_s
@@ -151,7 +159,7 @@ def build(job: JobFile, plan: MultiTaskPlan, peer: Peer) -> Machine:
         closing_policy=RoundClosingPolicy(job.stragglers),
         aggregation=replace(aggregation, rule="clipped"),  # This rule keeps the updates until the round closes.
         clips_updates=aggregation.rule == "clipped",
-        strikes=StrikeCounter(aggregation.strikes),
+        strikes=StrikeCounter(aggregation.strikes),  # excludes a node after this many refused updates
         trainers=PersonalisedTrainerPool(ClientSampler.from_job(job)),
     )
 
@@ -159,7 +167,7 @@ def build(job: JobFile, plan: MultiTaskPlan, peer: Peer) -> Machine:
 def check(job: JobFile, plan: MultiTaskPlan) -> None:
     if job.evaluation.where == "central":
         raise ConfigError("evaluation.where: method fmtl gives each node a personalised model; use federated or none")
-    node_count = job.stated_slots
+    node_count = job.stated_slots  # 0 if the job file leaves it open
     if node_count > MAX_PAIRED_SLOTS:
         raise ConfigError(
             f"nodes: method fmtl relates each pair of nodes, and takes at most {MAX_PAIRED_SLOTS}, "
@@ -236,7 +244,7 @@ METHOD = Method(
     check=check,
     demands=requirements,
     traffic=traffic,
-    gives_model=False,
+    gives_model=False,  # the result is not one global model
     own=lambda plan: "held",  # each trainer ends with a personalised model
     pairs="nodes that are alike (correlations of Ω⁻¹)",  # the title of the heat map of node pairs
     # Each unsupported feature has a reason, which completes a sentence that begins with "method fmtl".

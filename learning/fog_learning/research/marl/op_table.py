@@ -2,9 +2,9 @@
 
 Each entry gives the op's function, its label in telemetry (`family`), and for the simulator and placement an estimate
 of its FLOPs. `workload.forward` and `workload.batch` are the FLOPs of a forward pass of one observation and of one
-batch, and `workload.slots` is the number of agents. The param `copies` is the number of parallel episodes. An op with
-`engine="plain"` runs without torch, and one with `log=True` gets the file in which its caller's replay buffer is
-stored.
+batch, and `workload.slots` is the number of agents. The param `copies` is the number of parallel episodes. `steps`
+counts an op's optimiser steps. An op with `engine="plain"` runs without torch. With `log=True`, an op can access the
+file that holds the calling agent's replay buffer.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ def _flops_from_params(workload: Workload, params: Arguments) -> float:
 
 
 OPS: Final = (
+    # Create a model's initial weights. `ops_named` looks up the ops that all methods share.
     *ops_named("init"),
     # Load one agent's own initial weights.
     Op(name="own_start", function=f"{_OPS_PACKAGE}.q_network:own_start", family="train"),

@@ -1,8 +1,8 @@
 """Measures a classifier's early exits on held-out rows, so that a confidence threshold can be chosen later.
 
 A side head is a small classifier after an inner block of layers. A row (one example) exits at the first head whose
-confidence reaches the threshold. The exit table records, for each threshold, where the rows exit and how many answers
-become wrong or right compared with the full model.
+confidence, its largest softmax probability, reaches the threshold. The exit table records, for each threshold, where
+the rows exit and how many answers become wrong or right compared with the full model.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ def exit_indices(confidences: Sequence[Array], threshold: float) -> Array:
     """Return for each row the index of the first side head that is confident enough, or the head count if none is."""
     is_confident = [head_confidence >= threshold for head_confidence in confidences]
     full_model_accepts = np.ones(len(confidences[0]), bool)
-    return np.asarray(np.stack([*is_confident, full_model_accepts]).argmax(0))
+    return np.asarray(np.stack([*is_confident, full_model_accepts]).argmax(0))  # finds the first True
 
 
 def exit_table(head_scores: Mapping[str, Array], full_scores: Array, labels: Array) -> ExitTable:

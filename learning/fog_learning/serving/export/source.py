@@ -44,7 +44,7 @@ MAX_NOTES: Final = 10
 
 
 def is_result(content: bytes) -> bool:
-    """Whether the bytes begin as safetensors do: with the length of the header, and its first character."""
+    """Whether the bytes begin as safetensors do: with an 8-byte little-endian length below 4 GiB, and a JSON header."""
     return content[4:9] == b"\0\0\0\0{"
 
 
@@ -87,6 +87,7 @@ def verify_node_export(node_export: Export, store: FileStore, source: bytes, car
         source,
         card,
         _write_placeholder_body,
+        # For a custom module with several data sources, which has one input value for each.
         lambda writer, values, spec, *_: _write_placeholder_body(writer, values[0], spec, source),
     )
     if node_export.precision == "float32" and model.heads:
@@ -147,7 +148,7 @@ def _check_side_heads(node_export: Export, model: BlockModel, store: FileStore) 
         if (
             head.inputs != (node_export.borders[name].tensor,)
             or head.own_scale
-            or not head.batches
+            or not head.batches  # whether it can process several requests as one batch
             or head_outputs != [("FP32", node_export.signature.outputs[0].shape)]
         ):
             raise ConfigError(
@@ -175,31 +176,34 @@ def _blocks_match_full_model(
 
     Rounding may differ, because the node chose the cut points on another processor.
     """
-    values = random_inputs(full_model, PROBE_ROWS, 0)
-    output = full_model.outputs[0].name
-    expected = full_model.run(values)[0]
+    tensors = random_inputs(full_model, PROBE_ROWS, 0)
+    model_output = full_model.outputs[0].name
+    expected = full_model.run(tensors)[0]
     unread_outputs: set[str] = set()
     for block_name, file in node_export.blocks.items():
         content = load_file(store, file)
-        screen_model(content)
+        screen_model(content)  # refuses an invalid or unsafe file before it is run
         block = ProbeSession(content)
         if len(block.outputs) != 1:
             return False
-        name = block.outputs[0].name
-        if name in values:
+        block_output = block.outputs[0].name
+        if block_output in tensors:
             return False
         try:
-            values[name] = block.run(values)[0]
+            tensors[block_output] = block.run(tensors)[0]
         except ConfigError:
             return False
         block_input_names = block.dtypes.keys()
-        unread_outputs = unread_outputs.difference(block_input_names) | {name}
+        unread_outputs = unread_outputs.difference(block_input_names) | {block_output}
         collector.add_block(block_name, block)
-    if unread_outputs != {output} or values[output].shape != expected.shape:
+    if unread_outputs != {model_output} or tensors[model_output].shape != expected.shape:
         return False
-    return np.allclose(values[output], expected, rtol=1e-4, atol=1e-4, equal_nan=True)
+    return np.allclose(tensors[model_output], expected, rtol=1e-4, atol=1e-4, equal_nan=True)
 
 
 def _write_placeholder_body(writer: GraphWriter, value: str, spec: ModelSpec, content: Buffer) -> tuple[str, int]:
-    """Stand in for a custom module, whose code does not run here, so that the graph's inputs and outputs are built."""
+    """Stand in for a custom module, whose code does not run here, so that the graph's inputs and outputs are built.
+
+    It adds a single block named "all", and returns the name of its output and 0 as its FLOPs.
+    """
     return writer.add_cut_point("all", value, (spec.classes,)), 0

@@ -68,6 +68,7 @@ class _Block(NamedTuple):
     output_spec: TensorSpec
     exit_head: Runnable | None
     threshold: float
+    """The confidence at which a row exits. It is unused without an `exit_head`."""
 
 
 class BlockGraphs:
@@ -104,6 +105,7 @@ class BlockGraphs:
         if len(files) > 1 and self._has_no_exits and sum(file.size_bytes for file in files) <= max_fused_bytes:
             flops = sum(export.borders[name].flops for name in names)
             signature = Signature((input_spec,), (self.output_spec,))
+            # An Export must name one file, but the graph is built from all `files`.
             fused = open_fused(Export(export.precision, files[0], signature, flops=flops), files)
             if fused is not None:
                 self._blocks.append(_Block(fused, input_spec, self.output_spec, exit_head=None, threshold=1))
@@ -118,11 +120,13 @@ class BlockGraphs:
             self._blocks.append(_Block(graph, input_spec, cut_point.tensor, exit_head, thresholds.get(name, 1)))
 
     def options(self) -> Terminable:
+        """Return options for a run, through which another thread can abort it."""
         return self._blocks[0].graph.options() if self._blocks else _NoOptions()
 
     def run(self, outputs: list[str], feed: Feed, options: Terminable | None = None) -> list[Rows]:
         if self._has_no_exits:
             for block in self._blocks:
+                # An empty list of output names asks for all outputs, and a block has one.
                 feed = {block.output_spec.name: block.graph.run([], feed, options)[0]}
             return [feed[self.output_spec.name]]
         output = self.advance(*self._split_feed(feed), options)
@@ -149,7 +153,7 @@ class BlockGraphs:
         """
         if self._has_no_exits:
             return self._advance_without_exits(rows, extra_inputs, options)
-        statuses = np.zeros(len(rows), np.uint8)
+        statuses = np.zeros(len(rows), np.uint8)  # 0 is ROW_PENDING
         scores = self.zero_scores(len(rows))
         row_indices = np.arange(len(rows))
         for block in self._blocks:

@@ -86,7 +86,7 @@ def load_learner(
         if hasattr(module, "register_forward_pre_hook"):  # a torch module
             from fog_learning.serving.results.file_inputs import enable_file_inputs
 
-            enable_file_inputs(module, learner)
+            enable_file_inputs(module, learner)  # lets it take image or sound files instead of tensors
         return arrays if module is None else module
 
 
@@ -114,7 +114,7 @@ def open_learner(
         slots=1,
         seed=card.seed or 0,
         device="cpu",
-        central=False,
+        central=False,  # True would make it the evaluator of a whole job
         datasets={name: _absolute_path(location) for name, location in (datasets or {}).items()},
         weight_files={name: _absolute_path(location) for name, location in (weights or {}).items()},
         data_folder=data_folder,
@@ -127,7 +127,7 @@ def open_learner(
             stack.callback(chdir, Path.cwd())
             chdir(folder)  # as in the Learner's own process
         stack.callback(setattr, sys, "argv", sys.argv)
-        sys.argv = [section.reference]
+        sys.argv = [section.reference]  # the Learner's code must not see the caller's command line
         try:
             factory = _flower_factory(section, folder) if section.flower else _import_factory(section.factory, folder)
             learner = build_learner(factory, context, section.arguments)

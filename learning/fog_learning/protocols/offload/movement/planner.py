@@ -52,6 +52,7 @@ class FlowPlanner(Machine):
     max_load_factor: float = field(name="load")
     """The most rows that a node processes, as a multiple of its share if all rows were divided by speed."""
     prices: Prices
+    """What a second, a joule and a megabyte of traffic cost."""
     intervals: int
     """The number of intervals in a round."""
     trainers: dict[int, Peer] = field(default_factory=dict)
@@ -75,11 +76,12 @@ class FlowPlanner(Machine):
                 return self._plan_if_ready()
             case Delivered(sender, RowReport(slot) as report):
                 if slot not in self.trainers or self.trainers[slot].task != sender:
-                    return [ReportMetric("updates", 1, "bad")]
+                    return [ReportMetric("updates", 1, "bad")]  # counts one refused message
                 self.reports[slot] = report
                 return self._plan_if_ready()
             case OpCompleted(("planned", round_number), refs, metrics):
                 # The op reports the largest flows as the metrics "partI.J", and outputs slot I's plan as "flowsI".
+                # Its metric "discard" is the price of a discarded row.
                 self.saved_fraction = metrics["saving"]
                 self.largest_flows = {
                     name.removeprefix("part"): fraction for name, fraction in metrics.items() if name.startswith("part")
@@ -90,6 +92,7 @@ class FlowPlanner(Machine):
                     if slot in self.trainers:
                         planned_costs = tuple(metrics[component] for component in COST_COMPONENTS)
                         plan = FlowPlan(int(round_number), refs[name], metrics["discard"], planned_costs)
+                        # With `latest`, this plan makes any older one that is still on its way obsolete.
                         sends.append(Send(self.trainers[slot].task, plan, latest=True))
                 return sends
         return []
@@ -126,6 +129,7 @@ class FlowPlanner(Machine):
         if len(reports) < len(self.trainers) or reported_round <= self.last_planned_round:
             return []
         self.last_planned_round = reported_round
+        # A `link` is a node's bandwidth, latency and energy costs. Only a mobile trainer reports its own.
         nodes = [RowNode(report, report.link or self.trainers[report.slot].link) for report in reports]
         return [RunOp("plan_rows", {}, ("planned", reported_round), self.planning_params(nodes))]
 
