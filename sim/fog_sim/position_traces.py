@@ -1,4 +1,4 @@
-"""Reads the paths of simulated nodes from a CSV trace of their positions."""
+"""Reads the tracks of simulated nodes from a CSV trace of their positions."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ MAX_MAGNITUDE: Final = 1e12
 
 
 class Track(Struct, frozen=True):
-    """The path of one node, as points in the complex plane with east as the real axis and north as the imaginary one.
+    """One node's positions over time, as complex numbers with east as the real axis and north as the imaginary one.
 
     The node moves in a straight line from each point to the next, and stands still before the first and after the last.
     """
@@ -54,7 +54,7 @@ def load_tracks(path: Path) -> dict[str, Track]:
     rows = ([cell.strip() for cell in row] for row in reader if "".join(row).strip())
     points: dict[str, dict[float, complex]] = {}
     try:
-        header = [name.lower() for name in next(rows, COLUMNS)]
+        header = [name.lower() for name in next(rows, COLUMNS)]  # an empty file is reported below
         if bad_columns := [name for name in COLUMNS if header.count(name) != 1]:
             raise ValueError(f"expected one column {bad_columns[0]}; the header must name {', '.join(COLUMNS)}")
         for row in rows:
@@ -64,6 +64,7 @@ def load_tracks(path: Path) -> dict[str, Track]:
             time, x, y = (_parse_number(name, cells[name], separator) for name in ("time_s", "x_m", "y_m"))
             position = complex(x, y)
             positions_by_time = points.setdefault(cells["node"], {})
+            # Times count to the microsecond. A repeated row is allowed, but not two positions at one time.
             if positions_by_time.setdefault(round(time, 6), position) != position:
                 raise ValueError(
                     f"{cells['node'][:40]!r} is already elsewhere at {time:g} s; remove one of the two rows"

@@ -1,14 +1,15 @@
 """The state machine of a worker, the process that runs one job on one node. It makes all decisions and does no I/O.
 
-A shell drives it and does the I/O: `threads.py` on a real node, or the simulator in virtual time. The shell calls an
-`on_…` handler, then performs the effects (requests for I/O) from `take()` in order until there are none. It also calls
+The node's daemon, its agent, starts the worker and relays between it and the coordinator. A shell drives the state
+machine and does the I/O: `threads.py` on a real node, or the simulator in virtual time. The shell calls an `on_…`
+handler, then performs the effects (requests for I/O) from `take()` in order until there are none. It also calls
 `on_timer` when the time from `next_timer()` is reached.
 
 These terms recur in this package:
 
 - The *desired job* (DesiredJob) is the coordinator's description of a job, including the placement of its tasks.
   Messages for users call it the job's table.
-- The *host* (Host) is the runtime that runs the state machines of the job's tasks on this node.
+- The *host* (Host) is the runtime that runs this node's *tasks*, the job's participants, such as a trainer.
 - An *op* is a named tensor computation, such as `train`. A task requests it with a Compute effect, and the job's
   *backend* runs it.
 - An *incarnation* is a number that tells a worker process from earlier workers of the same job on this node.
@@ -83,6 +84,8 @@ def standalone_desired_job(desired: DesiredJob, node: str, incarnation: int) -> 
     peers = tuple(
         replace(peer, incarnation=incarnation if peer.node == node else 0) for peer in desired.placement.tasks
     )
+    # With `falls_back`, `standby` answers if the active version cannot be loaded, so it stays. `shadow` would send it
+    # copies of the requests, to compare answers.
     if not deployment.falls_back:
         deployment = replace(deployment, standby=None, shadow=False)
     return replace(desired, placement=replace(desired.placement, tasks=peers), deployment=deployment)
@@ -233,9 +236,9 @@ class WorkerCore:
 
     @property
     def _has_training_task(self) -> bool:
-        """Whether a task here holds a slot (a part of the training data), and the job uses no registered model."""
+        """Whether a task here holds a slot (a part of the training data), and the job is no serving or export job."""
         job = self.desired
-        if job is None or "registry" in job.spec.get("model", {}):
+        if job is None or "registry" in job.spec.get("model", {}):  # only those jobs have `model.registry`
             return False
         local_slots, _ = hosting.slots_of(job, self.setup.node)
         return bool(local_slots)
@@ -324,7 +327,7 @@ class WorkerCore:
             self.host.on_request(now, request_id, message)
 
     def on_feedback_reply(self, device: str, reply: bytes) -> None:
-        """Send a device the reply to the labels of a SubmitLabels effect."""
+        """Send a device the reply to its feedback, the true labels that the shell got in a SubmitLabels effect."""
         assert self._gateway is not None
         self._gateway.send_reply(device, reply)
 
@@ -380,7 +383,8 @@ class WorkerCore:
         """Record that a checkpoint is durable. Writing it took `seconds`."""
         self._checkpoint_queue.on_write_ended()
         self.metrics.record_checkpoint(persist.record, seconds)
-        is_new_work = not (persist.replica or persist.is_rewrite)  # a rollback rewrites an earlier checkpoint
+        # A replica is a copy of another node's checkpoint, and a rollback rewrites an earlier one.
+        is_new_work = not (persist.replica or persist.is_rewrite)
         if is_new_work and not self._has_progressed:
             self._has_progressed = True
             self._report_is_urgent = True
@@ -599,10 +603,11 @@ class WorkerCore:
         host = self.host
         prepared = self._prepared
         backend = prepared.backend if prepared else None
-        classes = backend.classes if backend else None
+        classes = backend.classes if backend else None  # the class labels in this node's data
         if classes is not None and self._is_placed:
             classes = replace(classes, notes=())  # remarks on how the data was read are sent only until a task runs
         counters, gauges = self.metrics.report(host, self._gateway.counters if self._gateway else {})
+        # The seconds since checkpoint writes began to fail, and until the next attempt.
         waited_s, retry_s = self._checkpoint_queue.retry_status(now)
         state = WorkerState(
             job=self.setup.job,

@@ -1,8 +1,9 @@
 """Decides whether a worker trusts a desired job, and installs the key of a sealed job (ADR 37).
 
-The desired job is the coordinator's description of a job and its placement. Messages for users call it the job's table.
-A job is *sealed* if its messages are encrypted end to end. Its desired job then carries a *grant*: the job's key,
-wrapped (encrypted) for this node and signed by the coordinator.
+The desired job is the coordinator's description of a job and its placement, that is, which node runs which task.
+Messages for users call it the job's table. A job is *sealed* if its frames (the MQTT payloads between its nodes) are
+encrypted end to end. Its desired job then carries a *grant*: the job's key, wrapped (encrypted) for this node and
+signed by the coordinator.
 
 This module does no I/O. The caller supplies the function that reads the node's keys.
 """
@@ -113,6 +114,8 @@ class DesiredJobVerifier:
         check_grant(keys, self._signed_fields_digest, desired, grant)
         key = job_key(keys.primitives, keys.unwrap(grant.wrapped, JOB_KEY_CONTEXT)) if is_new_key else None
         if self.sealer is None:
+            # The sealer's endpoint is this node, the last level of the worker's MQTT topics, and the number that tells
+            # this worker process from earlier ones.
             self.sealer = Sealer(keys.primitives, setup.node, f"{topics.BULK}~{setup.job}", setup.incarnation)
             self.challenge = keys.primitives.random_bytes(CHALLENGE_BYTES).hex()
         # Only the first key must answer the challenge. After that, `accept` rejects replays by their view number.

@@ -36,8 +36,8 @@ class Nvml:
     UNKNOWN.
     """
 
-    # What every energy reader declares. `period_s` is the longest time between two readings, `interval_open` would mean
-    # that a reading is not final yet, and "cards" says that only the GPUs are measured.
+    # What every energy reader declares. `period_s` is the longest time between two readings. `interval_open` is for
+    # sensors that sometimes have no new total yet, and "cards" says that only the graphics cards are measured.
     name = "nvml"
     source = "measured"
     period_s = 1.0
@@ -54,8 +54,8 @@ class Nvml:
     def detect(cls, config: EnergyConfig, root: Path, library: str = LIBRARY) -> Self | None:
         """Return a reader if the machine has a readable GPU.
 
-        The library always describes the real machine, so it is opened only if `root` is the real root. WSL has the
-        library without the driver, and is recognised by /dev/dxg.
+        `root` is the folder under which energy readers look for /sys. The library always describes the real machine, so
+        it is opened only if `root` is `/`. WSL has the library without the driver, and is recognised by /dev/dxg.
         """
         if root != Path("/") or not (config.reader == "nvml" or has_nvidia_driver() or os.path.exists("/dev/dxg")):
             return None
@@ -148,6 +148,7 @@ class NvmlDevices:
                 device = ctypes.c_void_p()
                 if nvml.nvmlDeviceGetHandleByIndex_v2(ctypes.c_uint(index), ctypes.byref(device)) == 0:
                     devices.append(device)
+            # Try each GPU by itself, and keep those that give a reading.
             devices = [device for device in devices if cls(nvml, [device]).read_joules(0.0) is not None]
         except (OSError, AttributeError):
             return None

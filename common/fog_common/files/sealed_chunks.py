@@ -2,7 +2,10 @@
 
 A download grows chunk by chunk in a *partial file*, which is named after the digest of the complete file. A node's
 agent does not decrypt chunks itself. It appends them, still sealed, to a *spool* file, which a child process decrypts
-into the partial file (ADR 38). The signed purpose of an envelope calls a chunk a "piece".
+into the partial file (ADR 38).
+
+A sealed chunk is an envelope whose ciphertext is `wrapped`. Its signature also covers ("piece", digest, offset), where
+"piece" is a fixed label that marks it as a chunk of a file.
 """
 
 from __future__ import annotations
@@ -112,7 +115,8 @@ def _unseal_spooled_chunks(store: FileStore, digest: str, opener: ChunkOpener) -
             new_bytes = new_bytes[partial_end - offset :]  # skip what the partial file already has
             pending += new_bytes
             partial_end += len(new_bytes)
-            if len(pending) >= STEP_BYTES:
+            if len(pending) >= STEP_BYTES:  # write a few megabytes at a time
+                # Empty `pending` first, so that `finally` does not append it again after a failed write.
                 batch, pending = pending, bytearray()
                 store.append(partial, memoryview(batch))
     finally:

@@ -51,8 +51,8 @@ D2D = Topic(PREFIX + "/{fleet}/d2d/{site}/{node}/{sender}/{kind}")
 CROSS_SITE = Topic(PREFIX + "/{fleet}/to/{site}/{node}/{sender}/{kind}")
 """A message to a node at another site, or to or from the coordinator. It is bridged between brokers."""
 BROADCAST = Topic(PREFIX + "/{fleet}/cast/{scope}/{group}/{sender}/{kind}")
-"""A message that is published once for a group, `{job}~{role}`: all tasks of a job with one role, such as its trainers.
-The scope is a site, or `all`, which is bridged.
+"""A message that is published once for a group, `{job}~{role}`: all participants of a job with one role, such as its
+trainers. The scope is a site, or `all`, which is bridged.
 """
 PRESENCE = Topic(PREFIX + "/{fleet}/node/{node}/presence")
 """Says whether a node is online."""
@@ -137,7 +137,7 @@ def answer_filter(fleet: str, site: str, user: str, model: str) -> str:
 def connection_claim(fleet: str, user: str) -> str:
     """Return the topic on which a process claims to be the only one connected as `user`.
 
-    Its kind, `seat`, is used for nothing else. See `fog_common.bus.shared_state`.
+    Its kind, `seat`, is a fixed label that is used for nothing else. See `fog_common.bus.shared_state`.
     """
     return D2D.format(fleet=fleet, site=ALL_SITES, node=user, sender=user, kind="seat")
 
@@ -145,7 +145,8 @@ def connection_claim(fleet: str, user: str) -> str:
 def message_cost_probe(fleet: str, site: str, node: str, job: str) -> str:
     """Return the topic on which a worker sends messages to itself to measure their cost.
 
-    Its kind, `rally`, is used for nothing else. See `fog_agent.worker.message_cost`.
+    The caller appends `ping` or `pong`. The kind begins with `rally`, as in table tennis, which is used for nothing
+    else. See `fog_agent.worker.message_cost`.
     """
     return D2D.format(fleet=fleet, site=site, node=node, sender=node, kind=f"rally~{job}~")
 

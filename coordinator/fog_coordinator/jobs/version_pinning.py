@@ -38,7 +38,7 @@ from fog_learning.models import model_name
 
 
 def pin_versions(file: JobFile, method: Method, models: ModelRegistry) -> tuple[JobFile, tuple[StoredFile, ...]]:
-    """Resolve all of the job's references to the registry.
+    """Resolve all of the job's references to the registry. `method` is what the job runs, such as fedavg or an export.
 
     Returns:
         The job file with exact versions, and the files that its workers need in order to start.
@@ -50,6 +50,7 @@ def pin_versions(file: JobFile, method: Method, models: ModelRegistry) -> tuple[
     parent_files = [file.retrain.source] if file.retrain and file.retrain.source else []
     module = _shipped_module(file, method, models)
     file, version_files = _pin_version(file, method, models)
+    # The section `models` gives named groups of nodes a model of their own.
     group_modules = {name: _module_of_section(group.model, models) for name, group in (file.models or {}).items()}
     groups = file.models and {
         name: replace(group, model=_with_module(group.model, group_modules[name]))
@@ -87,7 +88,10 @@ def _pin_parent(file: JobFile, models: ModelRegistry) -> JobFile:
 
 
 def inherited_inputs(file: JobFile, models: ModelRegistry) -> Inputs | None:
-    """Return the inputs of the version that a pinned job retrains, whose weights fit no other scale or vocabulary."""
+    """Return the inputs of the version that a pinned job retrains, whose weights fit no other scale or vocabulary.
+
+    The digest of that version's frozen weights (`frozen`) is not inherited.
+    """
     card = models.resolve(file.retrain.model).card if file.retrain and not file.learner else None
     return None if card is None or card.inputs is None else replace(card.inputs, frozen=UNSET)
 
@@ -99,7 +103,9 @@ def inherited_base(file: JobFile, models: ModelRegistry) -> str:
 
 
 def _pin_base(model: dict[str, Any], models: ModelRegistry) -> dict[str, Any]:
+    """Return the `model` section with `weights` as an exact version, and that version's file as `weights_file`."""
     if is_pretrained(model) and (section := pretrained_of(model)) is not None:
+        # The model `pretrained` arrives with its base already pinned, in `model.base`, so that is only checked.
         pinned_file = section.pinned.file
         if section.in_registry and _resolve_weights("model.source", section.source, models).source != pinned_file:
             raise ConfigError(f"model.base is not that of {section.source}; submit the job file again")
@@ -151,7 +157,7 @@ def _shipped_module(file: JobFile, method: Method, models: ModelRegistry) -> Shi
             raise ConfigError(weights_only_message(version))
         trained_module = None if method.serves else version.trained_module
         return None if trained_module is None else find_registered_module(models, trained_module)
-    if method.gives_model:
+    if method.gives_model:  # the result will enter the registry under the job's name
         check_model_name(models, file.name)
     return _module_of_section(file.model, models)
 
@@ -168,6 +174,7 @@ def _pin_version(file: JobFile, method: Method, models: ModelRegistry) -> tuple[
         return file, ()
     version = models.resolve(requested.registry)
     model = {**_without_pinned_keys(file.model), "registry": version.ref}
+    # `model.learner` names other code with which to export. Only an ONNX export job (`gives_exports`) may have it.
     if requested.learner is not None and not (
         method.gives_exports and version.card is not None and version.card.learner
     ):
@@ -187,7 +194,7 @@ def _pin_version(file: JobFile, method: Method, models: ModelRegistry) -> tuple[
 def _exporting_learner(version: ModelVersion, override: dict[str, Any] | None) -> dict[str, Any] | UnsetType:
     """Return the `learner` section with which a version is exported.
 
-    The code in `override` replaces that of the card within the job, where nodes apply their policy to it as to any
+    The code in `override` replaces that in the job's copy of the card. Each node decides whether it may run, as for any
     project. The base weights remain those of the version.
     """
     section = version.exporting_learner

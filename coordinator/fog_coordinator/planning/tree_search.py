@@ -22,9 +22,9 @@ from fog_coordinator.planning.tree_cost import Parents, TreeCosts
 from fog_learning.job.sections import PlacementSection
 
 MAX_EFFORT: Final = 40_000
-"""The budget of one search, roughly in trees priced times their nodes. It bounds the time for a fleet of any size."""
+"""The budget of one search, roughly in trees priced times their nodes. It bounds the time for any number of nodes."""
 MAX_START_ROOTS: Final = 8
-"""The number of nodes that are tried as the root of a starting tree. A large fleet gets fewer."""
+"""The number of nodes that are tried as the root of a starting tree. With very many nodes, fewer are tried."""
 RESTARTS: Final = 60
 """The maximum number of random starting trees."""
 SMOOTHING: Final = 0.3
@@ -56,7 +56,9 @@ class TreeSearch:
 
     def best_tree(self, current: Parents | None = None) -> Parents:
         """Return the best tree found, pruned by `TreeCosts.pruned_tree`. The `current` tree wins a tie."""
+        # A tree's first key is its root. Nodes that the current tree lacks go directly below that.
         starts = [self.star(next(iter(current))) | current] if current else []
+        # Pricing a tree costs about one unit of effort per node, so leave the budget for some 20 trees per root.
         root_count = max(1, min(MAX_START_ROOTS, MAX_EFFORT // 20 // len(self._names)))
         for root in self._roots[:root_count]:
             starts += [self.star(root), self._greedy_clusters(root, 0.0), self._greedy_clusters(root, 0.3)]
@@ -89,7 +91,7 @@ class TreeSearch:
 
     def _price(self, parents: Parents) -> float:
         """Return the smoothed price, and record the tree if it is the best so far."""
-        self._effort_left -= 1 + len(parents) // 4
+        self._effort_left -= 1 + len(parents) // 4  # for the look-up; pricing a new tree is charged on top
         key = tuple(map(parents.get, self._names))
         if key not in self._proposal_prices:
             self._proposal_prices[key] = self._compute_price(parents)
@@ -110,12 +112,14 @@ class TreeSearch:
     def _greedy_clusters(self, root: str, min_rate_fraction: float) -> Parents:
         """Build clusters around a greedy dominating set of the graph of local links.
 
-        All nodes of a site in `lan_sites` share a local network, and so are neighbours. A node's declared links are
-        ignored if they are slower than `min_rate_fraction` of its fastest.
+        All nodes of a site in `lan_sites` share a local network, and so are neighbours. A node may also declare direct
+        network links to others, in its `effective_facts`. Those slower than `min_rate_fraction` of its fastest are
+        ignored. Heads with more neighbours come first, and then those with a faster exchange (`hop`) with the root.
         """
         profiles = self._costs.profiles
-        unclustered = set(self._costs.training_s) - {root}
+        unclustered = set(self._costs.training_s) - {root}  # the keys of `training_s` are the nodes with data
         sites: dict[str, set[str]] = {site: set() for site in self._costs.lan_sites}
+        # The nodes of such a site share one set object, so a node that adds itself becomes a neighbour of them all.
         neighbours = {name: sites.get(profile.effective_facts.site, set()) for name, profile in profiles.items()}
         for name, profile in profiles.items():
             neighbours[name].add(name)
@@ -171,32 +175,29 @@ class TreeSearch:
         return rerooted
 
     def _neighbouring_trees(self, parents: Parents, name: str) -> Iterator[Parents]:
-        """Yield the trees that are one move of node `name` away.
-
-        A move dissolves its cluster, puts it below another node with or without its members, swaps the two, or puts it
-        above the other.
-        """
+        """Yield the trees that are one move of node `name` away."""
         if not (parent := parents[name]):
             return
         inner_nodes = set(parents.values())
         profiles = self._costs.profiles
-        if name in inner_nodes:
+        if name in inner_nodes:  # dissolve its cluster
             yield {node: parent if head == name else head for node, head in parents.items()}
-        for root in self._roots[:MAX_START_ROOTS]:  # the node links the whole tree to a root without data
+        # Make it the head of the whole tree, directly below a root that has no data (and so no training time).
+        for root in self._roots[:MAX_START_ROOTS]:
             if root != name and root not in self._costs.training_s:
                 yield self._reroot(parents, name) | {name: root, root: ""}
-        is_small_fleet = len(self._names) <= 2 * MAX_START_ROOTS
+        has_few_nodes = len(self._names) <= 2 * MAX_START_ROOTS
         for other in self._names:
             linked = other in profiles[name].effective_facts.links or name in profiles[other].effective_facts.links
-            if other == name or not (other in inner_nodes or linked or is_small_fleet):
+            if other == name or not (other in inner_nodes or linked or has_few_nodes):
                 continue
-            yield parents | {name: other}
+            yield parents | {name: other}  # move it below `other`, with its subtree
             swap = {name: other, other: name}
-            if name in inner_nodes:
+            if name in inner_nodes:  # move it and each of its children directly below `other`
                 yield {node: other if name in (node, head) else head for node, head in parents.items()}
-            if other in inner_nodes:
+            if other in inner_nodes:  # swap the two
                 yield {swap.get(node, node): swap.get(head, head) for node, head in parents.items()}
-            if not parents[other]:
+            if not parents[other]:  # `other` is the root; make `name` the root instead
                 yield self._reroot(parents, name)
-            if other == parent or not parents[other]:
+            if other == parent or not parents[other]:  # put it directly above `other`
                 yield parents | {name: parents[other], other: name}

@@ -41,6 +41,7 @@ def project_digests(job_table: JobTable, models: ModelRegistry) -> Iterator[str]
 
     Results and their ONNX exports keep theirs. So does a job until it is removed, so that a retry uploads nothing.
     """
+    # `exported_with` has the `learner` section of each export that used other code or arguments than the card names.
     export_specs = ({"learner": section} for version in models for section in (version.exported_with or {}).values())
     specs = (*(job.spec for job in job_table.jobs), *export_specs)
     projects = (
@@ -62,7 +63,8 @@ def result_base_weights(version: ModelVersion) -> list[str]:
     """List `NAME:N` of the base weights that a result needs, because it holds only what was trained."""
     card = version.card
     base_references: list[str] = []
-    # A card with a seed means that the frozen base was left out of the result, and must be built again.
+    # A card has a seed if the frozen layers were left out of the result and must be built again. `weights_file` means
+    # that they were loaded from the registry version in `weights`.
     if card is not None and card.seed is not UNSET and "weights_file" in card.model:
         base_references.append(str(card.model.get("weights")))
     if card is not None and is_pretrained(card.model):
@@ -76,6 +78,7 @@ def _result_learner_files(version: ModelVersion) -> LearnerFiles:
 
 
 def _job_projects_or_empty(spec: Mapping[str, Any]) -> dict[str, LearnerFiles]:
+    """Return the stored files that the sections `learner` and `strategy` name, by section."""
     try:
         return job_projects(spec)
     except ConfigError:  # the card of an uploaded model, or a job recovered from a node, may be malformed

@@ -1,7 +1,7 @@
 """The coordinator's HTTP pages /metrics (for Prometheus), /healthz and /readyz.
 
-Only the thread of the coordinator's event loop (the service) may read the core, the object that holds all state. An
-HTTP handler therefore puts a request into that thread's inbox, a queue, and waits for the answer.
+Only the thread of the coordinator's event loop may read its state. An HTTP handler therefore puts a request into that
+thread's inbox, a queue, and waits for the answer.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from fog_common.telemetry.metrics import Samples
 log = logging.getLogger(__name__)
 
 ANSWER_TIMEOUT_S: Final = 10.0
-"""If the service's thread does not answer within this time, the coordinator counts as unhealthy."""
+"""If the event loop does not answer within this time, the coordinator counts as unhealthy."""
 
 
 class ScrapeResult(Struct, frozen=True):
-    """The answer of the thread that owns the core."""
+    """The event loop's answer to a ScrapeRequest."""
 
     samples: Samples
     problems: tuple[str, ...]
@@ -35,7 +35,7 @@ class ScrapeResult(Struct, frozen=True):
 
 
 class ScrapeRequest:
-    """An inbox item that asks the service's thread for its health and, if `with_samples` is set, for the metrics."""
+    """An inbox item that asks the event loop for its health and, if `with_samples` is set, for the metrics."""
 
     def __init__(self, with_samples: bool) -> None:
         self.with_samples = with_samples
@@ -52,7 +52,7 @@ class ScrapeRequest:
 
 
 class MetricsPages:
-    """Serves the three pages. `submit` puts a request into the service's inbox."""
+    """Serves the three pages. `submit` puts a request into the event loop's inbox."""
 
     def __init__(self, submit: Callable[[ScrapeRequest], None]) -> None:
         self._submit = submit
@@ -65,7 +65,7 @@ class MetricsPages:
         )
 
     def metrics(self) -> Page:
-        # The samples are many short-lived tuples, for which the garbage collector would walk the whole state.
+        # Allocating the samples, many short-lived tuples, would trigger garbage collections that walk the whole state.
         gc.disable()
         try:
             return Page(200, self._exposition.text(), CONTENT_TYPE)

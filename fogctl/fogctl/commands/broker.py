@@ -156,7 +156,7 @@ def init(
             "give --out DIR, and run the commands that it prints"
         )
     out = _output_folder(out, install)
-    hosts: list[str] = []
+    cluster_hosts: list[str] = []
     if not listen:
         from foglearn.fleet.rabbitmq import parse_cluster
 
@@ -166,17 +166,18 @@ def init(
             raise ConfigError(
                 "give --listen ADDRESS for mosquitto on this machine, or --rabbitmq A,B,C with --out for a cluster"
             )
-        hosts, port = parse_cluster(rabbitmq)
-        listen = f"{hosts[0]}:{port}" if port else hosts[0]
+        cluster_hosts, port = parse_cluster(rabbitmq)
+        listen = f"{cluster_hosts[0]}:{port}" if port else cluster_hosts[0]
     if fleet is None:
         fleet = fleet_in(out) or DEFAULT_FLEET
     fleet = validate_id(fleet, "--fleet")
-    agents = [_parse_node(text) for text in node or []]
+    nodes = [_parse_node(text) for text in node or []]
     operators = [_parse_operator(text) for text in operator or []]
     existing_members = members_in(out)
-    if not any(agent.tier == "cloud" for agent in agents):
+    if not any(agent.tier == "cloud" for agent in nodes):
         existing_cloud_nodes = [member for member in existing_members if member.tier == "cloud"]
-        agents += existing_cloud_nodes or [Member("cloud-1", "node", "cloud", "cloud")]
+        nodes += existing_cloud_nodes or [Member("cloud-1", "node", "cloud", "cloud")]
+    # Only operators have a role, and one whom the coordinator's configuration no longer admits has none.
     operators = operators or [member for member in existing_members if member.role]
     if not operators and any(member.kind == "operator" for member in existing_members):
         raise ConfigError(
@@ -184,8 +185,8 @@ def init(
             "name one with --operator NAME[:ROLE]"
         )
     operators = operators or [_parse_operator("operator")]
-    members = [Member("coordinator", "coordinator"), *operators, *agents, *map(_parse_device, device or [])]
-    if not hosts:
+    members = [Member("coordinator", "coordinator"), *operators, *nodes, *map(_parse_device, device or [])]
+    if not cluster_hosts:
         _check_mosquitto_can_enter(out)
     plaintext_action: PlaintextMode = "keep"
     if insecure:
@@ -201,10 +202,10 @@ def init(
         password_port=password_port,
         addresses=address or (),
         sites=dict(map(_parse_site, site or [])),
-        hosts=hosts,
+        hosts=cluster_hosts,
     )
     setup["start"] = [_mosquitto_command(), "-c", setup.pop("conf")]
-    if hosts:
+    if cluster_hosts:
         setup |= {"start": ["rabbitmq-server"], "apparmor": []}
     elif install:
         setup["installed"] = _install_services(out, members)
@@ -356,6 +357,8 @@ def _setup_instructions(setup: dict[str, Any]) -> list[str]:
     - `removed`: earlier operators whom that configuration no longer lists.
     - `upgraded`: the members that this run has moved from a password to a certificate.
     - `unsealed`: the files of nodes that still have `insecure: true`, although the listener without TLS is closed.
+    - `missing_plugin`: the path of mosquitto's dynamic security plugin, if it is needed and not there.
+    - `rabbitmq`: the servers of a RabbitMQ cluster, each with its `host` and `folder`.
     - `ports`: the port of each of the broker's listeners, or 0 if it is closed.
     """
     from foglearn.fleet import config_edits
@@ -455,11 +458,11 @@ def _start_instructions(setup: dict[str, Any], config_files: dict[str, str]) -> 
 def _cluster_start_instructions(nodes: list[dict[str, str]]) -> list[str]:
     """Return the commands that start each server of a RabbitMQ cluster. With mosquitto there are none."""
     lines = []
-    for node in nodes:
-        host = node["host"]
-        folder_name = Path(node["folder"]).name
+    for server in nodes:
+        host = server["host"]
+        folder_name = Path(server["folder"]).name
         lines += [
-            f"scp -r {shlex.quote(node['folder'])} {host}:",
+            f"scp -r {shlex.quote(server['folder'])} {host}:",
             f"# on {host}, unless its node runs already (see `fogctl docs cluster`)",
             "sudo systemctl stop rabbitmq-server",
             f"sudo install -o rabbitmq -m 600 -t /etc/rabbitmq {folder_name}/*",

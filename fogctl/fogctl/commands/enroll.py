@@ -73,6 +73,7 @@ def enroll(
     from fog_common.bus.address import host_problem
 
     if address and (reason := host_problem(address)):
+        # The advice after the ';' is about keys of a configuration file, so it is left out.
         raise ConfigError(f"--address: {reason.partition(';')[0]}")
     request = EnrolNodes(
         tuple(validate_id(name, "node") for name in nodes),
@@ -108,7 +109,7 @@ def enroll(
                 f"the coordinator's clock is {format_clock_skew(clock_offset_s)} this machine's, "
                 "and certificates follow it; run `fogctl doctor`"
             )
-    if not reply.password_port:
+    if not reply.password_port:  # the broker's port for one-time users, or 0 if there are none
         session.out.note(
             "the coordinator cannot create users at this broker: "
             "each node needs its own user under `broker:` in its agent.yaml first"
@@ -143,7 +144,7 @@ def issue_enrolment_tokens(
             "fogctl's configuration has no `identity:`, for which the lines are sealed; `fogctl broker init` writes one"
         )
     ca_key = Keyring.read(settings.identity).ca_key
-    while (reply := client.ask(request)).pending:
+    while (reply := client.ask(request)).pending:  # why the broker does not know the one-time users yet
         if time.monotonic() >= deadline:
             raise TimedOut(f"no line works yet: {reply.pending}")
         time.sleep(POLL_INTERVAL_S)

@@ -61,4 +61,4 @@ def _flatten(values: Any) -> Iterator[Any]:
 def _format_value(value: Any) -> str:
     if isinstance(value, float):
         return f"{value:.5g}"
-    return printable(value, 60) if isinstance(value, str) else str(value).lower()
+    return printable(value, 60) if isinstance(value, str) else str(value).lower()  # true and false, as in JSON

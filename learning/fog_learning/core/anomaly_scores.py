@@ -60,6 +60,7 @@ def is_histogram_consistent(partial_result: Metrics, examples: float) -> bool:
     if MEAN_SCORE not in partial_result:
         return not histogram
     bins_are_valid = all(name in _BIN_BY_NAME and 0 < count <= examples for name, count in histogram.items())
+    # `not … < 0` lets a NaN mean pass, since NaN scores are counted too, in the highest bin.
     return bins_are_valid and math.fsum(histogram.values()) == examples and not partial_result[MEAN_SCORE] < 0
 
 
@@ -77,7 +78,8 @@ def with_threshold(metrics: Metrics, false_alarm_share: float) -> Metrics:
 
     A new example that is like the n held-out ones exceeds their k-th highest score with probability k / (n + 1). The
     threshold is the upper edge of that score's bin, for the largest k that keeps this within `false_alarm_share`. If
-    there are too few examples for any k, the highest score is used.
+    there are too few examples for any k, the highest score is used. No threshold is added if the score lies in
+    HIGHEST_BIN, which has no upper bound.
     """
     bins = sorted(
         ((_BIN_BY_NAME[name], count) for name, count in metrics.items() if name in _BIN_BY_NAME), reverse=True

@@ -52,8 +52,8 @@ def shared_layout(job: JobFile, tensors: Mapping[str, tuple[str, Iterable[int]]]
 
     `tensors` gives the full model's (dtype, shape) by name. Blocks that each node keeps to itself are left out.
     """
-    method, plan = plan_of(job)
-    shared_block_names = shared_blocks(method.shared(plan), tensors)
+    method, method_settings = plan_of(job)
+    shared_block_names = shared_blocks(method.shared(method_settings), tensors)
     return layout(
         (name, *dtype_and_shape)
         for name, dtype_and_shape in tensors.items()
@@ -109,10 +109,12 @@ def job_card(
             base_digest=base_digest,
             seed=job.seed,
         )
+        # For code written for the Flower framework, also record which of its aggregation strategies ran.
         return replace(card, strategy=describe_strategy(job)) if job.learner.flower else card
     if "registry" not in job.model and not method_of(job).reads_data:
         unscaled_inputs = Inputs(tuple(job.model["input_shape"]), IDENTITY_SCALE.shift, IDENTITY_SCALE.divide)
         return ModelCard(job=name, model=job.model, outputs=job.model["classes"], inputs=unscaled_inputs, scale="none")
+    # These two scales are computed from the data: one for all nodes, or one for each.
     is_scale_measured = job.data.scale in ("shared", "per_node")
     # A job that began under format version 1 stored no inputs.
     if (
@@ -124,16 +126,17 @@ def job_card(
         and not job.data.views
     ):
         return model_card_v1.job_card(name, job.model, outputs, Version1Data(job.data.name, job.data.local, classes))
-    method, plan = plan_of(job)
+    method, method_settings = plan_of(job)
     return ModelCard(
         job=name,
         model=with_encoded_input_shape(job.model, inputs),
         outputs=outputs,
         inputs=inputs and job.data.view(job.data.default_view_slot).inputs(inputs),
-        scale=job.data.scale if isinstance(job.data.scale, str) else "given",
+        scale=job.data.scale if isinstance(job.data.scale, str) else "given",  # the job file states the numbers
         label=job.data.label,
         loss=job.loss,
-        seed=job.seed if inputs is not None and inputs.frozen and method.shared(plan) else msgspec.UNSET,
+        # If the nodes share only some blocks, the seed is needed to build the model's frozen weights again.
+        seed=job.seed if inputs is not None and inputs.frozen and method.shared(method_settings) else msgspec.UNSET,
     )
 
 
@@ -268,7 +271,7 @@ def served_model(card: ModelCard, inputs: Inputs) -> tuple[ModelSpec, Inputs]:
         partial_view = inputs.image and inputs.image.shape != inputs.shape  # it has some of the channels only
         return spec, replace(inputs, image=msgspec.UNSET) if partial_view else inputs
     text: TextInput | msgspec.UnsetType = msgspec.UNSET
-    if not section.pinned.image:
+    if not section.pinned.image:  # `pinned` is the base model as fixed at submission, which takes images or text
         text = TextInput(section.max_tokens, inputs.text.column if inputs.text else "")
     full_spec = full_network_spec(section, spec.classes)
     return full_spec, replace(inputs, shape=section.raw_shape, image=section.pinned.image or msgspec.UNSET, text=text)
@@ -343,11 +346,12 @@ def joint_spec(
         Refused: The model is a custom module, and `outline` is missing.
     """
     model = {key: value for key, value in card.model.items() if key != "input_shape"}
+    # The shared blocks come from a source that has no data set or model of its own.
     default_source = next((name for name, source in card.sources.items() if not (source.data or source.model)), "")
     if not default_source:
         raise ConfigError(f"{path}: each of its sources has a separate model, so the shared blocks are unknown")
     full_spec = resolve_model(model, sources[default_source].shape, card.outputs)
-    check_no_side_heads(full_spec)
+    check_no_side_heads(full_spec)  # classifiers for early exits are not supported with several sources
     if full_spec.factory:
         if outline is None:
             raise Refused(f"model {full_spec.factory} is a custom module, which only a node with torch can export")

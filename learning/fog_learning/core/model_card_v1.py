@@ -22,7 +22,8 @@ from fog_learning.models.layers import Shape
 def job_card(job: str, model: dict[str, Any], outputs: int | None, data: Version1Data) -> ModelCard:
     """Describe the model of a job that stored no inputs.
 
-    The card has inputs only if they follow from the name of its data set.
+    `outputs` is the model's number of outputs, and `data` what version 1 recorded about the job's data set. The card
+    has inputs only if they follow from the name of that data set.
     """
     card = ModelCard(job=job, model=model, outputs=outputs, version1=data)
     inputs = default_inputs(data.name)

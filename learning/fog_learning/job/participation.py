@@ -32,14 +32,14 @@ class SamplingRule(Struct, frozen=True):
     """One way to choose the slots of a round."""
 
     rank: Callable[[SlotSamplingStats, int], float] = lambda stats, round_number: 0.0
-    """Ranks a live slot in a round. The lowest ranks are chosen, and `random_draw` breaks ties."""
+    """Ranks a slot whose node is online. The lowest ranks are chosen, and `random_draw` breaks ties."""
     keeps_stats: bool = True
     """Whether the root keeps SlotSamplingStats."""
     needs_measurements: bool = False
     """Whether the rule needs response times or update norms."""
     reweights_updates: bool = False
     """Whether slots are drawn with unequal chances and their updates are rescaled
-    (`fog_learning.protocols.rounds.sampling`). The rank then only orders the substitutes.
+    (`fog_learning.protocols.rounds.sampling`). The rank then only says who is added if no drawn slot gives an update.
     """
 
 
@@ -77,8 +77,8 @@ class Participation(Struct, frozen=True, forbid_unknown_fields=True):
     waited longest.
     """
     grants: bool | UnsetType = UNSET
-    """If `true`, the root asks its link which of the chosen nodes may send. Only a simulated cell with a scheduler ever
-    refuses a node, and the simulator sets this key itself.
+    """If `true`, the server asks the network which of the chosen nodes may send. Only the base station of a simulated
+    radio cell with a scheduler ever refuses a node, and the simulator sets this key itself.
     """
 
     def __post_init__(self) -> None:
@@ -93,4 +93,5 @@ class Participation(Struct, frozen=True, forbid_unknown_fields=True):
 
     def sample_size(self, nodes: int) -> int:
         """Return how many of `nodes` nodes a round chooses."""
+        # The 1e-9 keeps a product such as 0.07 * 100 = 7.000000000000001 from being rounded up to 8.
         return min(nodes, self.count or max(1, ceil((self.fraction or 1.0) * nodes - 1e-9)))

@@ -24,4 +24,7 @@ class NodeSecrets(Struct, frozen=True):
     has_aes_instructions: bool = True
     """Whether the processor has AES instructions."""
     max_row_share: float | None = None
-    """The largest fraction of the training rows behind a securely aggregated sum that this node agrees to supply."""
+    """The largest share of all training examples in a secure aggregation that may be this node's, or None for no limit.
+
+    The sum would hardly hide an update with a larger share.
+    """

@@ -24,7 +24,7 @@ class PrivateMean(Strategy):
         draw_normal: Returns the given number of secret standard normal values.
     """
 
-    needs_each_update = True
+    needs_each_update = True  # `aggregate` reads the individual updates, not only their mean
 
     def __init__(self, clip: float, sigma: float, expected_updates: int, draw_normal: Callable[[int], Array]) -> None:
         self.clip = clip
@@ -33,8 +33,8 @@ class PrivateMean(Strategy):
         self._draw_normal = draw_normal
 
     def aggregate(self, weights: Arrays, updates: Updates, state: Arrays) -> Arrays:
-        # `updates.buffers` may also answer `in` with True for the arrays that a custom strategy sends beside the
-        # weights. A plain set does not, so those arrays get noise like the weights.
+        # `updates.buffers` may be a set subclass whose `in` also matches the extra arrays that a custom strategy sends
+        # beside the weights. Copying it to a plain set drops that rule, so those arrays get noise like the weights.
         buffers = set(updates.buffers)
         trainable = {name: array for name, array in weights.items() if name not in buffers and array.dtype.kind == "f"}
         total = {

@@ -61,6 +61,7 @@ def sampled_shapley(utility: Utility, player_count: int, permutations: int, rng:
     for iteration in range(permutations):
         if iteration % rotations == 0:
             rng.shuffle(order)
+        # Space the rotations of one shuffle evenly around the order, also if there are fewer of them than players.
         shift = iteration % rotations * player_count // rotations
         rotated = order[shift:] + order[:shift]
         for position in range(1, player_count):
@@ -82,11 +83,11 @@ class _EvaluatingBackend(OpRunner, Protocol):
 
 
 def value_updates(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Report the value of each matching update as the metrics value0, value1 ….
+    """Report the value of each update whose tensors match the model, as the metrics value0, value1 ….
 
     This is an op, a computation that the server requests by name. It returns no outputs, only metrics. Its inputs are
     the updates add0, add1 … and the model `like` from which they were trained. Its params are their example counts n0,
-    n1 …, `round`, and those of `combine`.
+    n1 …, `round`, and those of `combine`, the op that aggregates updates.
 
     A set of updates is worth the score of the model that the job's aggregation rule makes of them, and the empty set is
     worth the score of `like`. If any value is not finite, none is reported.
@@ -94,7 +95,7 @@ def value_updates(backend: ArrayBackend, task: str, inputs: dict[str, Any], para
     evaluator = cast(_EvaluatingBackend, backend)
     job = evaluator.job
     reference_weights = inputs["like"]
-    valuation = job.valuation
+    valuation = job.valuation  # the job file's section `contributions`
     metric = contribution_metric(job)
     job_metrics = JobMetrics.from_job(job)
     assert valuation is not None
@@ -109,12 +110,14 @@ def value_updates(backend: ArrayBackend, task: str, inputs: dict[str, Any], para
         update_indices = [updates[player].slot for player in sorted(coalition)]
         model = reference_weights
         if update_indices:
-            refs = {
+            coalition_inputs = {
                 "like": reference_weights,
                 **{f"add{position}": inputs[f"add{i}"] for position, i in enumerate(update_indices)},
             }
             counts = {f"n{position}": params[f"n{i}"] for position, i in enumerate(update_indices)}
-            model = combine(backend, task, refs, {**params, **counts, "updates": len(update_indices)})[0]["weights"]
+            model = combine(backend, task, coalition_inputs, {**params, **counts, "updates": len(update_indices)})[0][
+                "weights"
+            ]
         _, evaluation = evaluator.run("evaluate", task, {"weights": model}, {"round": params["round"]})
         scores = evaluation_metrics(evaluation)
         scores = job_metrics.for_round_record(scores) if job_metrics else scores

@@ -34,6 +34,7 @@ def count_correct(backend: TensorBackend, rows: Examples, *weights: Mapping[str,
     correct = 0
     if is_custom_module:
         seed_from_secret(os.urandom(32))  # with a public seed, one row would shift the random numbers of all later ones
+    # Either context yields the function that restores the module's state. For built-in layers it does nothing.
     row_isolation = isolate_rows(module) if is_custom_module else nullcontext(lambda: None)
     with torch.no_grad(), row_isolation as restore_state:
         for start in range(0, len(rows), batch_size):

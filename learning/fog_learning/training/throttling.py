@@ -1,7 +1,7 @@
-"""Slows down or pauses training in the middle of a round, when the node's policy limits it.
+"""Slows down or pauses training in the middle of a round, when the node's settings limit it.
 
-The built-in training loop calls `pause_if_throttled` between two steps. A user's own training code runs in a child
-process, which is suspended with SIGSTOP for the length of the pause.
+The built-in training loop calls `pause_if_throttled` between two optimiser steps. A user's own training code runs in a
+child process, which is suspended with SIGSTOP for the length of the pause.
 """
 
 from __future__ import annotations
@@ -37,7 +37,8 @@ class TrainingThrottle:
         try:
             pause_if_throttled()
             yield
-            if self.duty_cycle:  # a finished update is not held back
+            # Pause once more for the last stretch of work, except at 0, where the finished result would be stuck.
+            if self.duty_cycle:
                 pause_if_throttled()
         finally:
             _ACTIVE_THROTTLE.reset(token)

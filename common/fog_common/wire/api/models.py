@@ -34,7 +34,8 @@ ProvenanceText = Annotated[str, Meta(max_length=MAX_PROVENANCE_LENGTH)]
 ModelFormat = Literal["safetensors", "onnx", "py"]
 UsePurpose = Literal["deployed", "candidate", "way_back", "input", "code"]
 """What a version is needed for. A rollout switches a serving job to a `candidate`, and keeps the previous version as
-its `way_back`.
+its `way_back`. An `input` is read by a job that does not serve it, or is the base weights of a trained model. `code` is
+a module that builds a model.
 """
 _PURPOSE_TEXTS: Final = {
     "deployed": "deployed by",
@@ -99,7 +100,9 @@ class ModelVersion(Struct, frozen=True, kw_only=True):
     job: str = ""
     """The job that produced the version. For a pushed file it is empty, as are `method` and `data`."""
     method: str = ""
+    """The job's algorithm, such as `fedavg`."""
     data: str = ""
+    """The name of the job's data set."""
     data_keys: dict[str, Any] = {}
     """The keys of the job's `data` section that determine how its samples are read. An export uses them with the job's
     `seed`.
@@ -210,7 +213,7 @@ class ModelPushed(Struct, frozen=True, kw_only=True):
     model: str
     """The `NAME:N` of the version. It is empty while the file is being checked."""
     repeated: bool = False
-    """The file was a version before this push."""
+    """The registry already had this file as a version."""
     notes: Texts | UnsetType = UNSET
     """Notes on what is unused in the file, and on what a client must take care of."""
 

@@ -16,7 +16,7 @@ from fog_common.wire.serving.monitoring import CaptureState, DriftState
 ServingNodeState = Literal["answering", "helping", "starting", "refused", "failed", "draining", "offline"]
 """`helping` means that the node computes blocks for other nodes, or is ready to. `refused` means that the coordinator
 or the node has refused the job. `failed` means that the node cannot fetch or load the model, or that its worker has
-exited.
+exited. `draining` means that the node is being taken out of service.
 """
 
 
@@ -24,7 +24,9 @@ class ModelSplitInfo(Struct, frozen=True, kw_only=True):
     """How the blocks of the served version are split across nodes, for the requests that enter at one node."""
 
     taken: str = ""
-    """The path that requests take, such as 'c1 on pi-1, c2 to head on cloud-1'. It is empty if there is none."""
+    """The path that requests take, as block names with their nodes, such as 'c1 on pi-1, c2 to head on cloud-1'. It is
+    empty if there is none.
+    """
     chosen: str = ""
     """The path that the coordinator has chosen. It is empty if none is possible, or none is chosen yet."""
     settled: bool = False
@@ -32,8 +34,8 @@ class ModelSplitInfo(Struct, frozen=True, kw_only=True):
     row_s: float | None = None
     row_j: float | None = None
     row_bytes: float | None = None
-    """`row_s`, `row_j` and `row_bytes` are the modelled costs of a row on the chosen path, from measured block times
-    and links.
+    """`row_s`, `row_j` and `row_bytes` are the modelled seconds, joules and bytes of a row on the chosen path, from
+    measurements of the blocks and the network.
     """
     rows: int = 0
     early_rows: int = 0

@@ -1,8 +1,8 @@
 """The messages with which an operator gets statistics of a data set from a node. The coordinator only relays them.
 
-The first query returns counts and moments. The second returns histograms, whose bins follow from the moments of all
-nodes. If the operator and the node have certificates, the statistics and the bins are encrypted so that only these two
-can read them.
+The first query returns counts and moments (means and standard deviations). The second returns histograms, whose bins
+follow from the moments of all nodes. If the operator and the node have certificates, the statistics and the bins are
+encrypted so that only these two can read them.
 """
 
 from __future__ import annotations
@@ -38,14 +38,14 @@ MAX_CATEGORIES: Final = 50
 """The most categories that are reported for a column other than the label."""
 MAX_STATS_BYTES: Final = 2_000_000
 """The size limit of one node's statistics."""
-_MAX_ENCRYPTED_STATS_BYTES: Final = MAX_STATS_BYTES + 100
+_MAX_ENCRYPTED_STATS_BYTES: Final = MAX_STATS_BYTES + 100  # with room for what encryption adds
 
-ReportedCount = Annotated[int, Meta(ge=MIN_REPORTED_COUNT, le=1 << 53)]
+ReportedCount = Annotated[int, Meta(ge=MIN_REPORTED_COUNT, le=1 << 53)]  # up to 2^53, a float holds it exactly
 BinEdge = Annotated[int, Meta(ge=0, le=HISTOGRAM_BINS + 2)]
 BinRun = tuple[BinEdge, BinEdge, ReportedCount]
 """Adjacent bins that were merged, as (first bin, the bin after the last, number of values)."""
 BinLimits = Annotated[dict[ShortStr, tuple[Moment, Moment]], Meta(max_length=MAX_ITEMS)]
-"""The range that each column's equal bins cover."""
+"""The lower and upper limit of the range that each column's equal bins cover."""
 StatsBytes = Annotated[bytes, Meta(max_length=MAX_STATS_BYTES)]
 
 

@@ -1,12 +1,13 @@
 """The test oracle that checks error feedback, in any compressed method, after a simulation with injected faults.
 
-For each sender this must hold: computed = counted by the root (the server) + residuals + reported losses. Values are
-identified by the digest of their content, so the oracle can follow a sender's task through crashes and moves to other
-nodes. A training counts as computed once a checkpoint holds its residual, since any other is repeated.
+Every weight change that a sender has computed must be counted (aggregated into the model) by the root, the server, or
+still be in the sender's residual, or be reported as lost. Values are identified by the digest of their content, so the
+oracle can follow a sender through crashes and moves to other nodes. A round of training is included only once a
+checkpoint holds its residual, since a crash before that makes the sender repeat it.
 
-A chain is a sequence of such residuals that starts from zero, and a lost disk ends it. A sender adds an update that the
-root did not count back to its residual. An update is stranded if it was neither counted nor returned in this way, and
-the sender no longer has it.
+A chain is a sequence of residuals, each derived from the one before, that starts from zero. It ends if the sender loses
+its disk. If the root does not count an update, the sender returns it, that is, adds it back to its residual. An update
+is stranded if it was neither counted nor returned, and the sender no longer has it.
 """
 
 from __future__ import annotations
@@ -87,11 +88,11 @@ class ErrorFeedbackOracle:
     ) -> None:
         """Record a run of `code_update` with error feedback.
 
-        Among its inputs, `reference` is the model that training began with, `rest` the residual, and `known` the last
-        change of the model, which some codecs need.
+        Among its inputs, `reference` and `weights` are the model before and after training, `rest` the residual, and
+        `known` the last change of the model, which some codecs need. It outputs the new `rest` and the `coded` update.
         """
-        form = self._form
-        known_vector = form.unpack(inputs["known"])[0] if "known" in inputs else None
+        vector_layout = self._form
+        known_vector = vector_layout.unpack(inputs["known"])[0] if "known" in inputs else None
         encoding = EncodingRecord(
             task,
             int(params["round"]),
@@ -99,8 +100,11 @@ class ErrorFeedbackOracle:
             digest_of(inputs["rest"]) if "rest" in inputs else 0,
             digest_of(outputs["rest"]),
             digest_of(outputs["coded"]),
-            form.flatten(inputs["weights"]).astype(np.float64) - form.flatten(inputs["reference"]),
-            form.unpack(outputs["coded"].only({CALL_TENSOR}, inside=False), None, known_vector)[0].astype(np.float64),
+            vector_layout.flatten(inputs["weights"]).astype(np.float64) - vector_layout.flatten(inputs["reference"]),
+            # Decode the update without CALL_TENSOR, which is no part of the model.
+            vector_layout.unpack(outputs["coded"].only({CALL_TENSOR}, inside=False), None, known_vector)[0].astype(
+                np.float64
+            ),
             float(np.linalg.norm(outputs["rest"][RESIDUAL_KEY])),
         )
         self.updates[encoding.coded] = self._by_residual[encoding.new_residual] = encoding
@@ -156,7 +160,7 @@ class ErrorFeedbackOracle:
                 on_final_branch = chain[-1].base in bases
                 ended_by_lost_disk = age > 0
                 if ended_by_lost_disk and not on_final_branch:
-                    # The sender lost its disk and the root rolled back, so no task can name the stranded updates.
+                    # The sender lost its disk and the root rolled back, so nobody knows which updates are stranded.
                     last = last._replace(stranded=chain[-1].round)
                 violations += self._balance_violations(task, chain, last, counted_in_chain, on_final_branch)
                 if ended_by_lost_disk:
@@ -203,12 +207,12 @@ class ErrorFeedbackOracle:
         residual = last.residual[RESIDUAL_KEY] + sum(
             sign * self.updates[digest].decoded for digest, _, sign in unconfirmed
         )
-        settled = counted | {digest for digest, _, _ in last.retained_updates}
+        counted_or_retained = counted | {digest for digest, _, _ in last.retained_updates}
         stranded = [
             encoding
             for encoding in chain
             if encoding.round <= last.stranded
-            and encoding.coded not in settled
+            and encoding.coded not in counted_or_retained
             and not self._is_in_residual.get(encoding.coded)
         ]
         computed = sum(encoding.computed for encoding in chain) - sum(encoding.decoded for encoding in stranded)
@@ -242,8 +246,8 @@ def _unreported_loss_violations(
     `overtaken` is the number of those chains that the root must know about, because it counted an update both from the
     chain and from a later one.
     """
-    losses = receipts.lost_residual_count - len(root_lost_norms)
-    if not overtaken <= losses <= len(lost_norms):
+    reported_sender_losses = receipts.lost_residual_count - len(root_lost_norms)
+    if not overtaken <= reported_sender_losses <= len(lost_norms):
         return [
             (
                 f"{receipts.lost_residual_count} lost residuals are named; the root has lost {len(root_lost_norms)}, "
@@ -252,7 +256,9 @@ def _unreported_loss_violations(
         ]
     # A choice takes one norm from each chain whose loss was reported, and 0 from the others.
     choices = (
-        choice for choice in product(*([0.0, *norms] for norms in lost_norms)) if np.count_nonzero(choice) == losses
+        choice
+        for choice in product(*([0.0, *norms] for norms in lost_norms))
+        if np.count_nonzero(choice) == reported_sender_losses
     )
     if not any(
         abs(sum(choice) + sum(root_lost_norms) - receipts.lost_norm) <= TOLERANCE * receipts.lost_norm

@@ -2,7 +2,8 @@
 
 The entry node, a device that receives requests, runs a model's first blocks (groups of layers). A helper node at the
 edge or in the cloud runs the rest. Each serving option, a choice of cut point, helper and encoding, is measured over
-three links. The experiment checks that `cut: auto` finds the best cut point, and that it adapts when the link changes.
+three kinds of network link. The experiment checks that `cut: auto` finds the best cut point, and that it adapts when
+the link changes.
 
 In a measurement, the field `way` is the serving option. The field `taken` is the route, a text that says which blocks
 ran on which node. Fields that end in `_j` are joules.
@@ -104,10 +105,12 @@ def run(settings: ExperimentSettings, grid: SplitGrid | None = None) -> Experime
         setting={name: getattr(grid, name) for name in grid.__struct_fields__}, assumptions=_assumptions()
     )
     outcome.simulated = [
-        "Jobs, choice of the cut, messages and outputs are the product's. In the simulator, times follow from FLOPs "
-        f"and bytes, and each way has its own fleet, with a request every {REQUEST_PERIOD_S:g} s.",
-        "Joules are modelled: ops and transfers, with probes and heartbeats, and without the power at rest. "
-        "The tail energy of the device's radio is listed separately.",
+        "Jobs, the choice of the cut, messages and outputs come from foglearn's real code. "
+        "In the simulator, times follow from FLOPs and bytes, and each serving option (way) runs on nodes of its own, "
+        f"with a request every {REQUEST_PERIOD_S:g} s.",
+        "Joules are modelled. They cover computation and transfers, including link measurements (probes) and "
+        "heartbeats, but not idle power. "
+        "The energy of the device's radio staying awake after a transfer (its tail) is listed separately.",
     ]
     cases = [
         (model, link, option)
@@ -175,9 +178,11 @@ def _report_live(outcome: ExperimentOutcome, settings: ExperimentSettings, grid:
             groups.append((title, model, settings.run_all({title: measure}, "live")[title]))
     _report(outcome, "live", groups, _run_link_changes(settings, grid, open_live_testbed))
     outcome.simulated.append(
-        "Live: agents, workers, coordinator and broker of this machine, asked over HTTP in turns. "
-        "`duty` slows each node to its FLOP/s, the fault proxy shapes the links, and named cuts go to the edge. "
-        "There are no joules: the model of an agent does not count the pauses of `duty`."
+        "Live: the nodes, the coordinator and the broker are real processes on this machine, "
+        "and the serving options take turns to get a request over HTTP. "
+        "Each node pauses between computations (its setting `duty`) to match its modelled FLOP/s, "
+        "a TCP proxy imposes each link's latency and bandwidth, and fixed cuts use the edge node as their helper. "
+        "No joules are reported, because a node's energy model does not count those pauses."
     )
 
 
@@ -277,11 +282,13 @@ def _report(
             )
         )
     all_metrics = [each for _, _, metrics in groups for each in metrics]
-    wrong = sum(each.wrong for each in all_metrics)
+    wrong_answers = sum(each.wrong for each in all_metrics)
     requests = sum(each.requests for each in all_metrics)
     outcome.findings.append(
         format_verdict(
-            f"{environment}: each request has the whole model's answer", not wrong, f"{wrong} of {requests} do not"
+            f"{environment}: each request has the whole model's answer",
+            not wrong_answers,
+            f"{wrong_answers} of {requests} do not",
         )
     )
     if adaptation is not None:
@@ -338,7 +345,8 @@ def verdict_near_best(subject: str, excesses: Sequence[tuple[AutoComparison, flo
 def verdict_adapts_in_time(environment: str, adaptation: AdaptationMetrics, best: dict[str, str]) -> str:
     """Return a verdict on whether `auto` follows each link change in time.
 
-    `best` maps a link to its best fixed route.
+    `best` maps a link to its best fixed route. `adaptation.moves` has the reaction to each change: the route that
+    `auto` ended with, and the seconds until it switched, or None if it did not.
     """
     in_time = all(
         change.after_s is not None and change.after_s <= MAX_ADAPTATION_S and change.taken == best[change.link]
@@ -367,7 +375,7 @@ def _assumptions() -> list[str]:
         for name, link in (LINKS | {"cloud": WAN}).items()
     )
     return [
-        f"Nodes: {speeds}; the simulator's usual node, fog node and cloud.",
+        f"Nodes: {speeds}. These are the simulator's usual node, fog node and cloud.",
         (
             f"The broker runs on the edge node. Links to it, one way: {links}. "
             "Those of the device are the simulator's presets."
@@ -376,10 +384,10 @@ def _assumptions() -> list[str]:
         "A request is one image with one byte per value, and only one request is in flight at a time.",
         (
             "A private device may send its activations, but not its inputs. "
-            "Fixed ways have at most one cut; auto may make two."
+            "A fixed option has at most one cut, while auto may make two."
         ),
         (
-            f"An answer is right within {TOLERANCE['float32']:g} of the largest score, "
-            f"with int8 activations within {TOLERANCE['int8']:g}."
+            f"An answer is right if it differs from the unsplit model's by at most {TOLERANCE['float32']:g} "
+            f"times the largest score, or {TOLERANCE['int8']:g} times with int8 activations."
         ),
     ]

@@ -73,11 +73,14 @@ class FactorStudy(Struct, frozen=True, kw_only=True):
     rows: int = 200
     """The mean number of training examples per node."""
     hidden: int = 32
+    """The width of the MLP's hidden layer."""
     rounds: int = 40
     lr: float = 0.05
     target: float = 0.85
+    """The accuracy to reach."""
     flops: float = 5e7
     blocks: int = 8
+    """The number of resource blocks that the scheduler grants in a round."""
     up_dbm: float = 16.0
     """A node's transmit power, in dBm."""
     time_s: float | None = None
@@ -240,16 +243,21 @@ def run(settings: ExperimentSettings, studies: Sequence[FactorStudy] = ()) -> Ex
         assumptions=[
             "RECONSTRUCTED: our copy of the slide has only the number of ticks in each row. "
             "Their columns follow from what each factor acts on, and were fixed before the first run.",
-            f"A figure moves if its whole paired 95 % interval is beyond {MIN_EFFECT:.0%} of the base (reliability: "
+            "A metric (figure) moves if the whole 95 % interval of its paired differences "
+            f"is beyond {MIN_EFFECT:.0%} of the base (reliability: "
             f"{100 * MIN_RELIABILITY_EFFECT:g} point), is flat if the interval is within that, and is open otherwise. "
-            "The intervals are not widened for their number.",
-            "The quantities that are divided are the width of a block; FLOP/s; the power; the path's gain, "
-            "by a larger cell; the nodes, each with as many rows; the hidden units; the bits of a value that is sent.",
-            "loss: on held-out rows, after all rounds. T_T, T_C: "
-            "seconds of a round's slowest node to send and to train; E_T, E_C: joules of all its nodes, "
-            "radiated and to train. N_T, time, energy: until the target. reliability: counted of granted updates.",
-            "Nodes and blocks are drawn at random. A node that would miss the budget gets no grant. "
-            "The chance of an error does not depend on an update's size.",
+            "The intervals are not corrected for multiple comparisons.",
+            "In the order of the factors, these quantities are divided: the bandwidth of a resource block; "
+            "a node's FLOP/s; its transmit power; the path gain, by enlarging the cell; the number of nodes, "
+            "with the same number of examples per node; the hidden units; and the bits of each value that is sent.",
+            "The loss is measured on held-out examples at the end of training. "
+            "T_T and T_C are the seconds that a round's slowest node takes to send and to train. "
+            "E_T and E_C are the joules that all of a round's nodes radiate and spend on training. "
+            "N_T, time and energy are counted until the target accuracy is reached. "
+            "Reliability is the fraction of the granted updates that go into the model.",
+            "The scheduler picks nodes and their resource blocks at random, "
+            "but grants none to a node that would miss the round's time budget. "
+            "The chance of a transmission error does not depend on an update's size.",
         ],
         simulated=[
             "Training and messages are real; the cell, its errors, and the nodes' speed and power are modelled."

@@ -147,6 +147,7 @@ def load_prediction_inputs(
     is_image_input = path.is_dir() or suffix in IMAGE_SUFFIXES
     try:
         if options.windows is not None and (files := series_files(path)):
+            # The model's examples are windows that are cut from a time series.
             return read_prediction_windows(files, options, shape)
         if not is_image_input and suffix == ".json":
             return inputs_from_values(path, *read_json_rows(path, options.features), options, shape, inputs)
@@ -163,8 +164,9 @@ def load_prediction_inputs(
             loaded = _read_array_inputs(path, is_image_input, options, shape)
     except OSError as error:
         raise DataError(f"{error.filename or path} cannot be read: {error.strerror or error}") from None
-    texts = [PurePath(name).stem if is_image_input else name for name in loaded.names]
-    return replace(loaded, ids=try_parse_ids(path, texts, required=False)[0] if texts else None)
+    # A row's name is its id or its image's file name. If all names are valid ids, they also become the rows' `ids`.
+    id_texts = [PurePath(name).stem if is_image_input else name for name in loaded.names]
+    return replace(loaded, ids=try_parse_ids(path, id_texts, required=False)[0] if id_texts else None)
 
 
 def inputs_from_values(
@@ -209,9 +211,9 @@ def _read_array_inputs(
 ) -> PredictionInputs:
     notes: tuple[str, ...] = ()
     if is_image_input:
-        part, names, notes = read_prediction_images(path, options, colour=len(shape) == 3 and shape[0] == 3)
+        examples, row_names, notes = read_prediction_images(path, options, colour=len(shape) == 3 and shape[0] == 3)
     elif path.suffix.lower() == ".npz":
-        part, names = read_prediction_arrays(path, options)
+        examples, row_names = read_prediction_arrays(path, options)
     elif path.suffix.lower() == ".npy":
         return PredictionInputs(
             to_torch_compatible(path, reshape_to_rows(path, read_npy_rows(path), shape)),
@@ -223,12 +225,15 @@ def _read_array_inputs(
             f"{path} is neither a table ({', '.join(TABLE_SUFFIXES)}), a JSON, "
             "npy or npz file nor an image or a folder of images"
         )
-    labels = tuple(part.y.names[index] for index in part.y.index.tolist()) if isinstance(part.y, Labels) else ()
+    # `y` holds either classes, as each row's `index` into their `names`, or the targets of a regression.
+    labels = (
+        tuple(examples.y.names[index] for index in examples.y.index.tolist()) if isinstance(examples.y, Labels) else ()
+    )
     return PredictionInputs(
-        part.x,
-        names,
+        examples.x,
+        row_names,
         labels,
-        None if isinstance(part.y, Labels) else part.y,
+        None if isinstance(examples.y, Labels) else examples.y,
         notes=notes,
         assumed_column_order=options.features,
     )

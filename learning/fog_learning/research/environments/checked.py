@@ -88,9 +88,9 @@ class CheckedEnvironment:
             actions[self._ended] = 0
         out_of_range = (actions < 0) | (actions >= self.spaces.actions)
         if out_of_range.any():
-            env_index, agent = np.argwhere(out_of_range)[0]
+            copy_index, agent = np.argwhere(out_of_range)[0]
             raise self._make_error(
-                f"agent {agent} chose action {actions[env_index, agent]}",
+                f"agent {agent} chose action {actions[copy_index, agent]}",
                 f"its actions are 0 to {self.spaces.actions - 1}",
             )
         return actions

@@ -3,8 +3,9 @@
 These are `fpl` (flexible parallel learning, Malandrino and Chiasserini 2021) and `split` (Vepakomma et al. 2018). Each
 source is a node that sees some features (its view) of the same examples, and is known by its number, its slot. It runs
 its own copy of the model's first blocks of layers, called its branch. The junction joins the branches' outputs, in
-`fpl` through a learned junction layer, and segments run the remaining, shared blocks. A task is one running instance of
-such a role, and the `plan` is the job's parsed `method` section.
+`fpl` through a learned junction layer, and runs the shared blocks that follow. Each block in `stages` starts a
+segment, which takes over from there on another node. A task is one running instance of such a role, and the `plan` is
+the job's parsed `method` section.
 """
 
 from __future__ import annotations
@@ -148,8 +149,8 @@ class JointSettings(Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
 def roles() -> tuple[Role, ...]:
     """Return the roles of a vertical job.
 
-    A "slot" role runs on every node with data, and a "free" role wherever the coordinator places it. The checkpoints of
-    a `stateful` role are replicated, and `insight` marks a role that sees other nodes' activations or labels.
+    `bound` says where a role runs: "slot" on every node with data, "free" wherever the coordinator places it. The
+    checkpoints of a `stateful` role are replicated. `insight` marks a role that sees others' activations or labels.
     """
     return (
         Role("source", ViewSource, bound="slot", talks_to=(JUNCTION,)),
@@ -172,7 +173,7 @@ def segment_count(job: JobFile, plan: JointSettings) -> int:
 
 
 def build(job: JobFile, plan: JointSettings, peer: Peer) -> Machine:
-    """Return the state machine for the task that `peer` describes."""
+    """Return the object that runs the protocol (a state machine without I/O) for the task that `peer` describes."""
     schedule = StepSchedule(
         job.train.rounds,
         plan.round_steps,
@@ -200,7 +201,7 @@ def build(job: JobFile, plan: JointSettings, peer: Peer) -> Machine:
     index = segment_tasks.index(peer.task)
     return SegmentTask(
         schedule=schedule,
-        member_index=index + 1,
+        member_index=index + 1,  # messages name a segment by its number from 1, and a source by its slot
         previous_task=segment_tasks[index - 1] if index else "",
         next_task=segment_tasks[index + 1] if index + 1 < stage_count else "",
     )
@@ -224,6 +225,7 @@ def check(job: JobFile, plan: JointSettings) -> None:
             "name the first shared block of your module"
         )
     if built_in_model is not None:  # a custom module's blocks are known only on a node, where `preflight` checks them
+        # With `auto` the cut is not chosen yet, so check `stages` against the earliest possible one.
         plan_with_cut = plan.with_first_shared_block(1) if plan.first_shared_block == AUTO else plan
         cut_points(plan_with_cut, placeholder_spec(job.model).block_names)
     source_names = [source_name(job, slot) for slot in range(len(job.data.views) or job.nodes.count or 0)]
@@ -266,8 +268,8 @@ def ineffective_keys(job: JobFile, plan: JointSettings) -> Iterator[IneffectiveK
 def joint_spec(job: JobFile, plan: JointSettings, spec: ModelSpec) -> JointSpec | None:
     """Describe the model over all sources, given the built-in model `spec`.
 
-    Return None if placement chooses the cut, or if only the nodes know the sources. Raise ConfigError if the sources'
-    features cannot be joined.
+    Return None if the coordinator chooses the cut (`auto`), or if the job file does not tell the number of sources and
+    their shapes. Raise ConfigError if the sources' features cannot be joined.
     """
     shapes = [source_input_shape(job, spec, slot) for slot in range(job.stated_slots)]
     if plan.first_shared_block == AUTO or not shapes or None in shapes:
@@ -318,6 +320,9 @@ def cut_points(plan: JointSettings, blocks: tuple[str, ...]) -> tuple[int, ...]:
 
 
 def preflight(model: ModelFacts, plan: JointSettings) -> list[str]:
-    """Check the cuts against the model as a node has built it, before the job starts. Raise ConfigError if invalid."""
+    """Check the cuts against the model as a node has built it, before the job starts.
+
+    A bad cut raises ConfigError, so the returned list of further problems is always empty.
+    """
     cut_points(plan, model.blocks)
     return []

@@ -65,7 +65,7 @@ def full_dataset(
         missing = "drop"
     else:
         missing = "keep"
-    # Files that are rewritten during the job cannot be read lazily.
+    # With `rate: live`, rows are added to the files while the job runs, so the files cannot be read lazily.
     is_live = data.arrive is not None and data.arrive.rate == "live"
     options = LoadOptions(
         data.label,
@@ -73,18 +73,20 @@ def full_dataset(
         tuple(data.ignore),
         job.regression,
         data.id,
-        data.columns == "as_written",
+        data.columns == "as_written",  # every column but the label is a feature, in the file's order
         labelled=not job.finds_anomalies,
         format=data.format or TableFormat(),
         windows=data.windows.windowing if data.windows else None,
         missing=missing,
         kinds=tuple((data.kinds or {}).items()),
+        # The job's image settings apply only to its main data set, not to another one that a view names.
         image=(data.name == job.data.name and data.image) or ImageSection(),
         input_shape=() if data.views else tuple(job.model.get("input_shape") or ()),
         read_mode="whole" if is_live else "lazy",
         private=bool(job.privacy.dp),
     )
     dataset = read_dataset(data.name, paths, env, options)
+    # With `data.local`, each node has its own files. Otherwise all have the same data set, and each uses a part of it.
     if job.privacy.dp and data.local and not job.regression:
         dataset = with_declared_classes(dataset, job.privacy.dp.classes)
     return dataset if data.local else dataset.with_row_ids()
@@ -93,7 +95,7 @@ def full_dataset(
 def model_spec(
     job: JobFile, shape_of_slot: Callable[[int], tuple[Shape, int]], allow_models: Sequence[str] | None
 ) -> ModelSpec:
-    """Resolve the job's model for the default view of its data.
+    """Resolve the job's model. With `data.views`, it is sized for the first view with the job's data set and model.
 
     `shape_of_slot` returns the input shape and class count of a slot's local data. It is called only if neither the
     data set catalogue nor the job gives them. See `resolve_model` for `allow_models` and the errors.
@@ -119,6 +121,6 @@ def method_problems(job: JobFile, model: str, tensor_names: Iterable[str], block
     This is part of the preflight, the check before a job starts, and may also raise ConfigError. `blocks` names the
     model's consecutive parts, and is passed on to ModelFacts.
     """
-    method, plan = plan_of(job)
+    method, method_settings = plan_of(job)
     weighted_blocks = tuple(dict.fromkeys(tensor.split(".")[0] for tensor in tensor_names))
-    return method.preflight(ModelFacts(model, weighted_blocks, blocks), plan)
+    return method.preflight(ModelFacts(model, weighted_blocks, blocks), method_settings)

@@ -1,9 +1,9 @@
 """Lets a worker aggregate models in which different layers have been unfrozen. This module does not import torch.
 
 The frozen base consists of the tensors that are frozen when a job begins. Every node has them, so they are not sent.
-But a module may unfreeze a layer during training, at a different time on each node. A model then holds the base tensors
-that have changed, and a tensor that it lacks still has its initial value. The ops (named numpy computations, such as
-averaging) expect the same tensor names in all their inputs, so `run_aligned` fills in what is missing.
+But a user's model code may unfreeze a layer during training, at a different time on each node. A model then holds the
+base tensors that have changed, and a tensor that it lacks still has its initial value. The ops (named numpy
+computations, such as averaging) expect the same tensor names in all inputs, so `run_aligned` fills in what is missing.
 
 Four ops need special handling. After the nodes of a cluster have averaged their models by consensus, `settle` computes
 one member's slice of the average, and `join` concatenates the slices. `code_change` compresses the difference from a
@@ -90,7 +90,8 @@ def _fill_missing_tensors(
     missing = base.missing_tensors(value, unfrozen)
     if not missing:
         return value
-    # Round a copy of them to the fixed-point grid of all updates, so that sums do not depend on the order of arrival.
+    # All updates are rounded to a fixed-point grid, so that their sums do not depend on the order of arrival. Do the
+    # same here. The rounding works in place, and `own` copies read-only arrays first.
     initial = round_to_grid(missing.own())
     kind = key.rstrip(digits)
     if kind in MODEL_INPUTS:
@@ -110,7 +111,7 @@ def _fill_missing_tensors(
         )
     else:
         return value
-    return Arrays(value | added, value.frozen)
+    return Arrays(value | added, value.frozen)  # this `frozen` means read-only memory, not untrained
 
 
 def _scale_arrays(tensors: Arrays, factor: float) -> Arrays:

@@ -1,9 +1,9 @@
 """The messages with which training rows (examples) move between trainers.
 
-The method is network-aware learning (Tu et al. 2020). Rows arrive at a trainer, their "owner", in intervals, of which
-each round has several. A planner tells the owner which fractions of them to send to cheaper nodes or to discard. A
-trainer is identified by its slot, the number of its part of the data. Its "generation" is the number of times that the
-server has given it up as lost.
+The method is network-aware learning (Tu et al. 2020). Rows arrive at a trainer, their "owner", in time steps called
+intervals, of which each round has several. A planner tells the owner which fractions of the rows to send to cheaper
+nodes or to discard. A trainer is identified by its slot, the number of its part of the data. Its "generation" is the
+number of times that the server has given it up as lost.
 
 Tensors travel apart from the messages, which hold references (`Ref`) to them. `row_queue.py` describes the protocol.
 """
@@ -23,8 +23,8 @@ from fog_common.wire.types import MAX_FLEET_ITEMS, NonNegativeFloat, NonNegative
 class RowPortion(Struct, frozen=True, array_like=True, order=True):
     """The rows of a transfer that are processed in the same round.
 
-    Part 0 is due in the round in which it was sent. Part 1 holds the rows of that round's last interval, which are due
-    in the next round.
+    The portion with `part_index` 0 is due in the round in which it was sent. That with 1 holds the rows of that round's
+    last interval, which are due in the next round.
     """
 
     owner: SlotNumber
@@ -77,13 +77,13 @@ class RowReport(Struct, frozen=True, tag="Report"):
     rounds_since_timed: NonNegativeInt = field(default=0, name="age")
     """The number of rounds since the trainer last processed rows."""
     reachable_slots: Slots | UnsetType = field(default=UNSET, name="reach")
-    """For a mobile trainer, the slots that it expects to stay in range for as long as the next plan holds."""
+    """For a mobile trainer, the slots that it expects to stay in range for as long as the next FlowPlan holds."""
     link: NodeLink | UnsetType = UNSET
-    """A mobile trainer's link to those slots."""
+    """The latency, bandwidth and energy costs of a mobile trainer's connection to those slots."""
 
 
 class RowNode(Struct, frozen=True):
-    """A node as the plan sees it."""
+    """What the planner knows about a trainer: its measurements, and the speed and energy costs of its connection."""
 
     report: RowReport
     link: NodeLink
@@ -97,7 +97,7 @@ class FlowPlan(Struct, frozen=True, tag="Flows"):
     flows: Ref
     """The fraction of the rows to send to each receiver, and the fraction to discard (see `row_ops.py`)."""
     discard_price: NonNegativeFloat = field(name="discard")
-    """Price of a discarded row."""
+    """The cost that the planner assigns to discarding a row."""
     planned_costs: Annotated[tuple[NonNegativeFloat, ...], Meta(max_length=3)] = field(default=(), name="planned")
     """The planned mean cost of an arriving row, split into processing, sending and discarding."""
 

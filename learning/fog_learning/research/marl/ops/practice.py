@@ -42,6 +42,7 @@ class UpdateSession:
         self, backend: TensorBackend, inputs: dict[str, Any], params: Arguments, untrained: frozenset[str] = frozenset()
     ) -> None:
         self.plan = team_plan(backend.job)
+        """The job file's `method` section. `updates` is the number of optimiser steps in a round."""
         self.train = backend.job.train
         self._replay: ReplayBuffer = inputs["replay"]
         first_id = int(params["first"])
@@ -58,6 +59,7 @@ class UpdateSession:
         self.update_index = 0
         """The number of finished updates in this round."""
         self.weights: Weights = inputs["weights"].own()
+        # The first target is a copy of the weights: marking them read-only (`frozen`) makes `own` copy them.
         self.target: Weights = (inputs.get("target") or Weights(self.weights, frozen=True)).own()
         self.opt = optimizers.prepare_optimizer_state(inputs.get("opt"))
         self.trained_parameters = {
