@@ -77,7 +77,8 @@ def with_pretrained_base(
         source = push_weights(client, name, base_cache().path(file.digest)).model
         licence = "" if description.provenance is UNSET else f" (licence: {description.provenance.licence_text})"
         log(f"{original_source} is in the registry as {source}{licence}")
-    base = msgspec.json.decode(msgspec.json.encode(PinnedBase(file, description.width, image)))
+    feature_count = description.width  # how many features the base computes for one example
+    base = msgspec.json.decode(msgspec.json.encode(PinnedBase(file, feature_count, image)))
     return {**spec, "model": {**model, "source": source, "base": base}}
 
 
@@ -105,7 +106,7 @@ def _pull_from_registry(source: str, client: Client | None) -> tuple[str, Stored
         )
     version = client.ask(ReadModel(source)).version
     cache = base_cache()
-    file = version.source
+    file = version.source  # the file that was pushed to the registry
     if not file_matches(cache.path(file.digest), file):
         cache.delete(file.digest)
         fetch_into(client, file.digest, cache)
@@ -115,7 +116,8 @@ def _pull_from_registry(source: str, client: Client | None) -> tuple[str, Stored
 def _apply_image_overrides(model_image: ImageInput, overrides: ImageSection) -> ImageInput:
     """Apply the job's `data.image` to the model's preprocessing.
 
-    A new size keeps the model's ratio of resize to crop, whereas an explicit `fit` drops the separate resize.
+    A model may first scale an image to `resize`, and then crop it to `size`. If the job sets another size, `resize`
+    changes in proportion. If it sets `fit`, which says how an image is brought to its size, `resize` is dropped.
     """
     size = overrides.height_and_width or model_image.size
     if overrides.fit or model_image.resize is None:

@@ -84,7 +84,7 @@ def shape_for(job: JobFile, nodes: int) -> list[NodeSpec]:
     A job without a topology gets a flat fleet. If the topology lists `parents`, those determine all nodes, and
     ConfigError is raised if they name only cloud-1.
     """
-    topology = job.given_topology
+    topology = job.given_topology  # empty for `topology: auto`
     if topology.parents:
         return _from_parents(topology.parents, _leaf_tier(job))
     if topology.layers:
@@ -93,6 +93,7 @@ def shape_for(job: JobFile, nodes: int) -> list[NodeSpec]:
 
 
 def _leaf_tier(job: JobFile) -> str:
+    """Return the lowest of the tiers from which the job selects its data nodes."""
     return min(job.nodes.select.tier, key=TIERS.index, default="edge")
 
 
@@ -130,6 +131,7 @@ def _from_parents(parents: dict[str, str], leaf_tier: str) -> list[NodeSpec]:
             children = [child for child, parent in parents.items() if parent == name]
             if all(child in height for child in children):
                 height[name] = 1 + max(height[child] for child in children)
+    # The inner nodes get the tiers between the leaves and the cloud. In a taller tree, the highest of those repeats.
     upper_tiers = TIERS[TIERS.index(leaf_tier) + 1 : -1] or ("fog",)
     nodes = []
     for name in sorted(height, key=lambda name: (height[name], name)):

@@ -69,7 +69,7 @@ def check(config: AgentConfig, as_json: bool = False, config_problems: Sequence[
         ("datasets", lambda config: _check_datasets(config, problems)),
         ("weights", _check_weights),
         ("workers", _check_workers),
-        ("providers", lambda config: check_providers(config.providers)),
+        ("providers", lambda config: check_providers(config.providers)),  # ONNX Runtime's execution providers
         ("energy", lambda config: check_energy_source(config, sampler)),
         ("sensors", lambda config: _describe_sensors(config, sampler, readings)),
         ("policy", lambda config: _check_policy(config, sampler)),
@@ -109,7 +109,7 @@ def _check_state_dir(config: AgentConfig) -> str:
     try:
         StateDir(folder).close()
     except Refused as error:  # a running daemon holds the folder's lock, which is no problem
-        return str(error).partition(";")[0]
+        return str(error).partition(";")[0]  # without the advice that follows the semicolon
     free = hardware_probes.disk_free_bytes(folder)
     return f"{folder}, free space unknown" if free is None else f"{folder}, {free / 1e9:.1f} GB free"
 
@@ -124,7 +124,7 @@ def _check_datasets(config: AgentConfig, problems: list[FogError]) -> list[Datas
         raise ConfigError(f"datasets: not found: {', '.join(missing)}; correct the paths")
     contents = inspect_datasets(datasets(config))
     for dataset in contents:
-        # An `open` problem does not affect a job that says how to read the files.
+        # `open` means that the files are only ambiguous, which does not affect a job that says how to read them.
         if dataset.problem and not dataset.open and dataset.name in config.datasets:
             problems.append(ConfigError(f"datasets: {dataset.text}"))
     return contents
@@ -155,7 +155,7 @@ def _check_workers(config: AgentConfig) -> str:
     if config.methods:
         from fog_learning.core.registry import METHODS
 
-        METHODS.allow(config.methods)
+        METHODS.allow(config.methods)  # raises ConfigError unless one installed package offers each learning method
     if config.spawner and not _is_socket(config.spawner):
         raise ConfigError(
             f"spawner: no socket at {config.spawner}; "
@@ -197,7 +197,7 @@ def _check_http(config: AgentConfig) -> str:
     http = config.http
     if reason := disabled_reason(http):
         return f"models answer over the broker only: {reason}"
-    bearer_token(http, "label_token_file")  # called only to raise if the file is unusable
+    bearer_token(http, "label_token_file")  # for the web page that labels examples; raises if the file is unusable
     token = bearer_token(http)
     tls = server_tls_context(http)
     text = server_url(http, http.port) if http.port else f"a free port of {http.host}"

@@ -20,14 +20,15 @@ class SaveIncarnation(Struct, frozen=True, tag=True):
     job: str
     incarnation: int
     submitted_at: float = 0.0
+    """When the job was submitted, which tells apart jobs of the same name."""
     required: bool = field(default=True, name="needed")
     """Whether the write must succeed for the worker to start."""
 
 
 class StoreTable(Struct, frozen=True, tag=True):
-    """Replace a job's stored table, which is its spec and the placement of its tasks on nodes.
+    """Replace the stored copy of a job's `DesiredJob`, which is also called its table.
 
-    The outcome goes to `AgentCore.on_stored`.
+    It holds the job's settings and the placement of its tasks on nodes. The outcome goes to `AgentCore.on_stored`.
     """
 
     job: str
@@ -76,7 +77,7 @@ class KillWorker(Struct, frozen=True, tag=True):
 
 
 class DeleteJobFiles(Struct, frozen=True, tag=True):
-    """Delete the checkpoints, stored tensors and log of a job, and store the core's current incarnations."""
+    """Delete a job's checkpoints, stored tensors and log, and then save the incarnations that `AgentCore` now has."""
 
     job: str
 

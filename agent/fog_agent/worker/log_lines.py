@@ -23,7 +23,7 @@ class ProgressLog:
 
     def messages_for(self, now: float, state: WorkerState) -> list[LogMessage]:
         """Return the log lines for what is new in this report."""
-        # `since_view` is the number of the placement that put the task on this node.
+        # `since_view` is 0 for a task that no longer runs here, and is reported only because its checkpoints remain.
         tasks = {task.task: task for task in state.tasks if task.since_view}
         messages = [LogMessage(f"{name} no longer runs here") for name in self._last_logged if name not in tasks]
         if not self._started and state.phase == "ready" and "cpu_seconds" in state.counters:

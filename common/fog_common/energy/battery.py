@@ -26,12 +26,10 @@ class Battery:
     interval instead of recording zero joules for it.
     """
 
-    # What every energy reader declares: its name, how its values are labelled, the longest time between two readings,
-    # and which part of the machine it measures.
     name = "battery"
-    source = "measured"
-    period_s = 30.0
-    covers: SensorCoverage = "node"
+    source = "measured"  # the readings are used as they are, without a correction
+    period_s = 30.0  # the longest time between two readings
+    covers: SensorCoverage = "node"  # it measures the whole machine
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -59,6 +57,7 @@ class Battery:
         gauge = self._read_gauge()
         status = read_string(self._folder / "status")
         self.interval_open = False
+        # ON_MAINS means "not discharging", the one reason for a missing reading that is not a fault of the sensor.
         self.failure_reason = ON_MAINS if status in {"Charging", "Full", "Not charging", "Unknown"} else None
         if gauge is None or self._lowest_level is None or status != "Discharging":
             self._reset_baseline(gauge)
@@ -104,7 +103,10 @@ class Battery:
 
 
 def battery_folder(root: Path) -> Path | None:
-    """Find the node's battery in /sys/class/power_supply, skipping those of peripherals such as a mouse."""
+    """Find the node's battery in /sys/class/power_supply, skipping those of peripherals such as a mouse.
+
+    `root` is the root of the file system.
+    """
     for folder in sorted((root / "sys/class/power_supply").glob("*")):
         if read_string(folder / "type") == "Battery" and read_string(folder / "scope") != "Device":
             return folder

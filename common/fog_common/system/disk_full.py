@@ -1,4 +1,4 @@
-"""Detects whether the disk is full on which an agent or the coordinator keeps its state."""
+"""Detects whether the disk that holds the state of an agent or the coordinator is full."""
 
 from __future__ import annotations
 
@@ -24,6 +24,7 @@ def is_full(folder: Path) -> bool:
             continue
         except OSError:
             break
+        # Some file systems report a total of 0 blocks or inodes, which means that they do not count them.
         out_of_space = disk.f_blocks > 0 and disk.f_bavail * disk.f_frsize < FULL_THRESHOLD_BYTES
         out_of_inodes = disk.f_files > 0 and disk.f_favail == 0
         return out_of_space or out_of_inodes

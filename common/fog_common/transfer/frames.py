@@ -57,7 +57,10 @@ MIN_CHUNK_CONTENT_BYTES: Final = MIN_CHUNK_BYTES - CHUNK_HEADER_BYTES
 
 UInt32 = Annotated[int, Meta(ge=0, le=(1 << 32) - 1)]
 StreamName = Annotated[str, Meta(max_length=160)]
-"""Names a sequence of numbered messages. It is empty for messages to one node, and `scope/role` for broadcasts."""
+"""Names a sequence of numbered messages. It is empty for messages to one node.
+
+For broadcasts it is `scope/role`, as in `all/trainer`: the receivers' site (local network) or "all", and their role.
+"""
 
 
 class ManifestEntry(Struct, frozen=True, array_like=True):
@@ -80,9 +83,11 @@ class ManifestEntry(Struct, frozen=True, array_like=True):
 class Offer(Struct, frozen=True, array_like=True, tag="offer"):
     """Announces a message, with its body and the manifest of its blobs.
 
-    `view` is that of the sender's job table. The *root* is the task whose checkpoints make a round final, and
-    `root_safe_label` is the round or step of its newest checkpoint that the sender knows to be safely stored. `seq` is
-    the message's number in its stream. `sender` and `to` name the sending task and the addressee within the nodes.
+    `view` is the version of the sender's job table, and `seq` the message's number in its stream. The topic names only
+    nodes, so `sender` and `to` say who on those nodes sends and receives the message.
+
+    The *root* is the task whose checkpoints make a round final, such as the server. `root_safe_label` is the round or
+    step of the root's newest checkpoint that, as far as the sender knows, is safely stored.
     """
 
     incarnation: NonNegativeInt
@@ -148,9 +153,10 @@ TRUNCATED: Final = 5
 LOST: Final = 6
 """The message was dropped while its sender was not in the receiver's job table. The sender offers it again at once."""
 FROM_OTHER_SENDER: Final = 7
-"""Nothing of the blob has come from this sender, but more has come from another one since the last Ack.
+"""Another node is delivering the same blob, so this sender should keep holding its chunks back.
 
-Only a receiver on a slow link reports this.
+None has come from this sender, and some have come from the other since the last Ack. Only a receiver on a slow link
+reports this.
 """
 
 
@@ -235,7 +241,7 @@ def encode(message: FrameMessage, sealed: bool = False) -> bytearray:
     frame = bytearray(_EMPTY_HEADER)
     fields: FrameMessage | tuple[object, ...] = message
     if isinstance(message, Ack) and not (message.down_bytes_per_s or message.reconnected):
-        fields = ("ack", *msgspec.structs.astuple(message)[:-2])  # leave out the two link fields, which are unset
+        fields = ("ack", *msgspec.structs.astuple(message)[:-2])  # the tag, then all fields but those last two
     _encoder.encode_into(fields, frame, len(_EMPTY_HEADER))
     crc = 0 if sealed else crc32(memoryview(frame)[_MESSAGE_HEADER.size :])
     _MESSAGE_HEADER.pack_into(frame, 0, MESSAGE_MAGIC, VERSION, 0, crc)
@@ -262,7 +268,7 @@ def decode(payload: Payload, limit_bytes: int, sealed: bool = False) -> FrameMes
         raise WireError("frame does not match its crc", "wrong_crc")
     try:
         return _decoder.decode(content)
-    except msgspec.ValidationError as error:
+    except msgspec.ValidationError as error:  # msgspec says "Invalid value" if the tag names none of the structs
         raise WireError(f"frame: {error}", "unknown_tag" if "Invalid value" in str(error) else "malformed") from None
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise WireError(f"frame: {error}") from None
@@ -306,7 +312,7 @@ def check_offer(offer: Offer, sender: str, limits: TransferLimits) -> None:
 
     This runs before any memory is allocated for the blobs. `sender` is the node named in the frame's topic.
     """
-    if len(offer.body) > limits.max_body_bytes:  # error texts call a message's body a "letter"
+    if len(offer.body) > limits.max_body_bytes:
         raise TooLarge(len(offer.body), limits.max_body_bytes, "message body")
     if offer.base > offer.seq:
         raise WireError(f"message {offer.seq} of stream {offer.stream!r} with base {offer.base}")

@@ -41,7 +41,7 @@ MAX_PENDING_PUSHES: Final = 8
 
 def list_models(core: Core, now: float, name: str) -> ModelList:
     versions = core.models.versions(core.models.resolve(name).name) if name else list(core.models)
-    uses = model_uses(core.job_table, core.node_table, core.models)
+    uses = model_uses(core.job_table, core.node_table, core.models)  # by reference, the jobs and versions that need it
     rows = (
         ModelRow(
             model=version.ref,
@@ -70,6 +70,7 @@ def model_details(core: Core, now: float, request: ReadModel) -> ModelDetails:
             raise FogError(export.reason)
     return ModelDetails(
         now=now,
+        # A version of an older release also gets the privacy budget that its ancestors have spent.
         version=with_version_privacy(version, core.models),
         uses=model_uses(core.job_table, core.node_table, core.models).get(version.ref, ()),
         pending=core.models.pending_exports(version),
@@ -144,6 +145,7 @@ def remove(core: Core, user: str, ref: str) -> ModelRemoved:
         raise ConfigError(f"give the number of the version to delete, as in {core.models.resolve(ref).ref}")
     if core.models.was_removed(name, number):
         return ModelRemoved(model=ref)
+    # A version whose stored record is damaged, or has an unknown format, can still be removed. Its owner is unknown.
     version = None if (name, number) in core.models.unreadable else core.models.resolve(ref)
     check_owner(core, user, ref, version.user if version is not None else "")
     if uses := model_uses(core.job_table, core.node_table, core.models).get(ref):
@@ -164,6 +166,7 @@ def push_module(core: Core, now: float, user: str, request: PushModule) -> Model
         raise ConfigError(f"module: it is signed as {module.name!r}, not as {name!r}")
     _check_uploaded(core, module.file)
     versions = core.models.versions(name)
+    # Unfinished jobs that produce a model, and pushed files that await their check, will register under these names.
     upcoming_names = [
         *(entry.job.name for entry in core.job_table.live if entry.method.gives_model),
         *(check.name for check in core.models.checks),

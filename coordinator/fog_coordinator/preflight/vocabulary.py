@@ -27,19 +27,22 @@ from fog_learning.models import resolve_model
 
 
 def encoded_inputs(job: Job, node_table: NodeTable, keys: IdentityKeys | None) -> Inputs | None:
-    """Return the encoded inputs of a job that has passed preflight, or None if its columns are plain numbers.
+    """Describe the model's inputs once the columns are encoded as numbers, for a job that has passed preflight.
+
+    Return None if all columns are plain numbers already.
 
     `keys` decrypt the vocabularies of a sealed (end-to-end encrypted) job.
 
     Raises:
         ConfigError: The job has no usable vocabulary.
     """
-    examples_by_dataset = example_sets(job, node_table)
-    examples_by_node = examples_by_dataset.get("", {})  # the empty key stands for the job's main data set
-    if not any(examples.columns for examples in examples_by_node.values()):
+    # The nodes report no examples, only an `ExampleSummary` of their shape, columns and statistics.
+    summaries_by_dataset = example_sets(job, node_table)
+    summary_by_node = summaries_by_dataset.get("", {})  # the empty key stands for the job's main data set
+    if not any(summary.columns for summary in summary_by_node.values()):
         return None
-    raw = raw_inputs(job, examples_by_dataset)
-    vocabularies = (_node_vocabulary(job, node, examples, keys) for node, examples in examples_by_node.items())
+    raw = raw_inputs(job, summaries_by_dataset)  # the inputs before encoding
+    vocabularies = (_node_vocabulary(job, node, summary, keys) for node, summary in summary_by_node.items())
     return with_encoded_columns(raw, merge_vocabularies(raw.features, column_kinds(raw), vocabularies))
 
 
@@ -61,15 +64,17 @@ def recompute_layout(entry: JobEntry) -> None:
 
     The layout that the workers reported is that of a model with one input per raw column.
     """
-    job, file = entry.job, entry.file
+    job, job_file = entry.job, entry.file
+    # `gives_model` is false for a learning method whose result is not a model with known tensors.
     if not (encoding_changes_shape(job.inputs) and entry.method.gives_model):
         return
     try:
-        model_section = with_encoded_input_shape(file.model, job.inputs)
+        model_section = with_encoded_input_shape(job_file.model, job.inputs)
         output_count = job.classes.output_count if job.classes else None
         shapes = resolve_model(model_section, None, output_count).parameter_shapes()
-    except ConfigError:  # the job was recovered from its nodes before any worker had reported its classes
+    except ConfigError:  # the coordinator has rebuilt the job from the nodes' reports, which lack its classes so far
         job.layout = ""
         return
-    dtype = "F64" if file.train.dtype == "float64" else "F32"
-    job.layout = shared_layout(file, {name: (dtype, shape) for name, shape in shapes.items()})
+    dtype = "F64" if job_file.train.dtype == "float64" else "F32"
+    # The layout leaves out the layers that each node keeps to itself.
+    job.layout = shared_layout(job_file, {name: (dtype, shape) for name, shape in shapes.items()})

@@ -23,7 +23,10 @@ def resolve_module(models: ModelRegistry, reference: str) -> ShippedModule:
 
 
 def find_registered_module(models: ModelRegistry, requested: ShippedModule) -> ShippedModule:
-    """Return the newest module with the same name and code, which may have been re-signed, or raise ConfigError."""
+    """Return the newest module with the same name, file and factory (`code_identity`), or raise ConfigError.
+
+    Its signatures may differ from those of `requested`, because it may have been signed again.
+    """
     for version in reversed(models.versions(requested.name)):
         if version.module is not None and version.module.code_identity == requested.code_identity:
             return version.module

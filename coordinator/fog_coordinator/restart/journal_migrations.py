@@ -51,19 +51,22 @@ def _migrate_job(stored: dict[str, Any]) -> Job:
     """Convert a job of version 1.
 
     Its field `unfit`, the nodes that refused the job, is dropped because they refuse again when they are asked.
-    `rewind` is dropped because no method of version 1 used it.
+    Its field `rewind` is dropped because no learning method of version 1 used it.
     """
     for assignment in stored["seats"]:
+        # The quality of the node's network link was a list, with 0 for an unknown value. It now has named fields.
         assignment["live_link"] = {
             name: value or None
             for name, value in zip(("bandwidth_bytes_s", "rtt_s", "byte_j"), assignment["link"], strict=True)
         }
     job = msgspec.convert(stored, Job)
     job.max_incarnations = dict.fromkeys(sorted(job.nodes_with_files()), stored["top"])
+    # A job that ended under version 1 keeps that version's energy total, which includes idle power and preparation.
     job.legacy_energy_total = job.state in ENDED_STATES
-    if job.under_way:  # the job must keep reading and scaling its training data as version 1 did
+    if job.under_way:  # it has begun and not ended, so it must keep reading and scaling its data as version 1 did
         data = job.spec["data"]
-        data["columns"] = "as_written"
+        data["columns"] = "as_written"  # every column but the label is a feature, in the order of the file
+        # With `local`, each node has its own files. It scales them itself, unless the data set has a fixed scale.
         if data["local"] and ((entry := find_known_dataset(data["name"])) is None or entry.scale is None):
             data["scale"] = "per_node"
     return job
@@ -72,9 +75,9 @@ def _migrate_job(stored: dict[str, Any]) -> Job:
 def _migrate_history(job: Job, rounds: list[dict[str, Any]]) -> list[JournalRow]:
     """Convert a job's rounds of version 1.
 
-    Each held the job's cumulative bytes and joules. Their growth from round to round goes into the table `usage`, as
-    one span per round. A last span holds what was used after the last round. The table's row 0 has the total, and each
-    later row a page of spans.
+    Each held the job's cumulative bytes and joules. Their growth from round to round goes into the table `usage`. A
+    span there holds the bytes and joules of a range of rounds, here always a single one. A last span holds what was
+    used after the last round. The table's row 0 has the total joules, and each later row up to SPANS_PER_PAGE spans.
     """
     spans: list[UsageSpan] = []
     rows: list[JournalRow] = []

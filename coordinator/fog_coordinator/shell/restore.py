@@ -59,7 +59,8 @@ def restore(file: Path, state: Path, config: Path | None) -> Manifest:
                 pass
             if not (staging_folders["state"] / JOURNAL_FILE).is_file():
                 raise tarfile.ReadError("it has no journal")
-            # Give the files to the folder's owner. systemd would do so only if the folder's own owner were wrong.
+            # Under root, give the files to the owner of the state folder. systemd would not correct them at the next
+            # start, because it changes the owner of the contents only if that of the folder itself is wrong.
             if os.geteuid() == 0:
                 for path in staging_folders["state"].rglob("*"):
                     os.lchown(path, state.stat().st_uid, state.stat().st_gid)
@@ -81,9 +82,12 @@ def restore(file: Path, state: Path, config: Path | None) -> Manifest:
 
 
 def remaining_steps(manifest: Manifest, state: Path, config: Path | None) -> list[str]:
-    """Return the manual steps that remain before the configuration finds everything that was restored."""
+    """Return the manual steps that remain before the configuration finds everything that was restored.
+
+    `manifest.config` is the name of the configuration file in the backup.
+    """
     steps = []
-    if manifest.journal_url:
+    if manifest.journal_url:  # that file points to another database than the SQLite file in the state folder
         steps.append(
             f"remove `journal` from {manifest.config}: the journal is now {state / JOURNAL_FILE}; "
             "or run `fog-coordinator migrate`"

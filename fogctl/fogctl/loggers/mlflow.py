@@ -28,7 +28,10 @@ RUN_TAG: Final = "foglearn.run"
 """The tag that holds the run's unique name."""
 LAST_ROUND_TAG: Final = "foglearn.round"
 ENERGY_SOURCE_TAG: Final = "foglearn.energy_source"
-"""The tag that says whether the energy values were measured, fitted or modelled."""
+"""The tag that says where the job's energy values come from.
+
+It is `measured` (a sensor), `fitted` (a sensor with a linear correction) or `modelled` (an estimate without a sensor).
+"""
 
 
 @contextmanager
@@ -80,7 +83,7 @@ class MlflowLogger(RoundLogger):
                 run = client.create_run(experiment_id, int(1000 * status.submitted_at), {RUN_TAG: name}, status.job)
             self._client = client
             self._run_id = run.info.run_id
-            settings = flatten_settings(status.spec)
+            settings = flatten_settings(status.spec)  # `spec` is the content of the job file
             new_params = [Param(key, value) for key, value in settings.items() if key not in run.data.params]
             client.log_batch(self._run_id, params=new_params)
         last_logged_round = int(run.data.tags.get(LAST_ROUND_TAG, 0))

@@ -5,7 +5,8 @@ This is how `fogctl predict` uses a result, the .safetensors file that a trainin
 no column names, class names or input scaling.
 
 A model may have several sources, which are named inputs that each hold some of an example's features. Rows that are not
-meant for one particular source go under the name ALL_SOURCES.
+meant for one particular source go under the name ALL_SOURCES. `samples` are a file's rows (`x`) together with their
+names and labels.
 """
 
 from __future__ import annotations
@@ -72,6 +73,7 @@ def predict_from_result(
     paths = parse_source_files(file_args, model.sources)
     samples_by_source = {name: _load_samples(path, model, name, format) for name, path in paths.items()}
     samples_by_file = {f"{name}={path}" if name else str(path): samples_by_source[name] for name, path in paths.items()}
+    # Find each example's row in every source.
     samples, row_indices = align_sources(samples_by_file)
     notes = [*assumptions(model.card), *samples.notes]
     if model.card.version1 and not model.features and any(map(table_suffix, paths.values())):
@@ -106,7 +108,7 @@ def _load_samples(path: Path, model: LoadedModel, source: str, format: TableForm
     inputs = model.card.inputs if source == ALL_SOURCES else model.sources[source]
     # These describe how a table's columns are encoded. There are none if the model takes only plain numbers.
     raw_columns = (inputs and inputs.columns) or ()
-    signature = served_signature(features, shape, raw_columns)
+    signature = served_signature(features, shape, raw_columns)  # the inputs that the model would take if it were served
     if (request := read_request_file(path, signature)) is not None:
         if raw_columns:
             samples = rows_from_request(path, request.inputs, request.has_named_columns, signature, raw_columns)
@@ -132,10 +134,10 @@ def _load_samples(path: Path, model: LoadedModel, source: str, format: TableForm
         features,
         format=format,
         regression=not model.classes,
-        by_position=bool(model.card.version1),
-        windows=(inputs and inputs.windows) or None,
+        by_position=bool(model.card.version1),  # without column names, take the columns in the order of the file
+        windows=(inputs and inputs.windows) or None,  # how a time series is cut into examples
     )
-    if model.threshold is not None:
+    if model.threshold is not None:  # an anomaly detector needs no labels
         load_options = replace(load_options, regression=False, labelled=False)
     if not model.sources and (media := load_media_samples(path, load_options, model.image, model.text)):
         return media

@@ -12,8 +12,8 @@ journal (its database) is lost or replaced by an older one.
 In addition to the checks of `serving.py`:
 
 - With `fallback`, once a device has all blocks, only a fault of that device may fail its requests.
-- Without `fallback`, no request may fail because of a drain (while a spare helper is left), a restart of the
-  coordinator, a new cut or a rollout. Every third schedule has only such mild faults.
+- Without `fallback`, no request may fail because of a drain (an operator moves all tasks off a node) while a spare
+  helper is left, a restart of the coordinator, a new cut or a rollout. Every third schedule has only such mild faults.
 - No message carries a device's inputs or activations to a node that its policy excludes.
 - The number of messages that a host, the runtime of a node's tasks, keeps for sending is bounded.
 - In the end each entry uses its chosen chain, no node has other blocks or chains, and each helper serves an entry.
@@ -168,6 +168,7 @@ class SplitClientOracle(ClientOracle):
 
     def check_for_leak(self, topic: str, payload: bytes) -> None:
         node = topics.parse(topic).target
+        # Payloads of the size of a block's file, or larger, are not searched.
         if len(payload) < BLOCK_BYTES and any(
             fingerprint in payload for fingerprint in self._forbidden_fingerprints.get(node, ())
         ):
@@ -191,6 +192,12 @@ class SplitClientOracle(ClientOracle):
         return (InferTensor(OUTPUT.name, "FP32", (tensor.shape[0], *OUTPUT.shape[1:]), scores),)
 
     def _may_fail(self, node: str) -> bool:
+        """Whether the faults so far excuse a failed request to this entry.
+
+        If it can fall back, only a pause of the job or a fault that stops the entry itself does. Otherwise any fault
+        does, except those of other entries, a restart of the coordinator, and a single drain that leaves the entry a
+        spare helper. The excuse lasts until RECOVERY_LIMIT_S after the end of the last fault.
+        """
         last_fetching_at = self.fetching_at.get(node, -RECOVERY_LIMIT_S)
         can_fall_back = self._fallback and self._world.kernel.now > last_fetching_at + self.deadline_s + 1.0
         if can_fall_back:
@@ -214,6 +221,7 @@ class SplitServingRun(ServingRun):
 
     name = NAME
     flaws = ("broken", "damaged")
+    """The ways in which a version can be bad: it does not load, or its file on the coordinator's disk is corrupt."""
     corruptible_nodes = (*ENTRIES, *HELPERS)
 
     def __init__(self, seed: int, schedule: Schedule, sealed: bool = False) -> None:
@@ -222,6 +230,8 @@ class SplitServingRun(ServingRun):
         self._versions: list[StandinBlocks] = []
         self._pending_events = 0
         """Events that are still to come."""
+        # The rollout policy. `canary` is the fraction of the nodes that try a new version first, and `min_agreement`
+        # the fraction of its answers that must match those of the old one.
         policy = {
             "canary": 0.5 if self._method["fallback"] else 0.0,
             "min_requests": 8,
@@ -229,7 +239,7 @@ class SplitServingRun(ServingRun):
             "load_timeout_s": 90.0,
         }
         super().__init__(seed, Schedule(list(schedule.faults)), {**JOB, "method": self._method}, policy, sealed)
-        self._older_journal = copy.deepcopy(self.world.coordinator.rows)
+        self._older_journal = copy.deepcopy(self.world.coordinator.rows)  # `rows` is the content of the journal
         self._may_forget_until_s = 0.0
         """A rollout that began before this elapsed time may be forgotten with the lost journal."""
         events: list[Callable[[], None]] = [
@@ -255,6 +265,7 @@ class SplitServingRun(ServingRun):
         return self._client_oracle
 
     def _add_version(self, flaw: str) -> bytes:
+        """Register the next version of the model, which is named "m", and return the file of the whole model."""
         flawed_block = self._rng.choice(("b1", "b3", "head"))
         blocks = StandinBlocks(self._rng, flawed_block, flaw)
         self._versions.append(blocks)
@@ -288,6 +299,7 @@ class SplitServingRun(ServingRun):
         self._faults.append(Fault(self._elapsed_s, kind, node, seconds))
 
     def _change_link(self) -> None:
+        """Change, for good, the latency of the bridge between a site's message broker and the cloud's."""
         bridge = self.world.broker.bridges[self._event_rng.choice(("site-1", "site-2"))]
         bridge.link = bridge.normal_link = replace(bridge.link, latency_s=self._event_rng.choice((0.002, 0.25)))
 
@@ -353,7 +365,10 @@ class SplitServingRun(ServingRun):
 
     # -- the operator --------------------------------------------------------------------------
 
+    # The operator is a generator. Each yield waits a second, and says for what.
+
     def _operate(self) -> Iterator[str]:
+        """Act as in `ServingRun`, but wait until a restarted coordinator knows the job again."""
         for wait_reason in super()._operate():
             yield wait_reason
             while (core := self.world.coordinator.core) is None or self._job not in core.job_table:
@@ -369,6 +384,7 @@ class SplitServingRun(ServingRun):
     def _request_until_accepted(self, command: str, **arguments: Any) -> Iterator[str]:
         for wait_reason in super()._request_until_accepted(command, **arguments):
             yield wait_reason
+            # After the loss of the journal, the rollout that this request would abort or roll back may be forgotten.
             if self._may_forget_until_s and command == "rollout.steer":
                 return
 
@@ -397,12 +413,14 @@ class SplitServingRun(ServingRun):
         self.world.kernel.after(1.0, self._inspect_hosts)
         for name, host, deployment in self._workers():
             if (pending_count := len(host.outbox.pending_sends())) > MAX_PENDING_MESSAGES:
+                # One violation is kept of each kind, and "letters" is the kind for too many messages.
                 self._client_oracle.violations.setdefault("letters", f"{name} keeps {pending_count} messages")
             split = deployment.active.split
             if split is not None and len(split.stored_blocks) < len(split.blocks):
                 self._client_oracle.fetching_at[name] = self.world.kernel.now
 
     def _convergence_problem(self) -> str | None:
+        """Describe how the job differs from its expected final state, or return None if it has reached it."""
         if self._pending_events:
             return "an event is still to come"
         stable = self._stable_version()
@@ -424,6 +442,7 @@ class SplitServingRun(ServingRun):
             return f"old chains stay: {choices}"
         chosen = [chain for by_version in choices for chain in by_version[stable].chains]
         for name, host, deployment in self._workers():
+            # `partners` has the tasks that exchange messages with another task.
             if deployment.is_helper and deployment.task not in cut_state.index.partners:
                 return f"{name} helps no entry"
             if reason := _leftover_problem(host, deployment, chosen, cut_state.plan.fallback):
@@ -438,11 +457,13 @@ def _leftover_problem(host: Host, deployment: Deployment, chosen: Sequence[Segme
     expected_chains = {chain for chain in chosen if task in chain.tasks}
     if fallback and not deployment.is_helper:
         expected_chains.add(SegmentChain(task, version))
+    # A release is one version of the model, as this node must run it.
     deployed_chains = {
         release.version: set(release.split.chains) for release in deployment.releases if release.split is not None
     }
     if deployed_chains != {version: expected_chains}:
         return f"is told {deployed_chains}, not {expected_chains}"
-    # One more inference session stays loaded, with a block that the node times again.
+    # The host holds one ref for each loaded inference session. It needs one for each run of blocks that it computes,
+    # and one more for a block whose running time it measures again.
     sessions = len({chain.blocks_of(task, len(CUT_POINTS)) for chain in expected_chains}) + 1
     return f"has loaded {len(host.refs)} sessions, and needs {sessions}" if len(host.refs) > sessions else None

@@ -1,7 +1,11 @@
 """The table of experiments that compare foglearn's results with those of published papers.
 
 Each experiment is a module with a function `run(settings) -> ExperimentOutcome`. Read `base.py` first. An entry gives
-the experiment's name, title, source, module and the data sets that it needs. These sources are cited by a short name:
+the experiment's name, title, source, module and the data sets that it needs. Those come as groups of alternatives, so
+`(("a", "b"), ("c",))` needs a or b, and also c. With `has_live_run`, a part of the experiment can also run on real
+processes instead of the simulator.
+
+These sources are cited by a short name:
 
 - decomposed deep training (FCDDT): Qian and Barzegaran 2021, which splits a model between nodes and the cloud;
 - flexible parallel learning (FPL): Malandrino and Chiasserini 2021, in which a junction layer joins the features of
@@ -158,14 +162,14 @@ EXPERIMENTS: Final[dict[str, Experiment]] = {
             "personalised.adaptation",
             (("mnist",),),
         ),
-        Experiment(
+        Experiment(  # a cell is a radio base station with its devices
             "wireless-scheduling",
             "loss, time, energy and reliability by a cell's scheduler",
             "Chen et al. 2021",
             "wireless.scheduling",
             (("mnist",),),
         ),
-        Experiment(
+        Experiment(  # multi-agent reinforcement learning of UAVs that serve requests; a start is the initial weights
             "marl-starts",
             "served fraction on unseen layouts: meta-learned, trained and random starts",
             "Hu et al. 2021",
@@ -252,7 +256,7 @@ def data_paths(env: Mapping[str, str]) -> list[Path]:
     """Return the search paths of all data sets that the experiments read from files."""
     from fog_learning.data import dataset_search_paths
 
-    names = {"digits"}
+    names = {"digits"}  # scikit-learn has this data set, so no entry lists it, but files of that name come first
     for experiment in EXPERIMENTS.values():
         for group in experiment.data:
             names.update(group)

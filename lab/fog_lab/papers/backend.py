@@ -26,7 +26,11 @@ _cached_dataset: Final[dict[tuple[str, LoadOptions], Dataset]] = {}
 def load_dataset_cached(
     name: str, paths: Mapping[str, str], env: Mapping[str, str], columns: LoadOptions = LoadOptions()
 ) -> Dataset:
-    """Load a data set like `load_dataset`, and keep it in memory until another one is read."""
+    """Load a data set like `load_dataset`, and keep it in memory until another one is read.
+
+    `columns` holds all options for reading it. The data is always read in full and without regard to the model's input
+    shape, so that runs with different models share it.
+    """
     columns = replace(columns, read_mode="whole", input_shape=())
     if (name, columns) not in _cached_dataset:
         _cached_dataset.clear()
@@ -35,7 +39,10 @@ def load_dataset_cached(
 
 
 def open_torch_backend(job: JobFile, roster_size: int) -> TorchBackend:
-    """Open a job's backend for an experiment that calls the ops itself."""
+    """Open a job's backend for an experiment that calls the ops itself.
+
+    It has no tasks, and so gets an empty mapping of tasks to slots. `evaluates` lets it evaluate on the test data.
+    """
     return TorchBackend(job, {}, roster_size, device="cpu", threads=1, evaluates=True, read=load_dataset_cached)
 
 
@@ -45,7 +52,8 @@ def open_backend(
     """Return the backend of a simulated run, and the modelled costs of its ops.
 
     `slots` maps the name of each task that trains to its slot. `kind` may be a subclass of TorchBackend that observes
-    or alters some ops.
+    or alters some ops. The default, ExactBackend, remembers the full value behind each sketch that the nodes exchange
+    in consensus averaging, in order to measure the error.
     """
     backend = kind(job, slots, roster_size, device=device, threads=1, evaluates=True, read=load_dataset_cached)
     model_spec = backend.models.spec

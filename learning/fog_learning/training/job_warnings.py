@@ -1,6 +1,7 @@
 """Collects warnings in the child process that runs a Learner, a user's own training class.
 
-They are sent to the worker with the reply to its current request, and end up in the job's status (ADR 77).
+They are sent to the parent process, the job's worker, with the reply to its current request. They end up in the job's
+status (ADR 77).
 """
 
 from __future__ import annotations
@@ -14,8 +15,8 @@ def warn(text: str) -> None:
     """Report something that does not stop the job.
 
     A job with privacy protection shows the warning only if `text` is a Problem, a string that carries a wording which
-    is safe to publish (see `fog_common.disclosure`). Do not give it one if the node's training data determines whether
-    the warning is raised.
+    is safe to publish (see `fog_common.disclosure`). Pass a plain string if the node's training data determines whether
+    the warning is raised, because its mere presence would then reveal something.
     """
     _pending[str(text)] = as_problem(text)
 

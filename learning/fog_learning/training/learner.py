@@ -29,6 +29,7 @@ def _slot_folders(path: Path) -> list[str]:
     """Return the names of a folder's `slot-K` subfolders, in order.
 
     The list is empty if the folder also holds data directly, because slots without a subfolder then use that data.
+    Hidden files, a README, a licence and the subfolder `central` (for central evaluation) do not count as data.
     """
     try:
         names = [
@@ -61,7 +62,7 @@ class Context:
     Its `slot` is then 0.
     """
     datasets: Mapping[str, str] = field(default_factory=dict)
-    """The paths of data sets by name, from `datasets` in the agent's configuration."""
+    """The paths of data sets by name, from `datasets` in the configuration of the agent, the node's daemon."""
     weight_files: Mapping[str, str] = field(default_factory=dict)
     """The paths of weights by name, from `weights` in the agent's configuration and the job's `learner.weights`."""
     data_folder: str = ""
@@ -112,6 +113,7 @@ class Context:
         """
         if self.central or CAPTURED_DATASET_NAME not in self.datasets:
             return ()
+        # The inputs are stored compactly, and `widen` casts them back to the dtypes that the model takes.
         inputs, y = read_captured(self.datasets[CAPTURED_DATASET_NAME], widen=True)
         return (*inputs, y) if len(y) else ()
 
@@ -147,8 +149,8 @@ class Round:
     number: int = 1
     """The round's number, counted from 1.
 
-    With asynchronous rounds, or if clusters of nodes run rounds of their own (`period`), it counts how often this node
-    has trained, and may exceed `total`.
+    With asynchronous rounds, or if clusters of nodes run rounds of their own (the job's key `period`), it counts how
+    often this node has trained, and may exceed `total`.
     """
     total: int = 1
     """The number of rounds in the job, `train.rounds`."""
@@ -216,7 +218,7 @@ class Learner(ABC):
     def evaluate(self, weights: Arrays) -> tuple[int, dict[str, float]]:
         """Return the number of held-out examples, and metrics of `weights` on them.
 
-        A metric is a mean over the examples, or a `Count`, which is summed over the nodes.
+        A metric is a mean over the examples. Wrap it in `foglearn.Count` if it should be summed over the nodes instead.
         """
         raise NotImplementedError(
             f"{type(self).__name__} has no method evaluate; write one, or set `evaluation: {{where: none}}`"
@@ -252,7 +254,11 @@ class Learner(ABC):
 
 
 def describe(learner: Learner, weights: Arrays) -> tuple[Arrays, dict[str, Any]]:
-    """Return no arrays, and a dict with `base` (the digest of the Learner's frozen weights) and `has_module`."""
+    """Report the digest of the Learner's frozen weights as `base`, and whether it overrides `module` as `has_module`.
+
+    It is called in the Learner's process by `call_function`, whose functions all take and return arrays. This one needs
+    and returns none.
+    """
     return {}, {
         "base": str(learner.base_digest()),
         "has_module": getattr(learner.module, "__func__", None) is not Learner.module,

@@ -60,25 +60,27 @@ class ServerAppInfo(Struct, frozen=True):
 
 
 def with_flower_strategy(job: JobFile, strategy: FlowerStrategy) -> JobFile | None:
-    """Return the job with the keys that run its ServerApp's strategy.
+    """Return the job with the settings added that run its ServerApp's strategy.
 
-    Return None if it needs no further keys, or already chooses its own aggregation.
+    Return None if it needs none, or if it already sets `strategy`, an `aggregation` rule or a server optimiser.
 
     Raises:
-        ConfigError: The strategy is unknown, or does not go with the job. The text has the remedy.
+        ConfigError: The strategy is unknown, or does not go with the job. The text has the remedy, and calls the
+            strategy "it".
     """
-    keys = job_keys(strategy)
+    keys = job_keys(strategy)  # also validates the strategy's arguments
     if strategy.name == "FedAvg" or explicit_aggregation_keys(job):
         return None
-    # Only a robust strategy, which compares individual updates, has a closest built-in aggregation rule.
     spec = job_spec(job)
+    # For a robust strategy, which compares individual updates, this is foglearn's most similar rule. Others have none.
     robust_rule = CLOSEST_RULE.get(strategy.name)
     if job.method["name"] == "gossip":
         raise ConfigError("gossip has no server; set `method: {name: fedavg}`")
-    if robust_rule and job.privacy.per_node_dp:
+    if robust_rule and job.privacy.per_node_dp:  # differential privacy that protects each node as a whole
         raise ConfigError("the noise of privacy.dp is sized for the mean of the updates")
     if robust_rule and job.privacy.secure and job.method["name"] == "fedavg":
         raise ConfigError("it compares single updates, which privacy.secure_aggregation hides")
+    # The section `rounds` makes a job asynchronous.
     if robust_rule and (job.method["name"] != "fedavg" or job.rounds is not None):
         remedy = "set `method: {name: fedavg}`" if job.rounds is None else "remove the section `rounds`"
         raise ConfigError(
@@ -158,6 +160,7 @@ def server_warnings(job: JobFile, server: ServerAppInfo, has_started: bool) -> I
             "for that protection, give the job the section `privacy`"
         )
     ignored = list(server.ignored_settings)
+    # The job's sections `participation` and `rounds` (asynchronous training) each decide which nodes are in a round.
     if server.sample_fraction < 1 and job.participation is None and job.rounds is None:
         remedy = ""
         if job.method["name"] != "gossip":
@@ -171,7 +174,7 @@ def server_warnings(job: JobFile, server: ServerAppInfo, has_started: bool) -> I
 
 
 def _strategy_warning(job: JobFile, server: ServerAppInfo, has_started: bool) -> str | None:
-    explicit_keys = explicit_aggregation_keys(job)
+    explicit_keys = explicit_aggregation_keys(job)  # a text such as "aggregation: median", or None
     strategy = server.strategy
     if server.custom_strategy:
         prefix = f"the Flower app's {server.custom_strategy} is ignored"

@@ -30,7 +30,7 @@ class RunsProgress(Struct, frozen=True):
 
 def report_progress(fraction: float) -> None:
     """Report the completed fraction of the current run, from 0 to 1. This has no effect outside a run."""
-    _listener.get()(min(0.99, fraction))  # only its result ends a run
+    _listener.get()(min(0.99, fraction))  # a run counts as complete only once it has returned its result
 
 
 @contextmanager

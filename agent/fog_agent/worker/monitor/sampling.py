@@ -43,7 +43,7 @@ class TokenBucket:
         self.rate_per_s = rate_per_s
         self._capacity = capacity
         self._tokens = capacity
-        self._updated_at = -math.inf
+        self._updated_at = -math.inf  # so the bucket is full at first, whatever the clock shows
 
     def available(self, now: float) -> float:
         return min(self._capacity, self._tokens + (now - self._updated_at) * self.rate_per_s)
@@ -81,10 +81,11 @@ class AnsweredRows:
         first = self.requests[0].outputs[0]
         data = b"".join([request.outputs[0].data for request in self.requests])
         scores = replace(first, shape=(len(self), *first.shape[1:]), data=data)
+        # `signature.probabilities` says whether the scores are probabilities already, and so need no softmax.
         return np.asarray(np.nan_to_num(class_probabilities(tensor_array(scores), self.signature.probabilities).max(1)))
 
     def inputs(self, request: AnsweredRequest, row_indices: list[int]) -> dict[str, Array]:
-        """Return some rows of a request, by input name. Media files are decoded for the model, and texts are not."""
+        """Return some rows of a request, by input name. Image and sound files are decoded, and texts are not."""
         signature = self.signature
         first = request.inputs[0]
         if not is_media(request.inputs, signature):
@@ -115,6 +116,7 @@ class CaptureSampler:
         return EXTRA_CANDIDATE_REQUESTS + 2 * int(self._token_bucket.available(when))
 
     def choose(self, now: float, rows: AnsweredRows) -> list[tuple[CapturedRow, InferTensors]]:
+        """Return a record of each chosen row, whose `use` says why it was chosen, and the row's inputs for storage."""
         count = self._token_bucket.take(now, len(rows))
         if not count:
             return []
@@ -132,7 +134,7 @@ class CaptureSampler:
             inputs = rows.inputs(request, row_indices)
             answers = predicted_classes(rows.signature, [*map(tensor_array, request.outputs)])
             for index, row_index in enumerate(row_indices):
-                row_number = row_numbers[len(captured)]
+                row_number = row_numbers[len(captured)]  # the rows come in the order of `row_numbers`
                 row = CapturedRow(
                     key=f"row-{self._rng.getrandbits(64):016x}",
                     at=time.time(),

@@ -1,4 +1,4 @@
-"""The coordinator's replies to operators about single nodes and about the whole fleet.
+"""The coordinator's replies to operators about single nodes and about the fleet, which is all of its nodes.
 
 Times are seconds of the coordinator's clock. `now` is the time of a reply, and `since` the time at which a node entered
 its state. A node's tier is its kind (`thing`, `edge`, `fog` or `cloud`), and its site is its local network. A node that
@@ -31,8 +31,8 @@ class Pong(Struct, frozen=True, kw_only=True):
     unknown: tuple[str, ...] = ()
     """Warnings about unknown jobs, such as 'pi-1 runs digits, which this coordinator does not know: …'."""
     open: tuple[str, ...] = ()
-    """Holds `nodes`, `operators` or both, if these are trusted without a check because the coordinator's configuration
-    has no section for them.
+    """Who is let in without a check: `nodes`, `operators` or both. That happens if the coordinator's configuration has
+    no section of that name.
     """
     troubles: tuple[str, ...] = ()
     """The problems that nodes have found with their configuration and their brokers, one line each."""
@@ -84,10 +84,11 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
 
     job: str
     phase: str
+    """One of `queued`, `starting`, `ready` (its checks have passed), `refused` (see `problems`) and `exited`."""
     incarnation: int
     """The sequence number of the process, which rises with each restart."""
     view: int
-    """The version of the job's placement that the worker has applied."""
+    """The version of the job's placement of tasks on nodes that the worker has applied."""
     problems: tuple[str, ...]
     tasks: tuple[str, ...]
     gauges: dict[str, float]
@@ -106,6 +107,7 @@ class NodeDetails(NodeSummary, frozen=True, kw_only=True):
     gauges: dict[str, float]
     counters: dict[str, float]
     energy_j: dict[str, float]
+    """The node's joules by how they were obtained: `measured`, `fitted` (a sensor with a correction) or `modelled`."""
     rights: tuple[str, ...] | None = None
     """What operators allow the node to do, such as `aggregate`. It is null if they have made no record of it."""
     ledgers: PrivacyLedgerStates = ()
@@ -171,7 +173,7 @@ class TreeReply(Struct, frozen=True, kw_only=True):
     usage: dict[str, NodeUsage] = {}
     """For a job, the costs on each node."""
     explanation: tuple[str, ...] = ()
-    """With `topology: auto`: sentences that explain the tree, by the links as they are now."""
+    """With `topology: auto`: sentences that explain the tree, based on the current state of the network links."""
 
 
 class OverviewNode(Struct, frozen=True, kw_only=True):

@@ -1,9 +1,9 @@
 """Decides whether rows of one node's training data, or its inference inputs, may move to another node.
 
 Agents, the coordinator and workers all use this rule. Four parties must agree: the job (`privacy.share_samples`), the
-sender's policy, the receiver's policy, and the coordinator's record of the receiver (the right `see_samples`). The
-policies that apply are those for the job's data set. A site is a group of nodes on one local network. A split model is
-a served model whose layers run on several nodes.
+sender's policy, the receiver's policy, and the coordinator, where operators grant the receiver the permission
+("right") `see_samples`. The policies that apply are those for the job's data set. A row, or sample, is one example. A
+site is a group of nodes on one local network. A split model is a served model whose layers run on several nodes.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class RowPolicies(RowPolicy, frozen=True, forbid_unknown_fields=True):
 
 
 class RowTerms(RowPolicy, frozen=True, forbid_unknown_fields=True):
-    """A node's policy for the job's data set, together with its right `see_samples`."""
+    """The terms on which a node exchanges rows: its policy for the job's data set, and its right `see_samples`."""
 
     sees: bool = True
     """The node has the right to see the samples of other nodes."""

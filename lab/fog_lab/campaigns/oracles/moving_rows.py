@@ -37,15 +37,20 @@ class MovingRowsOracle(SharesOracle):
     """Tracks every row, which is named `slot.interval.k`.
 
     With a plan (the input `flows`), each row is kept, sent to another slot or discarded. Without a plan it is kept.
-    `run` executes each op by the method of the same name, such as `_receive_rows` for `receive_rows`.
+    `run` executes each op by the method of the same name, such as `_receive_rows` for `receive_rows`. Each returns the
+    outputs and metrics of the real op, with dummy values for those that the checks do not need.
+
+    `slots` maps each training task to its slot, and `roster_size` is the number of slots. The base class provides the
+    list `violations`, and the set `trainings` of the (slot, round) pairs that have trained.
     """
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size)
         rng = Random(job.seed)
-        others = [-1, *range(roster_size), *range(roster_size)]
+        # Each slot is listed twice, so that it is twice as likely as discarding (-1).
+        choices = [-1, *range(roster_size), *range(roster_size)]
         self.destinations = [
-            [rng.choice([slot, *others]) for _ in range(ROWS_PER_INTERVAL)] for slot in range(roster_size)
+            [rng.choice([slot, *choices]) for _ in range(ROWS_PER_INTERVAL)] for slot in range(roster_size)
         ]
         """`destinations[slot][k]` is the slot that processes the k-th row of each interval, or -1 to discard it."""
         self.intervals = int(job.method["local_steps"])
@@ -63,6 +68,7 @@ class MovingRowsOracle(SharesOracle):
 
     def _plan_rows(self, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> tuple[dict[str, Any], Metrics]:
         flows: dict[str, Any] = {f"flows{slot}": [] for slot in range(len(self.destinations))}
+        # The plan is empty, because `destinations` routes the rows. The metrics are its costs and the cost it saves.
         return flows, {"saving": 0, "discard": 0, **dict.fromkeys(COST_COMPONENTS, 0)}
 
     def _receive_rows(self, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> tuple[dict[str, Any], Metrics]:
@@ -88,7 +94,7 @@ class MovingRowsOracle(SharesOracle):
             "kept": kept,
             "discarded": discarded,
             "row_bytes": 1,
-            "known": 0,
+            "known": 0,  # the real op reports the number of rows in the node's files
             **counts,
         }
 
@@ -98,8 +104,9 @@ class MovingRowsOracle(SharesOracle):
     def _train_interval(self, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> tuple[dict[str, Any], Metrics]:
         """Learn from the rows that are due in an interval.
 
-        They are the slot's `kept` rows since the interval `first`, and the rows of each transfer from{name} that
-        arrived at their sender in the intervals since{name} to last{name}, but before this one.
+        The slot's own rows (the input `kept`) are due if they arrived from the interval `first` up to this one. Each
+        input from{name} holds rows that another slot has sent. Those are due if they arrived at their sender before
+        this interval, and within the range that the params since{name} and last{name} give.
         """
         current_interval = int(params["interval"])
         first = int(params["first"])
@@ -116,9 +123,9 @@ class MovingRowsOracle(SharesOracle):
 
     def _accumulate(self, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> tuple[dict[str, Any], Metrics]:
         """Add to `sum` the rows that the update `add` has beyond `like`, the model with which the round began."""
-        template = inputs["like"]
-        learned = (Counter(inputs["add"]) - Counter(template)).elements()
-        return {"sum": (inputs.get("sum") or template) + list(learned)}, {}
+        starting_model = inputs["like"]
+        learned = (Counter(inputs["add"]) - Counter(starting_model)).elements()
+        return {"sum": (inputs.get("sum") or starting_model) + list(learned)}, {}
 
     def _mean(self, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> tuple[dict[str, Any], Metrics]:
         return {"weights": inputs["sum"]}, {}
@@ -131,7 +138,10 @@ class MovingRowsOracle(SharesOracle):
         return sorted(row for row, times in Counter(weights).items() if times > 1)
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
-        """Check the rows of a finished job."""
+        """Check that a finished job has learned no row twice, and has lost none.
+
+        The history has one record per round, whose `absent` lists the slots that are missing from the round's model.
+        """
         violations = list(self.violations)
         learned = self.decode(weights)
         history = status["history"]
@@ -142,7 +152,8 @@ class MovingRowsOracle(SharesOracle):
             lost = sorted(row for row in self.arrived - self.processed if _interval_of(row) <= last_due_interval)
             if lost:
                 violations.append(f"{len(lost)} rows were neither processed nor discarded: {', '.join(lost[:4])}")
-        return Verdict(violations, not any(record["absent"] for record in history))
+        every_update_counted = not any(record["absent"] for record in history)
+        return Verdict(violations, every_update_counted)
 
 
 class CodedMovingRowsOracle(MovingRowsOracle):
@@ -153,6 +164,7 @@ class CodedMovingRowsOracle(MovingRowsOracle):
     """
 
     untrained_tensors: frozenset[str] = frozenset()
+    """The real ops ask for the names of the model's buffers and frozen parameters. This model has none."""
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size)
@@ -186,7 +198,7 @@ class CodedMovingRowsOracle(MovingRowsOracle):
         if op == "apply_sum" and inputs.get("sum") is not None:
             inputs = {**inputs, "sum": Arrays({**inputs["sum"], EXAMPLE_COUNT_KEY: np.ones(())})}
         if op == "accumulate_coded":
-            params = {**params, "n": 1}
+            params = {**params, "n": 1}  # `n` is the example count of the update that is added
         return run_numpy_op(self, self.method.op(op), task, inputs, params)
 
     def encode(self, value: Any) -> bytes:

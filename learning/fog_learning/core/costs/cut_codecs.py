@@ -17,11 +17,17 @@ from fog_learning.job.compression_scheme import Scheme
 
 CutType = Literal["float32", "float16", "int8"]
 CutCodec = CutType | CodecChoice
-"""A value of the job file's key `method.wire` (in training) or `method.activations` (in serving)."""
+"""A value of the job file's key `method.wire` (in training) or `method.activations` (in serving).
+
+It is the name of a dtype, or a `CodecChoice`, which holds a `Scheme`.
+"""
 BYTES_PER_VALUE: Final = {"float16": 2, "int8": 1}
 """The size of one encoded value."""
 SCALE_BYTES: Final = 4
-"""The size of a row's scale factors. In serving, float16 has none, and int8 needs twice this size."""
+"""The size of the scale factors that are sent with each row, and by which its values are restored.
+
+Serving differs in two cases: there a float16 row has no scale, and that of an int8 row takes twice this size.
+"""
 PER_ROW_CODECS: Final = ("quantize", "topk", "ternary")
 
 
@@ -60,5 +66,5 @@ def coded_row_bytes(scheme: Scheme, value_count: int) -> int:
         return SCALE_BYTES + ceil(value_count * scheme.amount / 8)
     count = kept_value_count(scheme.amount, value_count)
     _, position_bits = position_encoding(count, value_count)
-    value_bytes = 2 * count if scheme.codec == "topk" else ceil(count / 8)
+    value_bytes = 2 * count if scheme.codec == "topk" else ceil(count / 8)  # float16 values, or one sign bit each
     return SCALE_BYTES + ceil(position_bits / 8) + value_bytes

@@ -128,6 +128,7 @@ class ImageRowReader:
                 from PIL.Image import Image
 
                 width, height = image.size
+                # This raises BadImage if the image is too large even for decoding at a reduced size.
                 request_reduced_decode(image, ImageInput(DEFAULT_SIZE))
                 is_rotated = False
                 with ignore_exif_errors():
@@ -142,7 +143,11 @@ class ImageRowReader:
             return None
 
     def _choose_image_input(self, sizes: set[tuple[int, int]], channels: int) -> ImageInput:
-        """Choose the size and channels of the rows from the job's settings, the model's shape or the files' sizes."""
+        """Choose the size and channels of the rows from the job's settings, the model's shape or the files' sizes.
+
+        Raises:
+            Unclear: The images are too large to be used as they are, so the job must set a size.
+        """
         settings = self._options.image
         shape = self._options.input_shape
         size = settings.height_and_width
@@ -155,7 +160,7 @@ class ImageRowReader:
                 f"{self._folder}: the images have {len(sizes)} sizes, "
                 "and become 224 x 224 unless the job or its model has another"
             )
-        elif size is None and prod(min(sizes)) > LARGE_IMAGE_PIXELS:
+        elif size is None and prod(min(sizes)) > LARGE_IMAGE_PIXELS:  # `sizes` has only one element here
             size = min(sizes)
             advice = (
                 f"{self._folder}: the images have {size[1]} x {size[0]} pixels; "
@@ -172,6 +177,7 @@ class ImageRowReader:
         count = len(self._files)
         row_bytes = prod(self.row_shape) * self.dtype.itemsize
         budget_bytes = self._options.image.cache_mb * 10**6
+        # A small data set is kept as a plain array even in "lazy" mode, because batches are taken from it faster.
         self._all_in_memory = self._options.read_mode == "whole" or (
             count * row_bytes <= min(budget_bytes, LARGE_BYTES) and not self.augments
         )
@@ -215,6 +221,7 @@ class ImageRowReader:
 
     def _decode_file(self, file: Path) -> Array:
         with open_image(file) as raw_image:
+            # Decode a large JPEG at a reduced size, turn the image upright, and fill its transparent parts.
             image, transparent = orient_and_flatten(request_reduced_decode(raw_image, self._image_input))
             if transparent:
                 self._transparent_files.add(file)

@@ -1,10 +1,10 @@
 """Decides when a round closes, by quorum and deadline, for every method that works in rounds.
 
 By default a round waits for all members, the trainers or clusters that are asked for an update. The quorum is a
-fraction of them, and is set with the deadlines in the job's section `stragglers`. With a quorum below 1, it closes once
-the quorum has answered and the *adaptive deadline* has passed, which is derived from recent arrival times. After the
-job's *fixed deadline* it closes as soon as it has one update. Each method decides what to do with updates that arrive
-later.
+fraction of them, and is set with the deadlines in the job's section `stragglers`. With a quorum below 1, a round closes
+once the quorum has answered and the *adaptive deadline* has passed, which is derived from recent arrival times. After
+the job's *fixed deadline* it closes as soon as it has one update. Each learning method decides what to do with updates
+that arrive later.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class RoundClosingPolicy(Struct):
             self.adaptive_deadline_at = None
             self.adaptive_deadline_passed = True
         fixed_deadline_at = self.fixed_deadline_at()
-        if fixed_deadline_at is not None and now >= fixed_deadline_at - 1e-9:
+        if fixed_deadline_at is not None and now >= fixed_deadline_at - 1e-9:  # allow for rounding errors
             self.fixed_deadline_passed = True
         if received_count and all_answered:
             return "close"
@@ -97,7 +97,10 @@ class RoundClosingPolicy(Struct):
         return self.stragglers.quorum < 1.0 and received_count >= quorum_size(self.stragglers.quorum, member_count)
 
     def required_updates(self, member_count: int) -> int:
-        """Return the number of updates below which a round would keep waiting for a slow member."""
+        """Return the quorum's size if only the adaptive deadline can close a round early, and otherwise 1.
+
+        A round that has fewer updates must not give up on its slow members.
+        """
         if self.stragglers.quorum < 1.0 and self.stragglers.deadline_s is None:
             return quorum_size(self.stragglers.quorum, member_count)
         return 1
@@ -124,7 +127,7 @@ def quorum_size(quorum: float, member_count: int) -> int:
 
     It is at least 1. It is rounded down, so that a quorum below 1 always allows a member to be missing.
     """
-    return max(1, math.floor(quorum * member_count + 1e-9))
+    return max(1, math.floor(quorum * member_count + 1e-9))  # a product such as 0.29 * 100 comes out just too low
 
 
 def adaptive_deadline_s(stragglers: Stragglers, recent_arrivals: Sequence[float]) -> float | None:

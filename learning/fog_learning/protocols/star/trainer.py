@@ -91,7 +91,11 @@ MAX_UNDO_ROUNDS: Final = MAX_SPOOLED_PER_TYPE
 
 
 class UndoEntry(Struct, frozen=True, array_like=True):
-    """The local state from before one training, which is needed to repeat that round."""
+    """The local state from before one training, which is needed to repeat that round.
+
+    `branch` is a hash of all updates that went into the round's weights. It tells apart two models of the same round,
+    which a server's crash can produce.
+    """
 
     round: int
     branch: Branch
@@ -164,7 +168,7 @@ class Trainer(TrainerWithChannel):
 
     @property
     def is_held_out(self) -> bool:
-        """Whether the trainer only adapts and evaluates the result."""
+        """Whether the trainer only fine-tunes and evaluates the result, as those of the first `held_out` slots do."""
         return self.adaptation is not UNSET and self.slot < self.adaptation.held_out
 
     @property
@@ -172,7 +176,7 @@ class Trainer(TrainerWithChannel):
         """Whether the method gives the trainer a personalised model or layers of one."""
         return bool(self.plan.layers) or (self.ops or FEDAVG_OPS).keeps
 
-    @gives_first_weights
+    @gives_first_weights  # answers the server's request for initial weights, in any phase
     def step(self, event: Event, now: float) -> list[Command]:
         if self.is_held_out and _is_call_to_train(event):
             return []
@@ -190,14 +194,14 @@ class Trainer(TrainerWithChannel):
                 # The server may have rolled back together with this trainer.
                 self.waiting_since = now
                 self.server_restarted = True
-            case Joined(peer) if peer.role == "server":
+            case Joined(peer) if peer.role == "server":  # a new instance of the server has started
                 self.server_restarted = True
             case ReceivedCall():
                 return self._on_call(event)
             case RetryFetch():
                 return self._fetch_model()
-            case CallObsolete():
-                self.newest_round -= 1
+            case CallObsolete():  # the server no longer has the call's model
+                self.newest_round -= 1  # so that another call of this round is accepted
                 return self._begin_next_call(now)
             case SentUpdate():
                 return self._on_encoded(event, now)
@@ -216,7 +220,7 @@ class Trainer(TrainerWithChannel):
         return []
 
     def waiting(self, now: float) -> Waiting | None:
-        if self.channel.blocked:
+        if self.channel.blocked:  # the current call's model is still being fetched or reconstructed
             return Waiting("the model", since=self.waiting_since)
         if self.current_call:
             return None
@@ -323,10 +327,12 @@ class Trainer(TrainerWithChannel):
         if not call.message.train:
             commands = adaptation_ops(self.adaptation, inputs, ("adapted", round_number), self._op_params)
         if call.message.evaluate or not call.message.train:
+            # A call without training evaluates the job's result, for which differential privacy reserves some budget.
             final_params = {} if call.message.train else {FINAL_PARAM: 1}
             commands.append(RunOp(ops.rate, inputs, ("scored", round_number), {**self._op_params, **final_params}))
         if call.message.train:
             # The channel may decide to send only what compression has left out of earlier updates, without training.
+            # `up_scheme` is the codec that the call asks for in place of the job's.
             residual_only_op = self.channel.skip_training_op(
                 round_number, call.message.model, ("encoded", round_number), call.message.up_scheme
             )
@@ -340,12 +346,12 @@ class Trainer(TrainerWithChannel):
         params: OpParams = {
             **self._op_params,
             "round": call.round_number,
-            **step_params(call.steps, self.plan.nominal_steps),
+            **step_params(call.steps, self.plan.nominal_steps),  # the call's number of local steps, or else the job's
             "prox_mu": self.plan.prox_mu,
-            **gain_params(call.gain),
+            **gain_params(call.gain),  # under importance sampling, the factor by which the update is scaled
         }
         if self._should_release_model(inputs["weights"]):
-            params[CONSUME_PARAM] = 1
+            params[CONSUME_PARAM] = 1  # the op takes ownership of the weights
         shared_rows = {} if self.sharer is None else self.sharer.training_inputs()
         return [RunOp((self.ops or FEDAVG_OPS).train, inputs | shared_rows, ("trained", call.round_number), params)]
 
@@ -367,6 +373,7 @@ class Trainer(TrainerWithChannel):
             branch=self.current_call.message.branch,
             evaluation=self.evaluation_metrics,
         )
+        # With `latest`, a newer message of the same type replaces this one if it is still waiting to be delivered.
         answer = Send(self.current_call.sender, self.channel.prepare_update(update), latest=True)
         return [answer, *self._begin_next_call(now)]
 
@@ -408,6 +415,8 @@ class Trainer(TrainerWithChannel):
             # With `once`, the large update is sent without being hashed or stored.
             send = Send(sender, update, latest=True, once=True)
         else:
+            # `keep` retains the update for resending until the server's checkpoint of that round is safe, and `newest`
+            # limits how many unacknowledged updates stay queued.
             send = Send(sender, update, keep=keep_until_round, newest=self._next_queue_length(round_number))
         checkpoint = [] if self._is_repeatable else [SaveCheckpoint(self._checkpoint_label(round_number))]
         return [*checkpoint, send, *follow_up_commands, *self.channel.metric_commands(metrics), *next_call_commands]
@@ -456,7 +465,7 @@ class Trainer(TrainerWithChannel):
         ]
 
     def _begin_next_call(self, now: float) -> list[Command]:
-        """Begin the next round, if one waits."""
+        """End the current call, and begin the next if one waits."""
         call = self.next_call
         self.current_call = None
         self.next_call = None
@@ -467,7 +476,7 @@ class Trainer(TrainerWithChannel):
         """Save a checkpoint and send a compressed update.
 
         The error-feedback residual (what compression has left out so far) must be on disk before the update leaves. An
-        update that can no longer count is not sent, and its values return to the residual.
+        update that can no longer count is not sent. Its values go back into the residual, and its status is "returned".
         """
         assert self.current_call is not None
         sent.evaluation = self.evaluation_metrics
@@ -501,6 +510,7 @@ class Trainer(TrainerWithChannel):
         )
 
 
+# What error messages call an op, by the first element of its tag.
 _OP_DESCRIPTIONS = {
     "adapted": "adaptation",
     "scored": "evaluation",

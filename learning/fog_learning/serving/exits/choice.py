@@ -63,12 +63,14 @@ def choose_exits(export: Export, blocks: Sequence[str] | None, max_accuracy_loss
     bounds = accuracy_loss_bounds(counts, table.rows)
     safe_threshold_count = len(list(takewhile(lambda bound: bound <= max_accuracy_loss, bounds)))
     if not safe_threshold_count:
+        # Adding 0.005 rounds the suggested limit up to two decimals, so that it will be accepted.
         raise ConfigError(
             f"{table.rows} held-out examples cannot guarantee a loss of at most {100 * max_accuracy_loss:g} points of "
             f"accuracy; allow {100 * bounds[0] + 0.005:.2f} or more, or train with a larger model.exit_holdout"
         )
     threshold_index = safe_threshold_count - 1
-    # `counts.ended` has, for each exit, the number of rows that leave there at each threshold.
+    # `counts.ended` has, for each exit, the number of rows that leave there at each threshold. An EarlyExit records the
+    # fraction of the rows that do.
     return tuple(
         EarlyExit(name, table.thresholds[threshold_index], exited_rows[threshold_index] / table.rows)
         for name, exited_rows in zip(exit_blocks, counts.ended, strict=True)

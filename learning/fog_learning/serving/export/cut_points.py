@@ -28,6 +28,7 @@ class CutPointCollector:
 
     def __init__(self, signature: Signature) -> None:
         self._signature = signature
+        # `batches` means that the rows are independent of each other, so that requests can be batched.
         self._is_sequential = (
             signature.batches and len(signature.inputs) == len(signature.outputs) == 1 and not signature.has_strings
         )
@@ -36,6 +37,7 @@ class CutPointCollector:
     def add_block(self, name: str, block: ProbeSession) -> None:
         expected_input = next(reversed(self._block_outputs.values()), self._signature.inputs[0])
         # If each node normalises its data differently (`own_scale`), the first block also takes the node's parameters.
+        # `block.inputs` leaves those out, whereas `block.dtypes` has an entry for every input.
         scale_inputs = SCALE_INPUTS if self._signature.own_scale and not self._block_outputs else ()
         self._is_sequential = (
             self._is_sequential
@@ -69,7 +71,10 @@ class CutPointCollector:
 
 
 def batched_output_spec(session: ProbeSession) -> TensorSpec | None:
-    """Return the model's first output, or None unless it has one fixed-shape row for each input row."""
+    """Return the model's first output, or None unless it has one fixed-shape row for each input row.
+
+    It finds out by running one random row, and then a batch of them, both from seed 0.
+    """
     try:
         single_shape, batch_shape = (session.run(random_inputs(session, rows, 0))[0].shape for rows in (1, PROBE_ROWS))
     except ConfigError:

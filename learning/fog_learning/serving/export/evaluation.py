@@ -37,7 +37,7 @@ class RawRows(Struct, frozen=True):
     def batches(self, session: ProbeSession) -> Iterator[dict[str, Array]]:
         """Yield batches of all the model's inputs, in the types that it takes."""
         scale_inputs = {}
-        if self.scale is not None:
+        if self.scale is not None:  # SCALE_INPUTS are "shift" and "divide"
             scale_inputs = {key: np.array(getattr(self.scale, key), np.float64) for key in SCALE_INPUTS}
         for start in range(0, len(self.labels), BATCH_ROWS):
             yield scale_inputs | {
@@ -85,12 +85,13 @@ def evaluate_metrics(session: ProbeSession, rows: RawRows) -> dict[str, float]:
         return {"accuracy": float((outputs.argmax(1) == rows.labels).mean())}
     targets = rows.labels.reshape(outputs.shape)
     mean_squared_errors = np.square(outputs - targets).mean(0).tolist()
+    # rmse and r2 follow from each target's mean squared error, mean and variance.
     statistics = regression_partial_result(mean_squared_errors, targets.mean(0).tolist(), targets.var(0).tolist())
     return evaluation_metrics(statistics)
 
 
 def metric_degradation(before: dict[str, float], after: dict[str, float]) -> dict[str, float]:
-    """Return by how much each metric has become worse."""
+    """Return by how much each metric has become worse, rounded to remove floating-point noise."""
     return {
         name: round(after[name] - value if name == "rmse" else value - after[name], 12)
         for name, value in before.items()

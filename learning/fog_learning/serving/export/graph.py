@@ -60,7 +60,7 @@ class GraphWriter:
         return name
 
     def reshape(self, value: str, shape: Shape, name: str) -> str:
-        """Give each row this shape."""
+        """Give each row this shape. The leading 0 tells ONNX to keep the size of the batch axis."""
         return self.node("Reshape", [value, self.constant(f"{name}.shape", (0, *shape), np.int64)], name)
 
     def add_cut_point(self, block: str, value: str, shape: Shape) -> str:
@@ -85,7 +85,7 @@ def batched_value_info(name: str, element_type: int, shape: Shape) -> ValueInfoP
 def subgraphs(node: NodeProto) -> Iterator[GraphProto]:
     """Yield a node's subgraphs, such as the branches of a condition or the body of a loop."""
     for attribute in node.attribute:
-        if attribute.HasField("g"):
+        if attribute.HasField("g"):  # `g` holds a single graph
             yield attribute.g
         yield from attribute.graphs
 

@@ -1,4 +1,4 @@
-"""The child process that runs ONNX graphs for a serving worker on one execution provider, such as CUDA.
+"""The child process that runs ONNX graphs on one execution provider, such as CUDA, for a worker that serves a model.
 
 A crash in the accelerator's libraries then ends only this process. `fog_learning.serving.providers.process` starts it
 as `python -m fog_learning.serving.providers.child FD PROVIDER THREADS`, where FD is a socket to the worker.
@@ -23,9 +23,9 @@ from fog_learning.training.process import pipe
 def serve(open_session: Callable[[bytes, str, int], Any]) -> None:
     """Execute the worker's commands until the worker is gone.
 
-    A command is a dict with the action under `do`: `load` opens an ONNX file under the id in `graph`, `run` runs that
-    graph, and `drop` frees the `graphs`. Each message also carries named groups of arrays, here only the group
-    `arrays`.
+    A command is a dict with the action under `do`: `load` opens an ONNX file under the id in `graph`, `run` computes
+    the `outputs` of that graph, and `drop` frees the `graphs`. Each message also carries named groups of arrays, here
+    only the group `arrays`.
 
     `open_session` takes the file's bytes, the provider and the thread count, and returns an object with the `run`
     method of an InferenceSession.
@@ -53,7 +53,7 @@ def serve(open_session: Callable[[bytes, str, int], Any]) -> None:
                 dropped_ids = command["graphs"]
                 sessions = {graph_id: session for graph_id, session in sessions.items() if graph_id not in dropped_ids}
         except Exception as error:
-            # `trial` is False for a real request. Its error text could quote private inputs, so only the type is sent.
+            # `trial` marks a test run. A real request's error could quote private inputs, so only its type is sent.
             error_text = clean_error_message(str(error)) if command.get("trial", True) else ""
             error_text = error_text or type(error).__name__
         pipe.send(

@@ -157,7 +157,7 @@ class UserCodeHost:
         The public `seed` is used only if nothing indicates that the code adds noise. If the call itself loads a noise
         library, _SeedWasPublic is raised, and the parent repeats the request in a new process.
         """
-        protect_flower_noise()
+        protect_flower_noise()  # Flower's modules for privacy noise get a secret generator of their own
         self.secret_seeds |= noise_uses_global_generators()
         if self.secret_seeds:
             self.current_activity = name
@@ -173,9 +173,9 @@ class UserCodeHost:
 class LearnerHost(UserCodeHost):
     """Hosts the instances of one job's Learner.
 
-    There is one for each slot (a node's numbered part of the training data), and one for central evaluation. If
-    `setup["flower"]` is set, the user's code is a client for the federated learning framework Flower, and is wrapped as
-    a Learner.
+    There is one for each slot (a node's numbered part of the training data), and one that only evaluates for the whole
+    job (`central`). If `setup["flower"]` is set, the user's code is a client for the federated learning framework
+    Flower, and is wrapped as a Learner.
     """
 
     def __init__(self, setup: Mapping[str, Any]) -> None:
@@ -186,6 +186,7 @@ class LearnerHost(UserCodeHost):
         # Each instance gets its own copy of the project's Python modules. Flower clients share them, as under Flower.
         self._modules = ProjectModules("" if setup["flower"] else self.folder)
         self._import_rng = ImportRngState()
+        """Gives each import of the project the same random numbers, so that the copies agree on what they draw."""
         self._shapes: dict[str, tuple[int, ...]] | None = None
         """The shapes of the first instance's initial weights."""
 
@@ -199,7 +200,8 @@ class LearnerHost(UserCodeHost):
         """
         learner = self._get_learner(request)
         examples = self._count_examples(learner) if request["count"] else 0
-        # Only a TorchLearner has `uses_our_loop`. Its class is not imported here, because that would import torch.
+        # Recognise a TorchLearner by its attribute `uses_our_loop`, because importing its class would import torch.
+        # `per_row` means that the job trains with DP-SGD.
         if examples and hasattr(learner, "uses_our_loop") and (check_setup := getattr(learner, "_check_setup", None)):
             self._call_seeded("TorchLearner", partial(check_setup, private=request.get("per_row", False)))
         description = {"examples": examples, "declarations": declarations_digest(learner)}
@@ -276,7 +278,7 @@ class LearnerHost(UserCodeHost):
             if setup["flower"]:
                 return values | {"examples": self._count_examples(learner)}, arrays
             return values, arrays
-        return {"seconds": time.perf_counter() - started_at}, {}
+        return {"seconds": time.perf_counter() - started_at}, {}  # the time limit has cut the block short
 
     def privacy(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
         """Return the names of the data sets that the Learner has asked for, and a (sampling rate, steps) schedule.
@@ -304,12 +306,12 @@ class LearnerHost(UserCodeHost):
                 returned = self._call_seeded("evaluate", lambda: learner.evaluate(groups["weights"]))
             examples, metrics = _require_pair("evaluate", returned, "(examples, metrics)")
             count = _require_count("evaluate", examples)
-            op_metrics = {**(_require_metrics("evaluate", metrics) if count else {}), "examples": float(count)}
-            return {"numbers": op_metrics, "seconds": time.perf_counter() - started_at}, {}
-        return {"seconds": time.perf_counter() - started_at}, {}
+            reply_metrics = {**(_require_metrics("evaluate", metrics) if count else {}), "examples": float(count)}
+            return {"numbers": reply_metrics, "seconds": time.perf_counter() - started_at}, {}
+        return {"seconds": time.perf_counter() - started_at}, {}  # the time limit has cut the block short
 
     def count_correct(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
-        """Evaluate under differential privacy."""
+        """Count the held-out examples and the correct answers, for an evaluation under differential privacy."""
         learner = _require_built_in_loop(self._get_learner(request))
         started_at = time.perf_counter()
         with _time_limit(request["trial_s"]):
@@ -318,7 +320,7 @@ class LearnerHost(UserCodeHost):
                 "numbers": {"examples": float(examples), "correct": float(correct)},
                 "seconds": time.perf_counter() - started_at,
             }, {}
-        return {"seconds": time.perf_counter() - started_at}, {}
+        return {"seconds": time.perf_counter() - started_at}, {}  # the time limit has cut the block short
 
     def opened_weights(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
         """Return the names of the weights files whose paths the user's code has asked for."""
@@ -499,6 +501,7 @@ def _require_fraction(value: object) -> float:
 
 
 def _require_metrics(method_name: str, metrics: object) -> dict[str, float]:
+    """Validate the metrics from the user's code, and give them the names under which they are sent."""
     try:
         return to_op_metrics(metrics, training=method_name == "train")
     except ValueError as error:
@@ -601,7 +604,7 @@ def _resource_usage() -> dict[str, float]:
     process_usage = resource.getrusage(resource.RUSAGE_SELF)
     children = resource.getrusage(resource.RUSAGE_CHILDREN)
     peak = process_usage.ru_maxrss
-    with contextlib.suppress(OSError), open("/proc/self/status") as file:  # on Linux ru_maxrss begins with the parent's
+    with contextlib.suppress(OSError), open("/proc/self/status") as file:  # Linux's ru_maxrss may be the parent's
         peak = next((1024 * int(line.split()[1]) for line in file if line.startswith("VmHWM:")), 1024 * peak)
     return {
         "cpu_s": process_usage.ru_utime + process_usage.ru_stime + children.ru_utime + children.ru_stime,

@@ -1,4 +1,4 @@
-"""The entry script of the child process in which a worker runs a user's training or aggregation code.
+"""The entry script of the child process in which a job's worker process runs a user's training or aggregation code.
 
     python launch.py PACKAGES_JSON PARENT_PID SOCKET_FD STACK_FD
 
@@ -51,8 +51,9 @@ def _run(packages: str, parent_pid: int, socket_fd: int, stack_fd: int) -> None:
 
     def open_host(setup: Any) -> child.UserCodeHost:
         """Return the object that loads the user's code and answers requests, given the worker's first message."""
+        # Let pdb read its commands through the parent process, if that has a terminal.
         breakpoints.install(socket_fd, setup["terminal"])
-        if setup["section"] == "strategy":
+        if setup["section"] == "strategy":  # this section of the job file names aggregation code
             from fog_learning.training.process.strategy_child import StrategyHost
 
             return StrategyHost(setup)

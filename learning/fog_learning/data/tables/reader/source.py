@@ -1,6 +1,4 @@
-"""The interface and the size limits that the readers of training data in all table formats (CSV, Parquet, JSON Lines
-and xlsx) share.
-"""
+"""The common interface and size limits of the readers of training data in CSV, Parquet, JSON Lines and xlsx files."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """The server's record of which moved training rows each trainer has used, so that each is processed exactly once.
 
 In network-aware learning (Tu et al. 2020), the trainer at which rows arrive, their owner, may send them to another
-trainer. When the server gives that receiver up as lost, the owners need to know which rows to take back. A "portion"
+trainer. When the server declares that receiver lost, the owners need to know which rows to take back. A "portion"
 (`RowPortion`) is a group of sent rows that are processed in one round. A trainer is identified by its slot, the number
 of its part of the data, and its update "counts" if the server aggregates it.
 """
@@ -23,7 +23,7 @@ HISTORY_ROUNDS: Final = 8
 class LostTrainers(Struct):
     """The part of the server's state that tracks lost trainers.
 
-    A trainer starts a new generation each time that it is given up, and an update counts only in the generation in
+    A trainer starts a new generation each time that it is declared lost, and an update counts only in the generation in
     which it was made.
     """
 
@@ -32,7 +32,7 @@ class LostTrainers(Struct):
     used_portions: dict[int, dict[int, RowPortions]] = field(default_factory=dict, name="used")
     """The portions in the updates that counted in recent rounds, by slot and then by round."""
     lost_in_round: dict[int, int] = field(default_factory=dict, name="given_up")
-    """The round in which each slot's trainer was given up."""
+    """The round in which each slot's trainer was declared lost."""
 
     def mark_lost(self, slot: int, round_number: int, update_counts: bool = True) -> None:
         """Record that the slot's trainer is lost. `update_counts` says whether its update of this round counts."""
@@ -42,12 +42,13 @@ class LostTrainers(Struct):
             portion for round_portions in self.used_portions.get(slot, {}).values() for portion in round_portions
         )
         previous = self.lost_by_slot.get(slot)
-        # Owners treat portions from before `known_from` as used. It goes back to the slot's oldest remembered update,
-        # because rows may have waited many rounds for the slot to be sampled.
-        known_from = min(self.used_portions[slot], default=round_number) if slot in self.used_portions else 0
+        # The list of used portions is complete from `known_from_round` on, and owners assume that all older ones were
+        # used. That round is HISTORY_ROUNDS back, or that of the slot's oldest remembered update if this is earlier,
+        # because rows may have waited many rounds for the slot to be chosen for training.
+        oldest_update_round = min(self.used_portions[slot], default=round_number) if slot in self.used_portions else 0
         self.lost_by_slot[slot] = LostTrainer(
             generation=previous.generation + 1 if previous else 1,
-            known_from_round=max(0, min(known_from, round_number - HISTORY_ROUNDS + 1)),
+            known_from_round=max(0, min(oldest_update_round, round_number - HISTORY_ROUNDS + 1)),
             used_portions=tuple(portions),
         )
         self.lost_in_round[slot] = round_number
@@ -79,8 +80,8 @@ class LostTrainers(Struct):
     def accepts_update(self, slot: int, generation: int, round_number: int) -> bool:
         """Whether the slot's update for this round may count.
 
-        A generation later than the one known here was started by a server that has since been lost. It is adopted, but
-        with this server's record of the trainer's updates.
+        A generation later than the one known here was started by an earlier server, which has since failed. This server
+        adopts the generation, but announces the portions that it has recorded itself.
         """
         lost_record = self.lost_by_slot.get(slot)
         if generation > (lost_record.generation if lost_record else 0):
