@@ -174,7 +174,7 @@ def init(
     nodes = [_parse_node(text) for text in node or []]
     operators = [_parse_operator(text) for text in operator or []]
     existing_members = members_in(out)
-    if not any(agent.tier == "cloud" for agent in nodes):
+    if not any(member.tier == "cloud" for member in nodes):
         existing_cloud_nodes = [member for member in existing_members if member.tier == "cloud"]
         nodes += existing_cloud_nodes or [Member("cloud-1", "node", "cloud", "cloud")]
     # Only operators have a role, and one whom the coordinator's configuration no longer admits has none.

@@ -110,14 +110,12 @@ def value_updates(backend: ArrayBackend, task: str, inputs: dict[str, Any], para
         update_indices = [updates[player].slot for player in sorted(coalition)]
         model = reference_weights
         if update_indices:
-            coalition_inputs = {
+            subset = {
                 "like": reference_weights,
                 **{f"add{position}": inputs[f"add{i}"] for position, i in enumerate(update_indices)},
             }
             counts = {f"n{position}": params[f"n{i}"] for position, i in enumerate(update_indices)}
-            model = combine(backend, task, coalition_inputs, {**params, **counts, "updates": len(update_indices)})[0][
-                "weights"
-            ]
+            model = combine(backend, task, subset, {**params, **counts, "updates": len(update_indices)})[0]["weights"]
         _, evaluation = evaluator.run("evaluate", task, {"weights": model}, {"round": params["round"]})
         scores = evaluation_metrics(evaluation)
         scores = job_metrics.for_round_record(scores) if job_metrics else scores

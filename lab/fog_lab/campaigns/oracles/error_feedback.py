@@ -91,8 +91,8 @@ class ErrorFeedbackOracle:
         Among its inputs, `reference` and `weights` are the model before and after training, `rest` the residual, and
         `known` the last change of the model, which some codecs need. It outputs the new `rest` and the `coded` update.
         """
-        vector_layout = self._form
-        known_vector = vector_layout.unpack(inputs["known"])[0] if "known" in inputs else None
+        layout = self._form
+        known_vector = layout.unpack(inputs["known"])[0] if "known" in inputs else None
         encoding = EncodingRecord(
             task,
             int(params["round"]),
@@ -100,11 +100,9 @@ class ErrorFeedbackOracle:
             digest_of(inputs["rest"]) if "rest" in inputs else 0,
             digest_of(outputs["rest"]),
             digest_of(outputs["coded"]),
-            vector_layout.flatten(inputs["weights"]).astype(np.float64) - vector_layout.flatten(inputs["reference"]),
+            layout.flatten(inputs["weights"]).astype(np.float64) - layout.flatten(inputs["reference"]),
             # Decode the update without CALL_TENSOR, which is no part of the model.
-            vector_layout.unpack(outputs["coded"].only({CALL_TENSOR}, inside=False), None, known_vector)[0].astype(
-                np.float64
-            ),
+            layout.unpack(outputs["coded"].only({CALL_TENSOR}, inside=False), None, known_vector)[0].astype(np.float64),
             float(np.linalg.norm(outputs["rest"][RESIDUAL_KEY])),
         )
         self.updates[encoding.coded] = self._by_residual[encoding.new_residual] = encoding
