@@ -63,7 +63,7 @@ if TYPE_CHECKING:
     from foglearn.sweeps import SweepRun as SweepRun
     from foglearn.sweeps import sweep as sweep
 
-deprecation.install()
+deprecation.install()  # lets modules that have moved be imported by their old names
 
 _NAMES_BY_MODULE: Final = {
     "fog_common.errors": ("ConfigError", "FogError", "JobFailed", "Refused", "TimedOut", "Unreachable"),

@@ -82,6 +82,7 @@ def ship_projects(
             files_by_folder[folder] = project_files(folder, log, name)
             archives[folder] = pack(files_by_folder[folder])
         _check_entry(folder, project_entry_point, files_by_folder[folder], name)
+        # The job refers to the archive only by its digest and size.
         project = ShippedProject(file=stored_file(archives[folder]), entry=project_entry_point)
         if not unsigned:
             project = sign_code(project, read_key(key or client.settings.signing_key))
@@ -216,8 +217,8 @@ def _check_syntax(path: Path, source: bytes) -> None:
 
 def _check_entry(folder: Path, entry: str, files: dict[str, bytes], section: str) -> None:
     """Raise ConfigError if the module of an entry point, such as "import train:Mine", exists but is not shipped."""
-    module = entry.partition(" ")[2].partition(":")[0].replace(".", "/")
-    for name in (f"{module}.py", f"{module}/__init__.py"):
+    module_path = entry.partition(" ")[2].partition(":")[0].replace(".", "/")
+    for name in (f"{module_path}.py", f"{module_path}/__init__.py"):
         if name not in files and os.path.lexists(folder / name):
             raise ConfigError(
                 f"{section}: {folder / name} would not be shipped, "

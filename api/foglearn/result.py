@@ -42,7 +42,7 @@ class Result:
         job: The job's name.
         metrics: The metrics of this model.
         digest: The digest of the weights; '' if the nodes share none.
-        version: NAME:N of the job's last model in the registry; '' if it is not there.
+        version: NAME:N of the job's last model in the model registry; '' if it is not there.
         privacy: The job's privacy protections, with `epsilon_spent` and `delta` for differential privacy; None if it
             had none. If the job started from another model, `privacy.lineage` has the guarantee of both together.
         problems: What went wrong although the job has a model, each as a sentence with its remedy.
@@ -220,7 +220,7 @@ def _download_to_folder(client: Client, folder: Path, digest: str) -> memoryview
     store = FolderFileStore(folder)
     fetch_into(client, digest, store)
     with store.path(digest).open("rb") as file:
-        store.delete(digest)
+        store.delete(digest)  # the open file stays readable
         return map_file(file) if is_large(os.fstat(file.fileno()).st_size) else memoryview(file.read())
 
 

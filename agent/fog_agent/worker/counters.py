@@ -75,6 +75,7 @@ class UsageCounter:
         first_index = self._reported_count
         self._reported_count += len(self._snapshots)
         self._snapshots = []
+        # `work` is the energy of computing, sending and receiving together.
         return Usage(snapshots, first_index, self._preparing_j, joules.work - self._preparing_j).keep_newest(MAX_ITEMS)
 
     def _snapshot(self, joules: EnergyBreakdown) -> UsageSnapshot:
@@ -162,6 +163,7 @@ class WorkerMetrics:
             "spool_bytes": float(host.spooled_bytes),  # sent messages that are kept for resending
             "ops_queued": float(max(0, self.pending_ops - 1)),
         }
+        # The timer that waits for acknowledgements also estimates the bandwidth.
         if host.outbox.ack_timer.bandwidth_bytes_per_second is not None:
             gauges["bandwidth_bytes_per_second"] = host.outbox.ack_timer.bandwidth_bytes_per_second
         if self._step_s is not None:
@@ -171,6 +173,7 @@ class WorkerMetrics:
             **{SENT_COUNTER_BY_USE[use]: float(count) for use, count in self.sent_bytes.items() if count},
             **host.counters,
             **host.outbox.ack_timer.counters,
+            # The endpoint sends and receives the host's messages.
             **{f"rejected_{reason}_total": float(n) for reason, n in host.endpoint.rejected.items()},
             **{name: float(n) for name, n in host.endpoint.counters.items()},
         }

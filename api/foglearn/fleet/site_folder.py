@@ -25,7 +25,7 @@ def site_path(folder: Path, site: str) -> Path:
 
 
 def sites_in(folder: Path) -> dict[str, Listeners]:
-    """Return the listeners of each site that earlier runs have set up."""
+    """Return the host and ports of the broker of each site that earlier runs have set up."""
     return {
         conf.parent.name.removeprefix("site-"): Listeners.from_conf(conf.read_text(encoding="utf-8"))
         for conf in sorted(folder.glob("site-*/mosquitto.conf"))
@@ -38,6 +38,7 @@ def parse_site_listeners(text: str) -> Listeners:
     The given port is for login by certificate, and the next one for login by password.
     """
     host, port = mosquitto.parse_listen_address(text)
+    # `reachable_address` changes only a wildcard such as 0.0.0.0, to which no node could connect.
     if mosquitto.reachable_address(host) != host or port == 65_535:
         raise ConfigError(
             f"--site: {text!r} must be the address of the site's broker, with room for a second port after its own"
@@ -63,6 +64,7 @@ def write_site_folder(
         copies |= {f"{name}.crt": Path(files.certificate), f"{name}.key": Path(files.key)}
     texts = {name: source.read_text(encoding="utf-8") for name, source in copies.items()}
     texts |= {"acl": acl, "passwords": mosquitto.password_file(passwords)}
+    # The empty argument leaves out mosquitto's dynamic security plugin.
     texts["mosquitto.conf"] = (
         mosquitto.configuration(listeners, SITE_FOLDER, "") + "\n" + mosquitto.bridge_config(site, cloud, SITE_FOLDER)
     )

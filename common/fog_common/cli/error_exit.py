@@ -27,7 +27,7 @@ def report_error(error: Exception, argv: Sequence[str], program: str, prefix: st
     """
     if "--debug" in argv:
         traceback.print_exception(error)
-    error = missing_extra_error(error) or error
+    error = missing_extra_error(error) or error  # a failed optional import should name the pip extra to install
     code = error.exit_code if isinstance(error, FogError) else 1
     displayed_error = error if isinstance(error, FogError) else json_envelope.internal_error(error, program)
     if "--json" in argv:
@@ -39,7 +39,7 @@ def report_error(error: Exception, argv: Sequence[str], program: str, prefix: st
 
 def usage_error(error: Exception, program: str) -> ConfigError | None:
     """Convert a usage error from typer into a `ConfigError` that points to `--help`. Return None for other errors."""
-    format_message = getattr(error, "format_message", None)
+    format_message = getattr(error, "format_message", None)  # typer's usage errors have this method
     if format_message is None:
         return None
     context = getattr(error, "ctx", None)

@@ -32,7 +32,7 @@ def generate_key_pem() -> bytes:
 def load_private_key(content: bytes, passphrase: Callable[[], str] = str) -> Ed25519PrivateKey:
     """Load an Ed25519 key from the content of an OpenSSL (PKCS #8) or OpenSSH key file.
 
-    `passphrase` is called only if the key is encrypted.
+    `passphrase` is called only if the key is encrypted. The default, `str`, returns an empty one.
 
     Raises:
         ValueError: The key cannot be loaded. The message gives the reason.
@@ -66,6 +66,7 @@ def public_key_line(key: Ed25519PrivateKey) -> str:
 
 
 def sign_code(module: Code, key: Ed25519PrivateKey) -> Code:
+    """Return a copy of the module or project with its signature and the public key."""
     return replace(module, key=public_key_line(key), signature=key.sign(module.signed_bytes).hex())
 
 

@@ -22,6 +22,7 @@ def redact_url_secrets(text: str, url: str) -> str:
         fragment for secret in raw_secrets | decoded_secrets for fragment in re.split(r"[@:/?#&;=\[\]\s]", secret)
     }
     # A short form matches only where no letter or digit is next to it, so that parts of ordinary words are not hidden.
+    # Unlike a word boundary, `[^\W_]` does not count the underscore as a letter.
     patterns = [
         rf"(?<![^\W_]){re.escape(form)}(?![^\W_])" if len(form) < 6 else re.escape(form)
         for form in sorted(full_forms | fragments, key=len)

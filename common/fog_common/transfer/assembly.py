@@ -1,7 +1,8 @@
 """Reassembles an incoming blob (a large byte string, such as model weights) from its chunks, and hashes it.
 
 The sender first announces the blob in an *offer*, whose `ManifestEntry` gives its digest, its size, its chunk size and
-the number by which its chunks refer to it. The digest is normally a BLAKE3 hash, but may be a plain one-time name.
+the number by which its chunks refer to it. The digest is normally a BLAKE3 hash. A blob that is sent only once may
+instead have a name that says nothing about its content.
 
 A sender cannot exhaust the memory by announcing a huge blob. Whatever size was announced, and in whatever order the
 chunks come, a blob takes at most three times the bytes that have arrived, plus the size of the blob that the same
@@ -124,6 +125,7 @@ class BlobAssembly:
         if index != self.contiguous_chunks:
             self.out_of_order[index] = content
             return reveals_gap
+        # After `rechunk`, the start of this chunk may be stored already.
         self._append(content[self.filled_bytes - index * self.chunk_bytes :])
         while (next_chunk := self.out_of_order.pop(self.contiguous_chunks, None)) is not None:
             self._append(next_chunk)
@@ -186,7 +188,8 @@ class StreamedBlobAssembly(BlobAssembly):
         self._sink = self._open_sink()
 
     def add(self, index: int, content: memoryview) -> bool:
-        # A chunk much further ahead is not written yet, because its few bytes could cost a huge page of memory.
+        # Write an early chunk at once only if its index is at most twice the number of chunks received. One further
+        # ahead waits, because its few bytes could make the kernel allocate a whole huge page.
         if self.contiguous_chunks < index <= 2 * (self.contiguous_chunks + len(self.out_of_order)):
             self._sink.write(index * self.chunk_bytes, content)
             content = memoryview(b"")

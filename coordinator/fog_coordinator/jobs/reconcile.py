@@ -38,6 +38,10 @@ class Reconciler:
     """Starts waiting jobs, runs their preflight, and keeps the tables of placed jobs in line with their nodes."""
 
     def __init__(self, fleet_state: FleetState) -> None:
+        """`fleet_state` holds all nodes and jobs, and the coordinator's timeouts and limits (`rules`).
+
+        Its `desired_state` tracks what each node is told to run, and `reindex_job` brings that up to date.
+        """
         self._fleet_state = fleet_state
 
     def admit_waiting_jobs(self, now: float) -> None:
@@ -70,6 +74,7 @@ class Reconciler:
             job, job.participants() if entry.unsettled_assignments is None else nodes
         ):
             fleet_state.reindex_job(now, job)
+        # Leave the table alone while some node may know a newer one than the coordinator does.
         if (
             job.state not in PLACED_STATES
             or fleet_state.desired_state.may_have_newer_table(job)
@@ -82,6 +87,7 @@ class Reconciler:
             change_tree_if_cheaper(now, entry, fleet_state)
         on_changed_nodes = (assignment for node in nodes for assignment in job.assignment_index.on_node(node))
         assignments = job.assignment_index.in_order([*entry.watched_assignments, *on_changed_nodes])
+        # The job's result needs each node's input statistics if the nodes scale their data separately.
         record_node_scales(job, fleet_state.node_table, {assignment.node for assignment in assignments})
         is_training = job.state == RUNNING and not job.serves
         if is_training and (reason := all_workers_failed_reason(job, fleet_state.node_table)):
@@ -94,19 +100,21 @@ class Reconciler:
             fleet_state.log(now, job, text)
         if view_raised or log_lines:
             fleet_state.write_job(job)
-        # The root task, which makes rounds final, may repeat rounds after a restart.
+        # The root task, which makes rounds final, may repeat rounds if it has restarted in this view.
         root = job.assignment_of(job.root)
         if view_raised and root is not None and root.live_since_view == job.view:
             entry.history.last_reported_round = 0
         unsettled = [
             assignment for assignment in assignments if not assignment.is_settled or self._is_leaving(assignment.node)
         ]
+        # A moving task has a `successor`, the node that prepares to take it. After the move it fetches its checkpoint
+        # from the node `checkpoint_source`.
         moves = []
         for assignment in unsettled:
             leaving_nodes = list(filter(self._is_leaving, assignment.nodes))
             if leaving_nodes or assignment.successor or assignment.checkpoint_source:
                 moves.append((assignment.task, assignment.successor, assignment.checkpoint_source, leaving_nodes))
-        # Reindexing updates what each node is told to run, which is needed only if one of these has changed.
+        # What the nodes are told to run needs an update only if one of these has changed.
         indexed_state = (job.state, job.view, moves)
         if indexed_state != entry.indexed_state:
             fleet_state.reindex_job(now, job)
@@ -130,7 +138,7 @@ class Reconciler:
         Return False if it has failed.
         """
         job, fleet_state = entry.job, self._fleet_state
-        if not job.view:
+        if not job.view:  # it has no table yet
             return True
         if job.serves:
             start_serving_if_ready(now, job, fleet_state)
@@ -142,19 +150,22 @@ class Reconciler:
             return self._refuse_job(now, entry, problems)
         pending, problems = preflight(job, fleet_state.node_table)
         if problems:
-            if text := place_root_elsewhere(job, fleet_state.node_table, fleet_state.occupied_by_others(job)):
-                fleet_state.raise_view(now, job, text)
+            # If the root's node forbids the job's aggregation strategy, another node may allow it.
+            if log_line := place_root_elsewhere(job, fleet_state.node_table, fleet_state.occupied_by_others(job)):
+                fleet_state.raise_view(now, job, log_line)
                 return True
             if not any(pending_node.online for pending_node in pending):
                 return self._refuse_job(now, entry, problems)
         skipped_nodes = skippable_nodes(now, job, entry.file, pending, fleet_state.rules)
-        if skipped_nodes is not None and not problems:
-            if text := replan(
+        if skipped_nodes is not None and not problems:  # None means that the job must wait for the pending nodes
+            # The workers' measurements may show that another placement, or another cut of the model, is better.
+            if log_line := replan(
                 job, entry.file, entry.method, fleet_state.node_table, fleet_state.occupied_by_others(job)
             ):
-                fleet_state.raise_view(now, job, text)  # the workers' job file has changed, if not their table
+                fleet_state.raise_view(now, job, log_line)  # the workers' job file has changed, if not their table
                 return True
             try:
+                # A job written for the Flower framework takes on the aggregation strategy of its app.
                 if strategy_line := apply_flower_strategy(entry, fleet_state.node_table):
                     fleet_state.raise_view(now, job, strategy_line)
                     return True
@@ -167,15 +178,15 @@ class Reconciler:
             job.reason = ""
             job.worker_crashes = {}
             fix_shared_facts(job, fleet_state.node_table)
-            recompute_layout(entry)
+            recompute_layout(entry)  # encoding categorical columns may have changed the shapes of the model's arrays
             # This line says whether the base (the frozen weights) is sent. That is moot if the method's settings name
             # the layers to share.
             if base_line := agree_on_base(job, fleet_state.node_table):
                 _, method_settings = plan_of(entry.file)
                 if not entry.method.shared(method_settings):
                     fleet_state.log(now, job, base_line)
-            for text in flattened_column_warnings(job, fleet_state.node_table):
-                fleet_state.log(now, job, text)
+            for log_line in flattened_column_warnings(job, fleet_state.node_table):
+                fleet_state.log(now, job, log_line)
             node_count = len(job.participants())
             if skipped_nodes:
                 passed = f"{node_count - len(skipped_nodes)} of {node_count} nodes, without {', '.join(skipped_nodes)}"

@@ -41,6 +41,8 @@ def place_by_rank(
 ) -> tuple[dict[str, Node], str | None]:
     """Put each free task on its best-ranked candidate, spreading several tasks over the nodes of a tier.
 
+    The tiers are the levels of the network: thing, edge, fog and cloud.
+
     If a task does not fit beside those placed before it, all tasks are placed together by a search, which is exact up
     to MAX_EXACT_ASSIGNMENTS combinations.
 
@@ -86,7 +88,7 @@ class _MemoryCheck:
         needs = [self.needs[task] for task, task_node in chosen.items() if task_node.node == node.node]
         if node.node in self.data_task_bytes:
             needs.append(self.data_task_bytes[node.node])
-        return worker_bytes(needs)
+        return worker_bytes(needs)  # less than their sum, because the tasks share one process
 
     def fits(self, chosen: Mapping[str, Node], node: Node) -> bool:
         free_bytes = node.free_bytes
@@ -114,6 +116,7 @@ def _place_jointly(
         name: sorted(candidates_by_task[name], key=lambda node: node_sort_key(node, memory.data_task_bytes))
         for name in names
     }
+    # The search needs at most two steps for each complete assignment.
     return find_feasible_assignment(names, ranked_candidates, memory.all_fit, 2 * MAX_EXACT_ASSIGNMENTS)
 
 
@@ -156,6 +159,7 @@ def choose_placement(
             return PlacementChoice(reason=f"no node is free that is {describe_constraints(constraints)} (placement)")
     elif fallback_node is not None:
         candidates_by_task = {task.task: candidates_by_task[task.task] or [fallback_node] for task in tasks}
+    # The roles that are bound to a slot are those of the data tasks.
     data_worker_bytes = worker_bytes(needs.get(role.name, 0) for role in method.roles if role.bound == "slot")
     ranked_nodes, shortage = place_by_rank(tasks, candidates_by_task, roster, needs, data_worker_bytes)
     if not planner.can_plan(file):
@@ -176,7 +180,9 @@ def choose_placement(
         allowed_nodes=_candidate_names(candidates_by_task),
     )
     if not result.plans:
+        # The planner words a shortage of memory as "... needs N MB".
         lacks_memory = result.reason is not None and " needs " in result.reason
+        # `is_automatic` says that the job file asks the planner to choose the nodes or the cut.
         if planner.is_automatic(file) or lacks_memory:
             return PlacementChoice(reason=result.reason)
         return PlacementChoice(ranked_nodes)
@@ -189,7 +195,7 @@ def choose_placement(
 
 
 def node_profiles(roster: Sequence[str], nodes_by_name: Mapping[str, Node]) -> list[NodeProfile]:
-    """Return the planner's profile of each named node. One that was never seen gets default values."""
+    """Return the planner's profile of each named node, from the `facts` that it has reported or else defaults."""
     return [NodeProfile(name, nodes_by_name[name].facts if name in nodes_by_name else None) for name in roster]
 
 
@@ -209,7 +215,7 @@ def _lift_memory_limits(profiles: Iterable[NodeProfile], job_nodes: set[str]) ->
 
 def current_plan(file: JobFile, method: Method, job: Job, nodes_by_name: Mapping[str, Node]) -> PlacementPlan | None:
     """Return the job's current placement as a plan, costed with the latest measurements, or None if it has none."""
-    if job.plan is None and not job.blocks:
+    if job.plan is None and not job.blocks:  # `blocks` has the workers' measurements of a custom model
         return None
     current_nodes = {
         assignment.task: [nodes_by_name[assignment.node]]
@@ -218,13 +224,14 @@ def current_plan(file: JobFile, method: Method, job: Job, nodes_by_name: Mapping
     }
     if not current_nodes or len(current_nodes) < sum(assignment.binding == "free" for assignment in job.assignments):
         return None
-    fixed_file = replace(file, method={**file.method, **job.planned_settings})
-    roster = [profile.without_memory_limit() for profile in node_profiles(job.roster, nodes_by_name)]
+    # Pin the settings of the method that the planner has chosen, such as the cut.
+    pinned_file = replace(file, method={**file.method, **job.planned_settings})
+    data_profiles = [profile.without_memory_limit() for profile in node_profiles(job.roster, nodes_by_name)]
     candidates = [profile.without_memory_limit() for profile in _candidate_profiles(current_nodes)]
     result = planner.best_plans(
-        fixed_file,
+        pinned_file,
         method,
-        roster,
+        data_profiles,
         candidates,
         keep=1,
         block_reports=job.blocks,
@@ -271,9 +278,9 @@ def moves_while_running(
     """
     if file.placement is None or job.plan is None:
         return {}
-    fixed_file = replace(file, method={**file.method, **job.planned_settings})
-    current = current_plan(fixed_file, method, job, nodes_by_name)
-    best = _best_plan(fixed_file, method, job, nodes_by_name, candidates_by_task)
+    pinned_file = replace(file, method={**file.method, **job.planned_settings})
+    current = current_plan(pinned_file, method, job, nodes_by_name)
+    best = _best_plan(pinned_file, method, job, nodes_by_name, candidates_by_task)
     if current is None or best is None:
         return {}
     moves = {task: node for task, node in best.node_by_task.items() if current.node_by_task.get(task) != node}
@@ -288,12 +295,12 @@ def moves_while_running(
 def _best_plan(
     file: JobFile, method: Method, job: Job, nodes_by_name: Mapping[str, Node], candidates_by_task: CandidatesByTask
 ) -> PlacementPlan | None:
-    roster = [profile.without_memory_limit() for profile in node_profiles(job.roster, nodes_by_name)]
+    data_profiles = [profile.without_memory_limit() for profile in node_profiles(job.roster, nodes_by_name)]
     candidates = _lift_memory_limits(_candidate_profiles(candidates_by_task), job.participants())
     result = planner.best_plans(
         file,
         method,
-        roster,
+        data_profiles,
         candidates,
         keep=1,
         block_reports=job.blocks,

@@ -48,7 +48,7 @@ def fix_shared_facts(job: Job, node_table: NodeTable) -> None:
     if "learner" in job.spec:
         agree_on_learner(job, node_table)
         return
-    root = job.assignment_of(job.root)
+    root = job.assignment_of(job.root)  # of the root task, which closes the rounds and delivers the result
     if root is not None and (node := node_table.get(root.node)) is not None:
         profile = node.profile
         versions = {"foglearn": profile.version, "python": profile.python, **profile.libraries}
@@ -60,14 +60,18 @@ def fix_shared_facts(job: Job, node_table: NodeTable) -> None:
         {name: worker.layout for name, worker in workers_of(job, node_table).items()},
         root.node if root is not None else "",
     )
-    if job.inputs is None and (sets := example_sets(job, node_table)):
-        needs_vocabulary = any(example_set.columns for example_set in sets.get("", {}).values())
-        if not needs_vocabulary:  # otherwise vocabulary.py sets the inputs
-            job.inputs = raw_inputs(job, sets)
+    if job.inputs is None and (summaries_by_dataset := example_sets(job, node_table)):
+        # The key "" is the main data set. `columns` is set only if some column is not plain numbers. The inputs then
+        # come from vocabulary.py, which encodes the categorical values of all nodes.
+        needs_vocabulary = any(summary.columns for summary in summaries_by_dataset.get("", {}).values())
+        if not needs_vocabulary:
+            job.inputs = raw_inputs(job, summaries_by_dataset)
 
 
 def raw_inputs(job: Job, sets: Mapping[str, Mapping[str, ExampleSummary]]) -> Inputs:
-    """Derive the model's inputs from the result of `example_sets`, before words are encoded by a vocabulary.
+    """Derive the shape, names and scaling of the model's inputs, before categorical columns are encoded.
+
+    `sets` is the result of `example_sets`. The inputs of any data sets besides the main one go into `others`.
 
     Raises:
         ConfigError: `derive_model_inputs` fails, or no node reports the job's `data.name`.
@@ -75,7 +79,9 @@ def raw_inputs(job: Job, sets: Mapping[str, Mapping[str, ExampleSummary]]) -> In
     data = _data_section(job)
     if "" not in sets:
         raise ConfigError(f"no node with data set {data.name} takes part")
-    inputs_by_dataset = {name: derive_model_inputs(data, examples.values()) for name, examples in sets.items()}
+    inputs_by_dataset = {
+        name: derive_model_inputs(data, summary_by_node.values()) for name, summary_by_node in sets.items()
+    }
     return replace(inputs_by_dataset.pop(""), others=inputs_by_dataset)
 
 
@@ -94,14 +100,12 @@ def flattened_column_warnings(job: Job, node_table: NodeTable) -> list[str]:
     if job.inputs is None:
         return []
     node_inputs = (
-        (name, example_set, job.inputs.for_dataset(data))
-        for data, examples in example_sets(job, node_table).items()
-        for name, example_set in examples.items()
+        (name, summary, job.inputs.for_dataset(data))
+        for data, summary_by_node in example_sets(job, node_table).items()
+        for name, summary in summary_by_node.items()
     )
     flattened_columns = {
-        name: columns_losing_precision(example_set, inputs)
-        for name, example_set, inputs in node_inputs
-        if inputs is not None
+        name: columns_losing_precision(summary, inputs) for name, summary, inputs in node_inputs if inputs is not None
     }
     return [
         f"{name}: after scaling, all its samples have nearly the same {format_list(columns)}, "
@@ -114,12 +118,12 @@ def flattened_column_warnings(job: Job, node_table: NodeTable) -> list[str]:
 def record_node_scales(job: Job, node_table: NodeTable, nodes: Iterable[str]) -> None:
     """Record each node's own input statistics (`data.scale: per_node`) for the job's result."""
     if job.inputs is not None and not job.inputs.shift:  # an empty shift means that there is no common scaling
-        node_examples = (
-            pair for examples in example_sets(job, node_table, nodes).values() for pair in examples.items()
+        node_summaries = (
+            pair
+            for summary_by_node in example_sets(job, node_table, nodes).values()
+            for pair in summary_by_node.items()
         )
-        job.node_moments |= {
-            name: example_set.moments for name, example_set in node_examples if example_set.moments is not None
-        }
+        job.node_moments |= {name: summary.moments for name, summary in node_summaries if summary.moments is not None}
 
 
 def late_worker_problem(job: Job, worker: WorkerState) -> str | None:
@@ -157,7 +161,7 @@ def late_worker_problem(job: Job, worker: WorkerState) -> str | None:
             f"its file of model.weights {name} is {worker.weights_digest or 'none'}, "
             f"but the job began with {job.initial_weights_digest}; copy it from another node and restart its agent"
         )
-    return base_mismatch(job, worker)
+    return base_mismatch(job, worker)  # compares the weights that stay frozen during training
 
 
 def _late_examples_problem(examples: ExampleSummary, inputs: Inputs) -> str | None:
@@ -188,13 +192,13 @@ def _late_examples_problem(examples: ExampleSummary, inputs: Inputs) -> str | No
 
 def _examples_mismatch(job: Job, node_table: NodeTable) -> str | None:
     """Return a problem unless each data set's examples have one form on all nodes, and a common scaling exists."""
-    sets = example_sets(job, node_table)
-    for name, examples in sets.items():
-        if reason := _shape_mismatch(name or _data_section(job).name, examples):
+    summaries_by_dataset = example_sets(job, node_table)
+    for name, summary_by_node in summaries_by_dataset.items():
+        if reason := _shape_mismatch(name or _data_section(job).name, summary_by_node):
             return reason
     try:
-        if sets and "retrain" not in job.spec:
-            raw_inputs(job, sets)
+        if summaries_by_dataset and "retrain" not in job.spec:
+            raw_inputs(job, summaries_by_dataset)
     except ConfigError as error:
         return str(error)
     return None
@@ -206,26 +210,23 @@ def _shape_mismatch(data: str, examples: Mapping[str, ExampleSummary]) -> str | 
     This compares their shape and columns, the kinds of the columns, the windows into which a time series is cut, the
     decoding of images or texts, and the data set's fixed scaling (`shift`).
     """
-    shape_groups = group_by_value(
-        {name: (example_set.shape, example_set.features) for name, example_set in examples.items()}
-    )
+    shape_groups = group_by_value({name: (summary.shape, summary.features) for name, summary in examples.items()})
     if len(shape_groups) > 1:
         representatives = [examples[nodes[0]] for nodes in shape_groups]
         groups = "; ".join(
             f"{_format_nodes_have(nodes)} {_describe_shape(examples[nodes[0]], *representatives)}"
             for nodes in shape_groups
         )
-        if any(example_set.image for example_set in representatives):
+        if any(summary.image for summary in representatives):
             return f"the nodes' images differ: {groups}; set model.input_shape, to which all are then resized"
         return (
             f"the nodes' examples differ: {groups}; give every node the same columns, "
             "or choose common ones with data.features"
         )
     kinds = {
-        name: dict(zip(example_set.features, column_kinds(example_set), strict=False))
-        for name, example_set in examples.items()
+        name: dict(zip(summary.features, column_kinds(summary), strict=False)) for name, summary in examples.items()
     }
-    has_columns = any(example_set.columns for example_set in examples.values())
+    has_columns = any(summary.columns for summary in examples.values())
     # By now all nodes have the same columns, so those of the first will do.
     columns = examples[shape_groups[0][0]].features if has_columns else ()
     for column in columns:
@@ -237,7 +238,7 @@ def _shape_mismatch(data: str, examples: Mapping[str, ExampleSummary]) -> str | 
                 "name its kind in data.kinds, or leave it out with data.ignore"
             )
     node_windows = sorted(
-        ((name, example_set.windows) for name, example_set in examples.items() if example_set.windows),
+        ((name, summary.windows) for name, summary in examples.items() if summary.windows),
         key=lambda pair: pair[1].period,
     )
     for node, windows in reversed(node_windows):
@@ -248,9 +249,7 @@ def _shape_mismatch(data: str, examples: Mapping[str, ExampleSummary]) -> str | 
                 "resample the rows to one rate, and write their times in one unit"
             )
     decoding_by_node = {
-        name: (example_set.image, example_set.text)
-        for name, example_set in examples.items()
-        if example_set.image or example_set.text
+        name: (summary.image, summary.text) for name, summary in examples.items() if summary.image or summary.text
     }
     decoding_groups = group_by_value(decoding_by_node)
     if len(decoding_groups) > 1:
@@ -262,7 +261,8 @@ def _shape_mismatch(data: str, examples: Mapping[str, ExampleSummary]) -> str | 
             f"the nodes read their images or texts in different ways: {groups}; "
             "name the column of a text in data.features"
         )
-    shift_groups = group_by_value({name: example_set.shift for name, example_set in examples.items()})
+    # A well-known data set has a fixed scaling where it is stored as bytes, so `shift` shows how a node stores it.
+    shift_groups = group_by_value({name: summary.shift for name, summary in examples.items()})
     if len(shift_groups) > 1:
         groups = "; ".join(
             f"{_format_nodes_have(nodes)} {'bytes' if examples[nodes[0]].shift else 'other values'}"
@@ -349,7 +349,7 @@ def _data_section(job: Job) -> Data:
 def example_sets(
     job: Job, node_table: NodeTable, nodes: Iterable[str] | None = None
 ) -> dict[str, dict[str, ExampleSummary]]:
-    """Return the workers' example summaries by data set and node.
+    """Return each node's summary of its examples (their shape, columns and statistics), by data set and node.
 
     The data set of the job's `data.name` comes first, and its key is the empty string. The others are those named in
     `data.views`, where each view is the features of one source.
@@ -360,10 +360,10 @@ def example_sets(
     for node, worker in workers_of(job, node_table, nodes).items():
         if worker.examples is None:
             continue
-        for example_set in (worker.examples, *worker.examples.other_datasets):
-            if example_set.data in by_dataset:
-                by_dataset[example_set.data][node] = example_set
-    return {data: examples for data, examples in by_dataset.items() if examples}
+        for summary in (worker.examples, *worker.examples.other_datasets):
+            if summary.data in by_dataset:
+                by_dataset[summary.data][node] = summary
+    return {data: summary_by_node for data, summary_by_node in by_dataset.items() if summary_by_node}
 
 
 def _describe_classes(classes: ClassSet) -> str:

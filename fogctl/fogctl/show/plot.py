@@ -79,6 +79,7 @@ def build_figure(status: JobStatus) -> Picture:
         groups = [shown_metrics[first : first + 2] for first in range(0, len(shown_metrics), 2)]
     chart_count = len(groups) + 2  # the last two are for bytes and energy
     figure = Figure(figsize=(16 if status.pairs else 8, 8 / 3 * chart_count), layout="constrained")
+    # `status.line` is a sentence about the job's progress.
     figure.suptitle(f"{status.job}: {status.method}, {status.line}")
     grid = figure.add_gridspec(1, 2 if status.pairs else 1)
     *metric_charts, traffic_axes, energy_axes = cast(
@@ -115,6 +116,7 @@ def build_figure(status: JobStatus) -> Picture:
     # The planes are the routes of the messages: up, down, device to device and broadcast.
     traffic_axes.set_ylabel(f"MB per round, all planes{lost_reports_remark}")
     has_energy = plot_series(energy_axes, "joules", "C2.-", "joules")
+    # The source says whether the energy was measured or modelled.
     energy_axes.set_ylabel(
         f"J of training per round\n({status.energy_j.source}){lost_reports_remark}" if has_energy else "energy unknown"
     )
@@ -128,7 +130,7 @@ def build_figure(status: JobStatus) -> Picture:
 
 def _twin_axes(first: Axes, count: int) -> list[Axes]:
     """Return `count` y axes that share one x axis. Those after the second are moved further to the right."""
-    all_axes = [first, *(first.twinx() for _ in range(count - 1))][:count]
+    all_axes = [first, *(first.twinx() for _ in range(count - 1))][:count]  # the slice is for a count of 0
     for index, axes in enumerate(all_axes[2:], start=1):
         axes.spines["right"].set_position(("axes", 1.0 + 0.15 * index))
     return all_axes

@@ -45,7 +45,7 @@ class LostPauseOperator:
         self._faults = schedule.faults
         self._inspect = inspect
         self._rng = random.Random(f"paused-{world.seed}")
-        self._started_at = world.kernel.now
+        self._started_at = world.kernel.now  # simulated time
         self._history: dict[int, dict[str, Any]] = {}
         """The rounds that were recorded in journals that have since been lost."""
         self.violations: list[str] = []
@@ -54,14 +54,14 @@ class LostPauseOperator:
         """Pause and resume the job, and return its last status with the rounds from all its journals."""
         world = self._world
         rng = self._rng
-        pause_at = rng.randint(1, world.status(self._job)["rounds"] // 2)
+        pause_after_round = rng.randint(1, world.status(self._job)["rounds"] // 2)
         self._wait_until(lambda: self._job_state() == RUNNING, limit_s)
-        older_journal = copy.deepcopy(world.coordinator.rows)
+        older_journal = copy.deepcopy(world.coordinator.rows)  # the rows of its database
 
         def is_pause_due() -> bool:
             if self._job_state() in ENDED_STATES:
                 return True
-            return self._job_state() == RUNNING and world.status(self._job)["round"] > pause_at
+            return self._job_state() == RUNNING and world.status(self._job)["round"] > pause_after_round
 
         self._wait_until(is_pause_due, limit_s)
         if not world.coordinator.request("job.pause", job=self._job).exit_code:
@@ -90,10 +90,12 @@ class LostPauseOperator:
         )
         world.coordinator.kill()
         world.coordinator.rows = copy.deepcopy(journal)
+        # A fault is given by its start in seconds, its kind, its node and its duration.
         new_faults = [Fault(0.0, "kill_coordinator", "", 2.0)]
         if self._rng.random() < 0.5:
             new_faults += [Fault(0.0, "power_loss", name, self._rng.uniform(1.0, 30.0)) for name in world.nodes]
         world.inject(Schedule(new_faults))
+        # In the overall schedule, the times count from its beginning.
         self._faults += [
             Fault(world.kernel.now - self._started_at, fault.kind, fault.node, fault.seconds) for fault in new_faults
         ]
@@ -113,12 +115,13 @@ class LostPauseOperator:
 
     def _stored_round(self, node: str) -> int | None:
         """Return the round at which the job is paused according to the node's disk, or None."""
-        table = self._world.nodes[node].disk.tables.get(self._job)
-        return None if table is None or table.pause is UNSET else table.pause.round
+        stored_job = self._world.nodes[node].disk.tables.get(self._job)
+        return None if stored_job is None or stored_job.pause is UNSET else stored_job.pause.round
 
     def _outlast_retention(self) -> None:
         """Stay paused for longer than nodes keep an unknown job's files, and check that the checkpoints survive."""
         world = self._world
+        # A node's `blobs` are the contents of its checkpoints, by job.
         holders = [name for name, node in world.nodes.items() if node.disk.blobs.get(self._job)]
         world.kernel.run(world.kernel.now + UNASSIGNED_RETENTION_S + TAKEOVER_LIMIT_S)
         task_nodes = {task["node"] for task in world.status(self._job)["tasks"]}
@@ -137,6 +140,7 @@ class LostPauseOperator:
     def _job_state(self) -> str:
         """Return the job's state, or '' while the coordinator is down or does not know the job."""
         coordinator = self._world.coordinator
+        # `core` is the state of the coordinator's process.
         is_known = coordinator.alive and coordinator.core is not None and self._job in coordinator.core.job_table
         return str(self._world.status(self._job)["state"]) if is_known else ""
 

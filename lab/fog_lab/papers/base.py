@@ -42,7 +42,7 @@ class ExperimentSettings(Struct, frozen=True, kw_only=True):
     env: Mapping[str, str] = field(default_factory=lambda: os.environ)
     run_live: Callable[[dict[str, Any], int, int], dict[str, Any]] | None = field(default=None, name="live")
     """Runs a job on real processes of this machine and returns its final status. None means that nothing runs live. Its
-    arguments are the job, the number of agents, and the number of sites that have their own broker.
+    arguments are the job, the number of agents, and the number of sites (local networks) with their own MQTT broker.
     """
     runner: Runner = field(default_factory=Runner)
     """Executes the runs that an experiment passes to `run_all`."""
@@ -170,7 +170,7 @@ class ExperimentOutcome(Struct, kw_only=True):
     plots: list[Plot | HeatMap | ImageGallery] = []
     animations: list[Animation] = []
     setting: dict[str, Any] = {}
-    """Sizes, steps, rates and seeds of the run."""
+    """The parameters that the report lists, such as sizes, step counts, learning rates and seeds."""
     assumptions: list[str] = []
     """Our choices where the paper leaves them open."""
     simulated: list[str] = []
@@ -292,6 +292,7 @@ def paired_difference(ours: Sequence[float], others: Sequence[float]) -> tuple[f
     differences = [a - b for a, b in zip(ours, others, strict=True)]
     if len(differences) < 2:
         return differences[0], float("-inf"), float("inf")
+    # Beyond the end of the table its last quantile is used, which makes the interval slightly too wide.
     degrees_of_freedom = min(len(differences) - 1, len(STUDENT_T_QUANTILES))
     half_width = STUDENT_T_QUANTILES[degrees_of_freedom - 1] * stdev(differences) / sqrt(len(differences))
     return fmean(differences), fmean(differences) - half_width, fmean(differences) + half_width

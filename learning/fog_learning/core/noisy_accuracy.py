@@ -1,8 +1,8 @@
 """Federated evaluation under differential privacy: a node's noisy result, and the accuracy with its error bar.
 
 A node releases one noisy number, the count of its correct answers, which changes by at most 1 if a held-out example is
-removed or replaced. Its partial result (its part of the evaluation) holds two means over `examples`, so the results of
-all nodes can be pooled by a weighted mean, like any other metric.
+removed or replaced. Its partial result (its part of the evaluation) holds that count and the variance of its noise,
+each divided by `examples`, so the results of all nodes can be pooled by a weighted mean, like any other metric.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ Z_95: Final = 1.959964
 MAX_DEVIATIONS: Final = 10.0
 """A bound, in standard deviations, that no draw of the noise reaches in practice."""
 MAX_VARIANCE: Final = 1e18
+"""The largest value of VARIANCE that is accepted from another node."""
 
 
 def noisy_partial_result(correct: int, examples: int, sigma: float, noise: float) -> Metrics:

@@ -7,9 +7,11 @@ backward pass. A method lists its custom ops in `Method.ops`; they need no entry
 
 An entry gives the op's function and its family, the group under which telemetry counts it. `engine="plain"` says that
 it needs only numpy. `flops` estimates one run from the op's params and the job's workload, whose `forward` and `batch`
-are the FLOPs of a forward pass of one example and of one batch. `strategy` passes the op a user's own aggregation code.
-`tells="rating"` says that it reveals evaluation results, and `rows` that it moves training examples between nodes, both
-of which a node's policy may forbid.
+are the FLOPs of a forward pass of one example and of one batch. The default, `weight_pass_flops`, is the cost of
+touching every weight once. `steps` gives the number of training steps in a run.
+
+`strategy` passes the op a user's own aggregation code. `tells="rating"` says that it reveals evaluation results, and
+`rows` that it moves training examples between nodes, both of which a node's policy may forbid.
 """
 
 from __future__ import annotations
@@ -73,6 +75,7 @@ _SHARED_OPS: Final = (
     op_from_function(
         "training.ops:evaluate_local", "evaluate", tells="rating", flops=lambda workload, params: workload.batch
     ),
+    # To adapt a model is to fine-tune it on one node's data.
     op_from_function("training.adaptation:adapt", "train", flops=adaptation_flops),
     op_from_function(
         "training.adaptation:evaluate_adapted",
@@ -122,7 +125,8 @@ _SHARED_OPS: Final = (
         engine="plain",
         flops=_buffered_round_flops,
     ),
-    # Compression of models and updates.
+    # Compression. Models and updates are coded as changes to a reference model that all nodes hold. `follow_changes`
+    # applies such changes, and `bind_changes` packs several into one value.
     op_from_function("compression.ops:first_reference", "train", engine="plain", strategy=True),
     op_from_function("compression.ops:code_change", "average", engine="plain", flops=codec_flops),
     op_from_function("compression.ops:follow_changes", "average", engine="plain"),
@@ -131,7 +135,9 @@ _SHARED_OPS: Final = (
     op_from_function("compression.ops:accumulate_coded", "average", engine="plain"),
     op_from_function("compression.ops:apply_sum", "average", engine="plain"),
     op_from_function("compression.ops:expand_update", "average", engine="plain"),
-    # Average consensus among the nodes of a cluster. The `public_` ops exchange compressed values.
+    # Average consensus among the nodes of a cluster. `pair` makes a node's initial value, `mix` does one iteration,
+    # `settle` returns the estimate, and `join` assembles a model from slices. `spread` measures the remaining
+    # disagreement from small projections (`sketch`). The `public_` ops exchange compressed values.
     op_from_function("protocols.tree.ops.consensus:pair", "consensus", engine="plain"),
     op_from_function("protocols.tree.ops.consensus:mix", "consensus", engine="plain"),
     op_from_function("protocols.tree.ops.public_copies:public_pair", "consensus", engine="plain", flops=codec_flops),
@@ -140,7 +146,8 @@ _SHARED_OPS: Final = (
     op_from_function("protocols.tree.ops.consensus:join", "consensus", engine="plain"),
     op_from_function("protocols.tree.ops.consensus:sketch", "consensus", engine="plain"),
     op_from_function("protocols.tree.ops.consensus:spread", "consensus", engine="plain"),
-    # Sharing training examples (rows) with other nodes, and offloading them.
+    # Sharing training examples (rows) with other nodes, and offloading them. `train_interval` trains on those that
+    # a node processes in one period of time.
     op_from_function("protocols.offload.sharing.ops:sample_rows", "other"),
     op_from_function("protocols.offload.sharing.ops:check_samples", "other"),
     op_from_function("protocols.offload.sharing.ops:share_rows", "other", rows=True),

@@ -36,7 +36,8 @@ def describe_dataset(name: str, path: str, headers_only: bool = False) -> Datase
     """Summarise the files at `path`, reading them as a job with default settings would.
 
     With `headers_only`, images and large arrays are not read, and an error is given in its `unsealed` form, which may
-    travel unencrypted. The result is marked `open` if the only error is an ambiguity that a job's settings can resolve.
+    travel unencrypted. If the only error is an ambiguity that a job's settings can resolve, the result has `open` set,
+    as in "an open question".
     """
     try:
         if headers_only:
@@ -47,7 +48,7 @@ def describe_dataset(name: str, path: str, headers_only: bool = False) -> Datase
     except DataError as error:
         is_ambiguous = isinstance(error, Unclear)
         problem = problem_of(error).unsealed if headers_only else str(error)
-        if problem != str(error):
+        if problem != str(error):  # details were withheld, so say how to see them on the node
             problem += f"; {RUN_CHECK_HINT}"
         return DatasetContents(
             name,
@@ -87,6 +88,7 @@ def _describe_table(path: Path, for_announcement: bool) -> tuple[str, ...]:
         if (files := find_table_files(path)) is None:
             return ()
         source = open_table(files.train)
+        # Read each named column. The value None asks the reader to infer its kind.
         table = source.read(dict.fromkeys(index for index, name in enumerate(source.names) if name))
     except (DataError, OSError):
         return ()
@@ -102,7 +104,7 @@ def _describe_table(path: Path, for_announcement: bool) -> tuple[str, ...]:
     return (*files.notes, *table.notes, summary)
 
 
-keep_old_names(__name__)
+keep_old_names(__name__)  # names that were renamed or moved out of this module can still be imported
 
 if __name__ == "__main__":
     os.nice(10)  # the node may be busy with a job

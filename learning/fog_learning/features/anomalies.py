@@ -2,7 +2,8 @@
 
 Such a job trains the model `autoencoder` without labels, and reports an example as an anomaly if its reconstruction
 error exceeds a threshold, which `evaluation.false_alarms` tunes. Each `Conflict` gives a setting that cannot be
-combined with it, the reason that the user is shown, and optionally the test that detects it.
+combined with it, the reason that the user is shown, and optionally the test that detects it. Without a test, any job
+that has the setting is refused.
 """
 
 from __future__ import annotations
@@ -41,12 +42,12 @@ FEATURE: Final = Feature(
     "loss: reconstruction",
     "Anomaly detection",
     name="anomalies",
-    error_template=f"{BLAME_SETTING}; {DOCS_HINT}",
+    error_template=f"{BLAME_SETTING}; {DOCS_HINT}",  # gives "KEY: REASON; see ..."
     rules=(
         Conflict(
             "method.name",
             "$method does not train with `loss: reconstruction`; use fedavg, fog, gossip or centralized",
-            lambda job: not method_of(job).autoencoders,
+            lambda job: not method_of(job).autoencoders,  # a flag of the methods that support this loss
         ),
         Conflict(
             "model",
@@ -65,6 +66,7 @@ FEATURE: Final = Feature(
         conflict_unless_default(
             "data.label", "`loss: reconstruction` learns without labels; to leave a column out, list it in data.ignore"
         ),
+        # The only value of this key is `as_written`, which takes all columns but the label in the order of the file.
         Conflict("data.columns", "as_written needs a label; give the order of the columns in data.features"),
         *(
             Conflict(f"data.partition.kind: {kind}", f"{kind} needs labels, and this job reads none; use iid")

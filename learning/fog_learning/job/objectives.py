@@ -19,8 +19,8 @@ TIE_BREAK_PER_S: Final = 1e-9
 
 
 class Prices(Struct, frozen=True, forbid_unknown_fields=True):
-    """The section `placement.weights`, for objectives that weigh: what a second, a joule and a megabyte of a training
-    step cost.
+    """The section `placement.weights`, for the objective `weighted`: what a second, a joule and a megabyte of a
+    training step cost.
     """
 
     latency: Price = 1.0
@@ -32,7 +32,7 @@ class Prices(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Cost(Struct, frozen=True):
-    """Cost of one training step; the costs of a round are shared by its steps."""
+    """Cost of one training step; costs that arise once a round are divided among its steps."""
 
     seconds: float
     joules: float
@@ -42,17 +42,17 @@ class Cost(Struct, frozen=True):
 
 
 ShortlistKey = Callable[[NodeProfile], float]
-"""A sort key, smallest first, for the shortlist of nodes that are priced in a large fleet."""
+"""A sort key, smallest first, that picks the nodes worth pricing when there are too many to price them all."""
 SPEED_KEYS: Final[tuple[ShortlistKey, ...]] = (
     lambda node_profile: -node_profile.flops,
-    lambda node_profile: -node_profile.bytes_s,
+    lambda node_profile: -node_profile.bytes_s,  # bandwidth
     lambda node_profile: node_profile.rtt_s,
-    lambda node_profile: node_profile.op_s,
+    lambda node_profile: node_profile.op_s,  # the fixed overhead of each computation, in seconds
 )
 ENERGY_KEYS: Final[tuple[ShortlistKey, ...]] = (
-    lambda node_profile: node_profile.idle_w,
-    lambda node_profile: node_profile.core_w / node_profile.flops,
-    lambda node_profile: node_profile.byte_j,
+    lambda node_profile: node_profile.idle_w,  # watts at rest
+    lambda node_profile: node_profile.core_w / node_profile.flops,  # the extra watts of a busy core, per FLOP/s
+    lambda node_profile: node_profile.byte_j,  # joules to send or receive a byte
     lambda node_profile: node_profile.idle_w + node_profile.core_w,
 )
 

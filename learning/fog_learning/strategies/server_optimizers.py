@@ -1,4 +1,4 @@
-"""Server optimisers (FedOpt, Reddi et al. 2021), which take Δ = mean - weights as a step.
+"""Server optimisers (FedOpt, Reddi et al. 2021), which treat Δ = mean - weights like a negative gradient.
 
 `mean` is the average of a round's updates, and `weights` the model with which the round began. The job key
 `server_optimizer` selects an optimiser.
@@ -23,7 +23,7 @@ from fog_learning.strategies.fedavg import require_same_shapes, split_into_block
 
 
 class _FedOpt(Strategy):
-    """Steps each trained tensor. Buffers, such as running statistics, take the mean."""
+    """Applies the optimiser to each trained tensor. Buffers, such as running statistics, take the mean."""
 
     def aggregate(self, weights: base.Arrays, updates: Updates, state: base.Arrays) -> base.Arrays:
         mean = updates.mean()
@@ -95,9 +95,9 @@ def server_opt(backend: ArrayBackend, task: str, inputs: dict[str, Any], params:
     This is an op, a computation that the server requests by name. It returns outputs (`weights`, `m`, `v`) and no
     metrics.
 
-    The inputs `m` and `v` hold the optimiser's moments for each tensor. They are updated in place, after `own()` has
-    copied them if they are read-only, and are absent before the first round. If a round leaves out layers of the model,
-    only those in `mean` take a step, and the input `own` supplies the old values that `weights` lacks.
+    The inputs `m` and `v` hold the optimiser's moments for each tensor. They are updated in place, and are absent
+    before the first round. If a round leaves out layers of the model, only those in `mean` take a step, and the input
+    `own` supplies the old values that `weights` lacks.
     """
     old_weights = {**inputs.get("own", {}), **inputs["weights"]}
     weights = Arrays({name: tensor for name, tensor in old_weights.items() if name in inputs["mean"]})
@@ -107,6 +107,7 @@ def server_opt(backend: ArrayBackend, task: str, inputs: dict[str, Any], params:
     state = {}
     for moment in ("m", "v"):
         if inputs.get(moment) is not None:
+            # The method `own()` copies the tensors if they are read-only.
             state.update({f"{moment}/{name}": tensor for name, tensor in inputs[moment].own().items()})
     optimizer = optimizer_class(**{field.name: float(params[field.name]) for field in fields(optimizer_class)})
     updates = Updates(mean=Update(inputs["mean"]), buffers=backend.untrained_tensors)
@@ -125,6 +126,7 @@ def _get_or_init_moment(state: base.Arrays, key: str, template: Array, initial_v
 
 def _add_scaled(total: Array, factor: float, tensor: Array) -> Array:
     """Add factor · tensor to the contiguous `total` in place, without rounding a float32 product first."""
+    # Work on slices that fit in the CPU cache. The factor is rounded to the dtype of `total`, and the product is not.
     for sums, part in zip(split_into_blocks(total), split_into_blocks(tensor), strict=True):
         np.add(sums, to_float64(part) * float(total.dtype.type(factor)), out=sums)
     return total

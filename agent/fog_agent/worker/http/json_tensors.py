@@ -86,7 +86,8 @@ def json_values(text: bytes, shape: Sequence[int]) -> list[Any]:
     if not text.startswith(b"["):
         raise ValueError("`data` must be an array")
     # Count the brackets and commas first, so that an oversized array is rejected before it becomes Python objects.
-    # Each value needs at most one comma, and two brackets for each axis.
+    # Each value needs at most one comma, and two brackets for each axis. The 1000 is slack, so that an array that
+    # is only a little too long gets the more exact error below.
     structure_length = len(_STRING.sub(b"", text).translate(None, _NON_STRUCTURAL_BYTES))
     if structure_length > (2 * len(shape) + 1) * count + 1000:
         raise ValueError(f"`data` has more values than the {count} that the shape {list(shape)} needs")

@@ -186,12 +186,12 @@ class TaskInfo(Struct, frozen=True, kw_only=True):
     incarnation: int
     """The sequence number of the task's worker process, which rises with each restart."""
     since: int
-    """View since which the task is live."""
+    """The view in which the task became live."""
     round: int = 0
     labels: tuple[int, ...] = ()
     """The numbers that identify the task's durable checkpoints."""
     note: str = ""
-    """A description of how the task operates, such as 'd2d: energy: …'."""
+    """The task's own description of how it operates, such as why its cluster chose d2d communication."""
     phase: str = ""
     """The phase of the task's worker."""
     rss_bytes: float | None = None
@@ -259,7 +259,9 @@ class RoundInfo(Struct, frozen=True, kw_only=True):
     evaluated_peer: EvaluatedPeer | UnsetType = UNSET
     """Only where the round's evaluation is that of a single peer's model."""
     gains: tuple[tuple[int, float], ...] | UnsetType = UNSET
-    """The (slot, gain) pairs of a round in which `contributions` were measured."""
+    """The (slot, gain) pairs of a round in which `contributions` were measured. A gain is how much the slot's node has
+    improved the metric.
+    """
 
 
 class JobSummary(Struct, frozen=True, kw_only=True):
@@ -271,7 +273,7 @@ class JobSummary(Struct, frozen=True, kw_only=True):
     state: str
     """One of `fog_common.wire.api.states.JOB_STATES`, such as `running`."""
     line: str
-    """Where the job is and what it waits for: one sentence for a person."""
+    """One sentence for a person about the job's progress and what it waits for."""
     round: int
     rounds: int
     nodes: int
@@ -345,7 +347,7 @@ class JobStatus(JobSummary, frozen=True, kw_only=True):
     rows_stay: tuple[RowMoveRefusal, ...] = ()
     """The nodes between which rows of training data may not move, with the reasons."""
     rows_moved: RowMovementReport | None = None
-    """Null for a job during which no samples arrive."""
+    """How rows of training data were offloaded between nodes. It is null for a job during which no new rows arrive."""
     digest: str
     """The digest of the weights; '' before the end."""
     version: str = ""
@@ -441,8 +443,8 @@ class SourceInputs(Struct, frozen=True, kw_only=True):
     data: str = ""
     """The source's data set, as a key of `ModelCard.inputs.others`. If it is empty, `ModelCard.inputs` applies."""
     model: dict[str, Any] = {}
-    """The source's `model` section in the job file, whose last block is left out. If it is empty, the source has the
-    first blocks of `ModelCard.model`.
+    """The source's `model` section in the job file. The source runs that model without its last block of layers. If it
+    is empty, the source runs the first blocks of `ModelCard.model`.
     """
 
 

@@ -32,6 +32,7 @@ FEDMD = "FedMD"
 DSFL = "DS-FL"
 FEDAVG = "FedAvg"
 TERNARY = "FedAvg, ternary 1/100"
+"""FedAvg that sends only the signs, positions and mean magnitude of the largest 1 % of each update's values."""
 SMALL_PUBLIC_SET = "DS-FL, small public set"
 IID, LABELS_MISSING, TWO_LABELS = PARTITIONS
 MIXED_MODELS: Final = "two architectures"
@@ -63,6 +64,7 @@ RunsByCase = Mapping[tuple[str, str], Sequence[DistillationResult]]
 def run(settings: ExperimentSettings, setup: DistillationSetup | None = None) -> ExperimentOutcome:
     """Run the experiment. Tests override `setup`."""
     if setup is None:
+        # `every` is the number of rounds between evaluations.
         setup = DistillationSetup(rounds=8, every=4, test_rows=1000) if settings.quick else DistillationSetup()
     seeds = settings.seed_range(full=3, quick=1)
     methods = _methods(setup)
@@ -74,9 +76,9 @@ def run(settings: ExperimentSettings, setup: DistillationSetup | None = None) ->
     cases[LABELS_MISSING, SMALL_PUBLIC_SET] = partial(
         setup.simulate, {**methods[DSFL], "public_rows": setup.few_public_rows}, LABELS_MISSING
     )
-    groups = {"other": {"select": {"slots": list(setup.other_slots)}, "model": setup.other_model}}
+    model_groups = {"other": {"select": {"slots": list(setup.other_slots)}, "model": setup.other_model}}
     cases |= {
-        (MIXED_MODELS, name): partial(setup.simulate, {**methods[name], "models": groups}, LABELS_MISSING)
+        (MIXED_MODELS, name): partial(setup.simulate, {**methods[name], "models": model_groups}, LABELS_MISSING)
         for name in (LOCAL, DSFL)
     }
     results = settings.run_per_seed(cases, seeds)
@@ -91,7 +93,7 @@ def run(settings: ExperimentSettings, setup: DistillationSetup | None = None) ->
             _verdict_accuracy_and_bytes(SMALL_PUBLIC_SET, results, setup, setup.few_public_rows),
         ],
         assumptions=[
-            "The slides show curves without numbers, so the column of the paper is empty.",
+            "The slides show curves without numbers, so the column for the paper's values is empty.",
             "Accuracy is the mean over the nodes, each evaluating its own model on the same test examples. "
             "An epoch is a round: one pass over a node's data.",
             (
@@ -107,12 +109,13 @@ def run(settings: ExperimentSettings, setup: DistillationSetup | None = None) ->
                 "The table says what it would cost to bring them there."
             ),
             (
-                "The learning rate, the steps and the temperature were chosen on seed 100, "
-                "by the accuracy on training rows that no node had."
+                "The learning rate, the number of steps and the softmax temperature were tuned with seed 100, "
+                "by the accuracy on examples of the training set that were given to no node."
             ),
         ],
         simulated=[
-            "Training and bytes are real (torch, CPU), by the same state machines, transfer and messages as on a fleet."
+            "Training (torch, CPU) and byte counts are real. "
+            "The simulator runs the same protocol code, and sends the same messages, as a deployment on real machines."
         ],
     )
 
@@ -130,7 +133,7 @@ def _methods(setup: DistillationSetup) -> dict[str, dict[str, Any]]:
 
 
 def _mean_payload(results: Sequence[DistillationResult]) -> float:
-    """Return the bytes of tensors in a whole run, averaged over the seeds."""
+    """Return the bytes of tensors in a whole run, averaged over the seeds. `payload` holds running totals."""
     return fmean(result.payload[-1] for result in results)
 
 
@@ -145,20 +148,24 @@ def _row(case: tuple[str, str], results: Sequence[DistillationResult], setup: Di
 
 
 def _bytes_table(results: RunsByCase, setup: DistillationSetup) -> ResultTable:
-    public = {FEDMD: setup.public_rows, DSFL: setup.public_rows, SMALL_PUBLIC_SET: setup.few_public_rows}
-    fedavg_payload = _mean_payload(results[LABELS_MISSING, FEDAVG])
+    public_rows_by_method = {FEDMD: setup.public_rows, DSFL: setup.public_rows, SMALL_PUBLIC_SET: setup.few_public_rows}
+    fedavg_tensor_bytes = _mean_payload(results[LABELS_MISSING, FEDAVG])
     rows = []
     for (partition, name), seed_runs in results.items():
         if partition == LABELS_MISSING and name != LOCAL:
-            payload = _mean_payload(seed_runs)
-            wire = fmean(result.wire for result in seed_runs)
-            per_epoch = (size / setup.rounds / 1e3 for size in (payload, wire))
-            public_rows_kb = f"{setup.public_bytes(public[name]) / 1e3:,.0f}" if name in public else "-"
+            tensor_bytes = _mean_payload(seed_runs)
+            wire_bytes = fmean(result.wire for result in seed_runs)  # with headers and acknowledgements
+            per_epoch = (size / setup.rounds / 1e3 for size in (tensor_bytes, wire_bytes))
+            public_rows_kb = (
+                f"{setup.public_bytes(public_rows_by_method[name]) / 1e3:,.0f}"
+                if name in public_rows_by_method
+                else "-"
+            )
             rows.append(
                 [
                     name,
                     *(f"{size:,.1f}" for size in per_epoch),
-                    f"{100 * payload / fedavg_payload:.2f}",
+                    f"{100 * tensor_bytes / fedavg_tensor_bytes:.2f}",
                     public_rows_kb,
                 ]
             )

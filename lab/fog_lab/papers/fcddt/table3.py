@@ -31,17 +31,24 @@ NEEDS_GPU = "not run: needs a GPU"
 
 def run(settings: ExperimentSettings, steps: int | None = None) -> ExperimentOutcome:
     """Run the experiment. Tests override `steps`."""
-    data = find_dataset(("cifar10", "cifar10-subset"), settings.env)
-    row_count = count_training_rows(data, settings)
+    dataset_name = find_dataset(("cifar10", "cifar10-subset"), settings.env)
+    image_count = count_training_rows(dataset_name, settings)
     seeds = settings.seed_range(full=3)
     step_count = steps or (QUICK_STEPS if settings.quick else STEPS)
+    # EVALUATIONS is the number of points on an accuracy curve.
     lenet = TrainingSetup(
-        data=data, model={"name": "lenet5"}, steps=step_count, batch=50, lr=0.05, momentum=0.9, evaluations=EVALUATIONS
+        data=dataset_name,
+        model={"name": "lenet5"},
+        steps=step_count,
+        batch=50,
+        lr=0.05,
+        momentum=0.9,
+        evaluations=EVALUATIONS,
     )
     outcome = ExperimentOutcome(assumptions=list(COMMON_ASSUMPTIONS), simulated=list(SIMULATION_NOTES))
     outcome.setting = {
-        "data": data,
-        "training images": row_count,
+        "data": dataset_name,
+        "training images": image_count,
         "nodes": lenet.nodes,
         "batch of one node": lenet.batch,
         "learning rate": lenet.lr,
@@ -51,15 +58,17 @@ def run(settings: ExperimentSettings, steps: int | None = None) -> ExperimentOut
         "seeds": list(seeds),
     }
     outcome.assumptions.append(
-        "FL: a node's optimiser is reset each round, so momentum is the server's, "
-        "on the mean of the nodes' steps (`server_optimizer: momentum`)."
+        "In FL, a node's optimiser is reset each round, so the server applies the momentum instead, "
+        "to the average of the nodes' weight changes (`server_optimizer: momentum`)."
     )
-    if row_count < 50_000:
+    if image_count < 50_000:
         outcome.assumptions.append(
-            f"{row_count:,} training images, the paper has 50,000: accuracies are lower for all columns."
+            f"{image_count:,} training images, the paper has 50,000: accuracies are lower for all columns."
         )
+    # This collects the bytes sent per training step, with a row for each model and method.
     byte_table = ByteTable("model", "method")
-    compare_methods(outcome, settings, "LeNet5", lenet, PAPER["LeNet5"], seeds, row_count, byte_table)
+    # Train with all three methods, which adds their results to `outcome` and `byte_table`.
+    compare_methods(outcome, settings, "LeNet5", lenet, PAPER["LeNet5"], seeds, image_count, byte_table)
     if not has_gpu():
         outcome.rows += [
             TableRow(row="VGG16", column=column, paper=PAPER["VGG16"][column], unit="accuracy", note=NEEDS_GPU)
@@ -68,17 +77,17 @@ def run(settings: ExperimentSettings, steps: int | None = None) -> ExperimentOut
         outcome.findings.append(f"VGG16 {NEEDS_GPU} (13 convolutions; a step takes seconds on a CPU).")
     else:
         vgg = TrainingSetup(
-            data=data,
+            data=dataset_name,
             model={"name": "vgg16"},
             steps=QUICK_STEPS if settings.quick else VGG_STEPS,
             batch=32,
             lr=0.02,
             momentum=0.9,
-            cut=2,
+            cut=2,  # the nodes run the first two blocks of layers
             device="cuda",
             evaluations=EVALUATIONS,
         )
-        compare_methods(outcome, settings, "VGG16", vgg, PAPER["VGG16"], seeds, row_count, byte_table)
+        compare_methods(outcome, settings, "VGG16", vgg, PAPER["VGG16"], seeds, image_count, byte_table)
     outcome.tables.append(byte_table.table())
     outcome.findings.append(byte_table.finding())
     return outcome

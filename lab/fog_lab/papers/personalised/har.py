@@ -42,10 +42,12 @@ class Windows(NamedTuple):
 
 def extract_features(signals: Array) -> Array:
     """Turn signals of shape (windows, 9, 128) into the 129 features per window that FEATURES_NOTE describes."""
+    # Add each sensor's magnitude to the 9 channels.
     channels = np.concatenate([signals, np.linalg.norm(signals.reshape(len(signals), 3, 3, -1), axis=2)], axis=1)
     mean = channels.mean(2)
     deviation = channels.std(2)
     standardised = (channels - mean[..., None]) / (deviation[..., None] + 1e-9)
+    # `reduceat` sums the spectrum within each band.
     power = np.add.reduceat(np.abs(np.fft.rfft(channels)) ** 2, BANDS, axis=2).reshape(len(signals), -1)
     correlations = [
         (standardised[:, first_axis + a] * standardised[:, first_axis + b]).mean(1)

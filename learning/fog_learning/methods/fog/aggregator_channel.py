@@ -80,7 +80,10 @@ class AggregatorChannel(Struct):
     """The plain channel, which receives full models and sends the mean as it is. It documents the interface."""
 
     def receive(self, event: Event, member: ClusterMember, now: float) -> ReceiveResult:
-        """Inspect an event before the aggregator handles it."""
+        """Inspect an event before the aggregator handles it.
+
+        Return a call that is ready to be worked on, the channel's own commands, or None to leave it to the aggregator.
+        """
         return PLAIN_MEMBER_CHANNEL.receive(event, member, now)
 
     def begin_call(self, call: Call) -> None:
@@ -102,10 +105,12 @@ class AggregatorChannel(Struct):
 class CompressedAggregatorChannel(AggregatorChannel):
     """Rebuilds the root's reference model, passes its changes on to the members, and encodes the cluster's mean.
 
-    In the lowest layers of the tree, the links to the members may be uncompressed.
+    `head.intake.compressed` is the state of the compressed links to the members. In the lowest layers of the tree,
+    those links may be uncompressed, and it is then absent.
     """
 
     parent_link: CompressedMemberChannel
+    """Its `client` holds the codec for updates (`up_scheme`), and a `follower` that rebuilds the reference model."""
     residual: HeadResidual
     head: ClusterHead
 
@@ -132,10 +137,11 @@ class CompressedAggregatorChannel(AggregatorChannel):
         member_links = self.head.intake.compressed
         call = self.parent_link.call
         assert member_links and member_links.base is not None
+        # `base` is the reference model of the newest round.
         return Downlink(member_links.base, self.parent_link.client.follower.log, call.up_scheme if call else None)
 
     def record_sent(self, member: str, model: ModelDelivery | None) -> None:
-        """Do nothing, because only the root measures links."""
+        """Do nothing, because only the root measures the speed of links."""
 
     def encode(self, call: Call, aggregate: ClusterResult, tag: Tag) -> RunOp | None:
         if (reference_model := _reference_model_of(call)) is None:
@@ -188,7 +194,7 @@ class CompressedAggregatorChannel(AggregatorChannel):
         client = replace(
             client,
             follower=ModelFollower(client.follower.keeps_last_change, client.follower.relays_changes),
-            first_model_done=has_learner,
+            first_model_done=has_learner,  # the initial model is built again, unless that needs the user's code
         )
         return CompressedMemberChannel(client), HeadResidual(has_learner)
 

@@ -101,6 +101,7 @@ class ShadowComparison(Struct):
         active, standby = self.version_pair
         (request,) = self.queue.take([0])
         assert active.session is not None and standby.session is not None
+        # The op runs both versions repeatedly, to compare their outputs and then to time them.
         return RunOpOnMessage(
             "shadow",
             {"active": active.session, "standby": standby.session},
@@ -146,14 +147,14 @@ class CachedAnswer(Struct, frozen=True, array_like=True, gc=False):
     signature_digest: bytes
     """The digest of the signature of the version that answered."""
     expires_at: float
-    """When the answer expires, on the job's clock."""
+    """When the answer expires, on the same clock as the `now` of each event."""
 
 
 class AnswerCache(Struct):
     """The newest answers to requests that have an id, so that a repeated request is not computed again.
 
-    Eviction takes from the user who holds the most. Otherwise HTTP clients would push out the answers of clients that
-    are waiting for the broker to come back, and those are the answers that will be requested again.
+    Eviction takes from the user who holds the most. Otherwise HTTP clients would push out the answers of MQTT clients
+    that are waiting for their broker to come back, and those are the answers that will be requested again.
     """
 
     answers: dict[str, dict[str, CachedAnswer]] = {}
@@ -281,6 +282,7 @@ class EntryTask(Machine, kw_only=True):
         return self.counters
 
     def take_request_sample(self, max_requests: int) -> RequestSample:
+        """Return the sample and start a new one, which continues the serial numbers of the requests."""
         sample = self.request_sample
         self.request_sample = RequestSample(max_requests, self.request_sample.serial)
         return sample
@@ -296,7 +298,7 @@ class EntryTask(Machine, kw_only=True):
             case TimerFired():
                 self.timer_at = None
                 return [*self._expire(now), *self._interrupt_abandoned_batch()]
-            case Deployed(deployment):
+            case Deployed(deployment):  # the coordinator says which versions to serve
                 self.versions.deploy(deployment)
                 return self._on_versions_changed(now)
             case ShuttingDown():
@@ -320,10 +322,10 @@ class EntryTask(Machine, kw_only=True):
                 self.versions.end_load(event.result, refs.get("session"))
             case OpFailed(("load",), reason):
                 self.versions.end_load(reason, None)
-            case _:
+            case _:  # a shadow op
                 if isinstance(event, OpCompleted):
                     result, seconds = event.result, event.seconds
-                else:  # a failed shadow op counts as an error of the standby version
+                else:  # a failed shadow op counts as an error of the standby version, and as one second of work
                     result, seconds = ShadowResult(agreed=0.0, active_s=0.0, standby_s=None), 1.0
                 self.next_shadow_at = now + seconds * (1 / self.plan.shadow_budget - 1)
                 if event.tag == ("shadow", self.shadow.attempt):
@@ -334,6 +336,11 @@ class EntryTask(Machine, kw_only=True):
     # -- requests --------------------------------------------------------------------------
 
     def _admit(self, reply_to: int | str, request: InferRequest, now: float, device: str = "") -> list[Command]:
+        """Queue a request, or reply to it at once.
+
+        `reply_to` is the number of a local request, or the name of the peer that sent it through the MQTT broker.
+        `device` names the sender if that is an MQTT client other than a node.
+        """
         plan = self.plan
         queue = self.queue
         size = tensor_bytes(request.inputs)
@@ -404,7 +411,10 @@ class EntryTask(Machine, kw_only=True):
         return self._run_batch(now)
 
     def _first_runnable_index(self, now: float) -> int | None:
-        """Return the index of the oldest queued request that can be computed now, or None."""
+        """Return the index of the oldest queued request that can be computed now, or None.
+
+        Here that is always the first. A subclass may hold requests back.
+        """
         return 0
 
     def _max_rows(self, first_index: int) -> int:
@@ -594,7 +604,8 @@ class EntryTask(Machine, kw_only=True):
         self.is_draining_version = self._holds_dropped_version()
         if (release := self.versions.begin_load()) is None:
             return [self._served_versions()]
-        # The cost of loading is estimated from the size of the unsplit model's file.
+        # The cost of loading is estimated as one pass through memory over the file of the unsplit model.
+        # `run_bytes` limits the memory for running a model whose inputs can have any size.
         flops = WEIGHT_PASS_FLOPS * release.export.whole.size_bytes
         return [
             self._served_versions(),
@@ -609,6 +620,7 @@ class EntryTask(Machine, kw_only=True):
         ]
 
     def _holds_dropped_version(self) -> bool:
+        """Whether a request uses a version that is no longer loaded, or a shadow op is running, which might use one."""
         running_versions = [running_version for _, running_version in self.versions.loaded.values()]
         return self.next_shadow_at is None or any(
             admitted.running_version not in running_versions for admitted in (*self.batch, *self._unanswered_requests())

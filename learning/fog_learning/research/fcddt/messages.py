@@ -34,7 +34,7 @@ MAX_MICRO_BATCHES: Final = 4
 class Plan(Struct, frozen=True, forbid_unknown_fields=True):
     cut: int | str = 1
     """Where the model is cut into the front, which runs on the nodes, and the trunk. Give the number of blocks in the
-    front, or the name of its last block. With `auto`, placement chooses the cut from the speeds of nodes and links.
+    front, or the name of its last block. With `auto`, the coordinator chooses it from the nodes' speeds and bandwidths.
     """
     backward: Literal["cut_gradient", "frozen_front"] = "cut_gradient"
     """With `cut_gradient`, the trunk sends back the gradient at the cut, and the whole model is trained. With
@@ -87,6 +87,7 @@ class Plan(Struct, frozen=True, forbid_unknown_fields=True):
 
     def quorum_size(self, live_count: int) -> int:
         """Return how many of `live_count` fronts a step waits for."""
+        # The 1e-9 keeps a floating-point error from rounding a whole number up.
         return max(1, math.ceil((1.0 - self.straggler_rate) * live_count - 1e-9))
 
 
@@ -121,6 +122,7 @@ def trunk_block_range(plan: Plan, blocks: tuple[str, ...]) -> tuple[int, int]:
 
 # -- messages --------------------------------------------------------------------------------
 # Each names the trunk's process (its instance), the step and the attempt at it, so that outdated ones can be ignored.
+# Step numbers use the integer type `Round`, although they count steps.
 
 
 class StepCall(Struct, frozen=True, tag="Step"):
@@ -212,7 +214,7 @@ class FrontStepFailed(Struct, frozen=True, tag="Trouble"):
 
 
 class FrontEvaluationRequest(Struct, frozen=True, tag="Evaluate"):
-    """Trunk -> fronts: evaluate the model on the held-out rows, with these weights on the node."""
+    """Trunk -> fronts: evaluate the model on the held-out rows, using these weights for the front."""
 
     trunk_instance: ShortStr = field(name="life")
     attempt: NonNegativeInt

@@ -31,7 +31,7 @@ OPS: Final = (
     op_from_function(
         "research.fcddt.ops:front_forward",
         "split",
-        dry_run="try_front",
+        dry_run="try_front",  # the function that tries this op before a job starts
         flops=lambda workload, params: workload.segment(0),
     ),
     op_from_function(
@@ -49,6 +49,9 @@ OPS: Final = (
         flops=lambda workload, params: 2.0 * workload.segment(0),
         steps=one_step,
     ),
+    # The trunk's backward pass comes in two halves. `trunk_step` and `trunk_backward` compute the gradient of the
+    # inputs, and `trunk_gradients` or `trunk_update` that of the weights. `row_fraction` is the share of the step's
+    # examples that one run handles.
     op_from_function(
         "research.fcddt.ops:trunk_step",
         "split",
@@ -76,9 +79,9 @@ OPS: Final = (
             workload.segment(1) * workload.slots * row_fraction(params) + weight_pass_flops(workload, params)
         ),
     ),
-    # trunk_update counts the optimiser step of all weights
+    # This costs nothing, because `weight_pass_flops` in trunk_update covers the optimiser step of all weights.
     op_from_function("research.fcddt.ops:split_apply", "split", flops=lambda workload, params: 0.0),
     op_from_function("research.fcddt.ops:split_mean", "split"),
     op_from_function("research.fcddt.ops:split_join", "split"),
-    *ops_named("evaluate"),
+    *ops_named("evaluate"),  # the op that all methods share for evaluating a full model
 )

@@ -124,6 +124,7 @@ def front_forward(backend: TensorBackend, task: str, inputs: dict[str, Any], par
     step = int(params["step"])
     x, y = backend.batches.batch_at(slot, step - 1)
     backend.models.seed_module_rng("front", slot, step)
+    # The weights become the leaves of a new autograd graph, which no other forward pass shares.
     parameters = leaf_parameters(backend, split.front, inputs["local"], grad=not split.is_front_frozen)
     with torch.set_grad_enabled(not split.is_front_frozen):
         graph = forward(backend, split.front, parameters, x)
@@ -160,7 +161,7 @@ def try_front(backend: TensorBackend, slot: int) -> None:
 
 
 def front_head(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Run the tail and the loss on the trunk's `features`, forward and backward.
+    """Run the tail (the model's head) and the loss on the trunk's `features`, forward and backward.
 
     The output `heads` is dl/dfeatures (B, Z'), and `tail` holds the gradients of the tail's weights. The reported loss
     is this front's part: the sum over its B rows, divided by `total`.
@@ -284,10 +285,11 @@ def trunk_backward(backend: TensorBackend, task: str, inputs: dict[str, Any], pa
 def split_apply(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Sum the fronts' gradients in slot order and step their weights in place. `trunk_update` ends the same step."""
     gradient_sum = Weights({name: torch.zeros_like(tensor) for name, tensor in inputs["local"].items()})
-    for slot in suffix_numbers(inputs, "gradient"):
+    for slot in suffix_numbers(inputs, "gradient"):  # the inputs are gradient0, gradient1 and so on
         _check_same_tensors(inputs[f"gradient{slot}"], gradient_sum, slot)
         for name, gradient in inputs[f"gradient{slot}"].items():
             gradient_sum[name].add_(gradient)
+    # The optimiser's step counter is advanced only once, by `trunk_update`.
     front_weights, opt = apply_optimiser_step(
         backend, inputs["local"], gradient_sum, inputs.get("opt"), count_step=False
     )
@@ -365,6 +367,7 @@ def front_evaluate(backend: TensorBackend, task: str, inputs: dict[str, Any], pa
         return {"outputs": outputs}, {EXAMPLES: 0.0}
     all_outputs = torch.cat([outputs[f"output{batch_number}"] for batch_number in range(1, batch + 1)])
     loss = sum(float(outputs[f"loss{batch_number}"]) for batch_number in range(1, batch + 1))
+    # The metrics of a regression are computed on unscaled values.
     metrics = compute_metrics(backend, *held_out.in_original_unit(all_outputs))
     return {"outputs": Weights()}, {**metrics, "loss": loss / len(held_out), EXAMPLES: float(len(held_out))}
 
@@ -395,6 +398,7 @@ def _forward_union_batch(
     split = split_model_of(backend)
     slots = suffix_numbers(inputs, "rows")
     rows = {slot: inputs[f"rows{slot}"] for slot in slots}
+    # `torch.cat` copies the activations below, so they need not be aligned in memory.
     activations = {
         slot: unpack_activations("z", value, backend, split.wire, aligned=False)
         .detach()
@@ -404,7 +408,7 @@ def _forward_union_batch(
     labels: list[Tensor] = []
     if not split.u_shaped:
         labels = [_validated_labels(backend, slot, value, len(activations[slot])) for slot, value in rows.items()]
-    # Each micro-batch, which is known by its first slot, gets random draws of its own.
+    # Each micro-batch, which is known by its first slot, gets random draws of its own. Only they have `total`.
     micro_batch_key = slots[:1] if "total" in params else []
     backend.models.seed_module_rng("trunk", int(params["step"]), *micro_batch_key)
     graph = forward(

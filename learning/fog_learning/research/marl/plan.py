@@ -103,8 +103,8 @@ class TeamPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     trial's result.
     """
     starts: Annotated[tuple[Id, ...], Meta(max_length=MAX_AGENTS)] = ()
-    """The name of each agent's initial weights, in slot order, instead of one `model.weights` for all. Every node needs
-    all of these files.
+    """The name of each agent's initial weights, in the order of the agents, instead of one `model.weights` for all.
+    Every node needs all of these files.
     """
 
     @property

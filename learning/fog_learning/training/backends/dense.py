@@ -78,7 +78,7 @@ class DenseNetwork:
         """Return the output (B, classes) for x (B, *input_shape), and the input of each layer."""
         inputs: list[Tensor] = []
         for _, transposed, bias in self._layers:
-            inputs.append(x.relu_() if inputs else x.flatten(1))
+            inputs.append(x.relu_() if inputs else x.flatten(1))  # no ReLU comes before the first layer
             x = torch.addmm(bias, inputs[-1], transposed)
         return x, inputs
 

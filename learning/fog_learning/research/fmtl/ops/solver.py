@@ -6,8 +6,8 @@ data.
 
 `ascend_duals` and `rate_last_layer` are ops: the node's trainer `task` requests them by name, and they map named
 `inputs` and scalar `params` to named outputs and metrics. The `backend` holds the node's model and data. The input
-`weights` is the call, the message with which the server opens a round. It holds the node's model and its last sum of
-duals.
+`weights` is the call, the message with which the server opens a round. It holds the node's last layer (`model`) and the
+`sum` that the node last sent, which adds up each row's features weighted by its dual variables.
 """
 
 from __future__ import annotations
@@ -36,7 +36,9 @@ from fog_learning.training.local_loop import evaluate_rows
 def ascend_duals(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Take `steps` steps on the subproblem of the call, and return the new sum of duals as `weights`.
 
-    `own` is the node's state: its duals and their sum. They start at zero if it is missing or was made from other rows.
+    `own` is the node's state: its `duals`, their `sum`, and under `rows` a checksum of the data that they belong to.
+    The duals start at zero if the state is missing or the data has changed.
+
     The op reports the loss and duality gap of the call's model on the rows of these steps.
     """
     slot = backend.slot_of(task, params)
@@ -56,11 +58,11 @@ def ascend_duals(backend: TensorBackend, task: str, inputs: dict[str, Any], para
             }
         )
     order = stream("duals", job.seed, slot, int(params["round"])).permutation(len(examples))
-    rows, batches = batch_rows(order, steps, job.train.batch_size)
-    x, y = _last_layer_inputs(backend, examples, rows)
+    row_indices, batches = batch_rows(order, steps, job.train.batch_size)
+    x, y = _last_layer_inputs(backend, examples, row_indices)
     targets = y.reshape(len(y), output_count).astype(np.float64) if job.regression else np.eye(output_count)[y]
     with np.errstate(all="ignore"):
-        metrics = ascend(job.loss, call, dual_state, rows, x, targets, batches)
+        metrics = ascend(job.loss, call, dual_state, row_indices, x, targets, batches)
     if not isfinite(dual_state["sum"].sum()):
         raise OpError("the sum of the duals is not finite: the model's inputs are too large; see data.scale")
     update = Arrays({"sum": dual_state["sum"].astype(call["sum"].dtype)})
@@ -91,8 +93,8 @@ def _last_layer_inputs(backend: TensorBackend, examples: Examples, rows: Array) 
     x, y = examples.scaled_batch(torch.from_numpy(rows))
     last_block = len(backend.models.spec.blocks) - 1
     if last_block != 0:
-        feature_extractor = backend.models.module(0, last_block).eval()
-        backend.models.load(feature_extractor)
+        feature_extractor = backend.models.module(0, last_block).eval()  # all blocks but the last
+        backend.models.load(feature_extractor)  # with the initial weights
         with torch.no_grad():
             x = torch.cat(
                 [feature_extractor(batch.to(backend.device)).cpu() for batch in x.split(evaluation_batch_size(backend))]
