@@ -154,7 +154,8 @@ def brief_status(client: RequestClient, job: str) -> JobStatus:
 def wait_until_ended(client: RequestClient, job: str) -> JobStatus:
     """Wait for a job that was told to end, and return its status without the history.
 
-    If the job was paused and is queued or waits long for its nodes, its current status is returned instead.
+    A job that was paused may have to get its nodes back before it can end. If it is queued, or has waited for something
+    longer than COORDINATOR_TIMEOUT_S while preparing, its current status is returned instead.
     """
     while (status := brief_status(client, job)).state not in ENDED_STATES:
         if status.state == QUEUED:
@@ -190,7 +191,7 @@ def require_finished(status: JobStatus) -> JobStatus:
     """
     if status.state == FINISHED:
         return status
-    if not status.rounds:
+    if not status.rounds:  # a serving job has no rounds
         raise JobFailed(f"{status.job}: {status.line}")
     reason = status.why or "; ".join(status.problems) or "no reason is known"
     if status.state == CANCELLED:

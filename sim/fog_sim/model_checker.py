@@ -31,6 +31,7 @@ def run_check(check: CheckModel, store: FileStore) -> CheckOutcome:
     """Check a model, and put the files of its export into the store. No memory or time limit applies."""
     try:
         content = load_file(store, check.source)
+        # A file is also a stand-in if it comes with a card but has no readable tensors.
         is_standin = content.startswith(STANDIN_PREFIX) or (check.card is not None and not _has_tensors(content))
         if is_standin:
             export = check.claimed_export or Export("float32", check.source, STANDIN_SIGNATURE)

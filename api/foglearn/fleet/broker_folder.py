@@ -1,4 +1,4 @@
-"""Writes the folder of `fogctl broker init`, the command that sets up a fleet on a network.
+"""Writes the folder of `fogctl broker init`, the command that sets up a fleet (a coordinator and its nodes).
 
 The folder holds the MQTT broker's files, the fleet's certificate authority (CA), and a configuration file for each
 member, that is, each user of the broker. A site (a group of nodes on one local network) may have a broker of its own,
@@ -39,20 +39,24 @@ from foglearn.fleet.mosquitto import Listeners
 COORDINATOR_FILE: Final = "coordinator.yaml"
 DEFAULT_FLEET: Final = "main"
 PlaintextMode = Literal["keep", "open", "close"]
-"""What happens to the listener without TLS. With "open", `listen` names it and new users get passwords for it."""
+"""What happens to the listener without TLS.
+
+With "open", the address in the argument `listen` is that listener's, and new members get passwords for it.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Member:
     """A user of the broker: the coordinator, an operator, a node or a device.
 
-    An operator is a person who uses the CLI fogctl. A device runs no agent, and only sends requests to served models.
+    An operator is a person who uses the CLI fogctl. A node runs the agent, the daemon that takes part in jobs. A device
+    does not, and only sends requests to served models.
     """
 
     name: str
     kind: HolderKind
     tier: str = ""
-    """The class of machine, which is thing, edge, fog or cloud."""
+    """The class of machine, which is thing (an IoT device), edge, fog or cloud."""
     site: str = ""
     role: str = ""
     """An operator's role, which is read, submit or admin."""
@@ -198,7 +202,7 @@ def write_fleet_folder(
                 upgraded.append(member)
     if plaintext == "close":
         member_files.close_plaintext(all_members)
-    unrecorded = _register_members(folder, members, is_new)
+    entries_to_add_by_hand = _register_members(folder, members, is_new)
     operators = [member.name for member in all_members if member.kind == "operator"]
     devices = [member.name for member in all_members if member.kind == "device"]
     _write_broker_file(folder / "passwords", mosquitto.password_file(member_files.passwords))
@@ -215,8 +219,8 @@ def write_fleet_folder(
         site_names = sorted(site_listeners)
         bridge_acls = "".join(mosquitto.bridge_acl(fleet, site, site_names) for site in site_names)
         _write_broker_file(folder / "acl", acl + bridge_acls)
-        quotas = mosquitto.BRIDGED_QUOTAS if site_listeners else mosquitto.QUOTAS
-        _write_broker_file(conf, mosquitto.configuration(listeners, str(folder), plugin, quotas))
+        broker_limits = mosquitto.BRIDGED_QUOTAS if site_listeners else mosquitto.QUOTAS
+        _write_broker_file(conf, mosquitto.configuration(listeners, str(folder), plugin, broker_limits))
     address = f"[{addresses[0]}]" if ":" in addresses[0] else addresses[0]
     port = listeners.plain if plaintext == "open" else listeners.certificates
     for site, site_listener in site_listeners.items():
@@ -256,7 +260,7 @@ def write_fleet_folder(
             member.file for member in all_members if not listeners.plain and member_files.is_insecure_node(member)
         ],
         "upgraded": [member.name for member in upgraded],
-        "unrecorded": unrecorded,
+        "unrecorded": entries_to_add_by_hand,
         "removed": removed,
         "missing_plugin": plugin if listeners.certificates and not hosts and not Path(plugin).exists() else "",
     }

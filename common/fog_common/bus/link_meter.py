@@ -16,9 +16,9 @@ AVERAGING_WINDOW_S: Final = 2.0
 """The busy time over which one measurement is averaged."""
 MIN_WINDOW_S: Final = 0.02
 MIN_SAMPLE_BYTES: Final = 24 * 1024
-"""A smaller sample is sent within TCP's first round trips, and says nothing about the rate."""
+"""Fewer bytes than this are sent within TCP's first round trips, and say nothing about the rate."""
 BURST_BYTES: Final = 128 * 1024
-"""If this many bytes were sent between two samples, the link counts as busy even if none are waiting now."""
+"""If this many bytes were sent between two calls of `sample`, the link counts as busy even if none are waiting now."""
 
 
 class RateEstimate:
@@ -37,7 +37,11 @@ class RateEstimate:
             self._finish_window()
 
     def record_idle(self, size_bytes: int, seconds: float) -> None:
-        """Record an interval in which the link could have carried more."""
+        """Record an interval in which the link could have carried more.
+
+        This ends the current measurement, which counts only if it is large enough. The interval itself can only raise
+        the estimate.
+        """
         if self._bytes >= BURST_BYTES and self._seconds >= MIN_WINDOW_S:
             self._finish_window()
         self.reset_window()
@@ -92,6 +96,7 @@ class LinkMeter:
         acked = info.acked_bytes - previous.acked_bytes
         received = info.received_bytes - previous.received_bytes
         if previous.unsent_bytes or info.unsent_bytes or acked >= BURST_BYTES:
+            # `busy_s` counts the time during which bytes were waiting or in flight.
             self._up_rate.record_busy(acked, info.busy_s - previous.busy_s)
         else:
             self._up_rate.record_idle(acked, seconds)

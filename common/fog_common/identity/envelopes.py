@@ -52,4 +52,5 @@ def open_envelope(
 
 
 def _bytes_to_sign(recipient: CertificateHolder, context: bytes, wrapped: bytes) -> bytes:
+    # The fixed prefix keeps this signature from being valid for any other kind of signed message.
     return b"foglearn parcel: " + msgspec.msgpack.encode((recipient.public_key, context, blake3(wrapped).digest()))

@@ -1,6 +1,6 @@
 """The coordinator's handlers for reading a job's event log, and the log of its worker process on one node.
 
-The coordinator keeps the event log itself. A worker's log stays on its node, and is relayed to the operator in chunks.
+The coordinator keeps the event log itself. A worker's log stays on its node, and is relayed to the reader in chunks.
 """
 
 from __future__ import annotations
@@ -37,14 +37,14 @@ def worker_log(core: Core, now: float, user: str, job: Job, node: Node, request:
     """Return the next chunk of a worker's log. It is empty until the node has answered, so the client polls.
 
     In the reply, `end` is where the next request continues, `absent` says why no answer is to be expected soon, and
-    `gap` means that earlier lines were lost to log rotation.
+    `gap` means that earlier lines were lost to log rotation. `ended` means that no more lines will come.
 
     Raises:
         ConfigError: The job has had no worker on that node.
         Refused: The node refuses to show its log.
     """
     empty_log = WorkerLog(job=job.id, node=node.node, ended=job.state in ENDED_STATES)
-    if not (nodes := job.nodes_with_files()):
+    if not (nodes := job.nodes_with_files()):  # the job has not been placed on any node yet
         return replace(empty_log, end=LogCursor())
     if node.node not in nodes:
         raise ConfigError(f"{job.id} has had no worker on {node.node}, only on {format_list(sorted(nodes))}")

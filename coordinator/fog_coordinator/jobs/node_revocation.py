@@ -1,4 +1,4 @@
-"""Carries out an operator's order to revoke a node, which bars it from the fleet and removes it from its jobs.
+"""Carries out an operator's order to revoke a node, which bars it from the system and removes it from its jobs.
 
 Each of those jobs gets a new placement table (the assignments of its tasks to nodes) with a higher version number, its
 view, so that the other nodes refuse the revoked one. See ADR 35. This module does no I/O: messages and database writes
@@ -24,13 +24,14 @@ from fog_coordinator.state.jobs.job import Job
 REVOKED_DESIRED: Final = Desired(0, "", revoked=True)
 """The desired state that a revoked node is sent, so that an honest one stops.
 
-A Desired message lists all that a node should run. To the agent, this one looks as if it came from a restarted
-coordinator, so it ignores any earlier Desired that is still in transit.
+A Desired message lists all that a node should run. It starts with a sequence number and the id of the coordinator's
+process. The empty id looks to the node like a restarted coordinator, so it ignores any earlier Desired that is still in
+transit.
 """
 
 
 def revoke(now: float, name: str, operator: str, fleet_state: FleetState, watchdog: Watchdog) -> None:
-    """Take all rights from a node, and treat it as if it had been gone for a long time.
+    """Take all rights from a node, such as to aggregate, and treat it as if it had been gone for a long time.
 
     When this returns, the node's jobs have new placement tables, and no checkpoint on the node will be used.
     """
@@ -53,10 +54,12 @@ def revoke(now: float, name: str, operator: str, fleet_state: FleetState, watchd
             fleet_state.log(now, job, f"{name} was revoked by {operator}")
         _forget_checkpoints(now, job, name, fleet_state)
         if involved and job.serves:
+            # Drop the node from a serving job. Nodes that are not in it yet (in its `roster`) may join instead.
             update_members(now, entry, node_table.all_except(job.roster), fleet_state)
         if involved:
             entry.unsettled_assignments = None  # makes the reconciler examine all assignments
             Reconciler(fleet_state).reconcile(now, job, [name])
+        # If the job has nodes assigned and a table, and nothing above has changed that table, issue a new one anyway.
         if involved and job.state in PLACED_STATES and job.view == old_view and old_view > 0:
             fleet_state.raise_view(now, job, f"the other nodes refuse {name} from now on")
         fleet_state.write_job(job)

@@ -31,6 +31,7 @@ def validate(
     from fog_learning.validation.job_reader import rounds_of
     from foglearn.jobfile import read_document
 
+    # `session` holds this command's settings and its output.
     session.allow_methods()  # lets this process load the plug-in learning methods that the settings name
     document = read_document(file)
     is_loop_file = "job" in document.root and "method" not in document.root
@@ -41,12 +42,14 @@ def validate(
     # With `views`, each node sees different features of all examples. Otherwise each has a part of the examples.
     partition_text = f"{len(job.data.views)} views of" if job.data.views else f"{job.data.partition.kind} partition of"
     data_origin = "each node's own" if job.data.local else partition_text
+    # For a method that reads no data set, the line shows the model's shape instead.
     shape_text = f"{'x'.join(map(str, job.model.get('input_shape', ())))} inputs and {job.model.get('classes')} outputs"
     data_text = f"{data_origin} {job.data.name}" if method_of(job).reads_data else shape_text
     line = (
         f"{file}: ok: {job.name}, {job.method['name']} over {model_name(job.model)}, {data_text}, "
         f"{rounds_of(job)} rounds"
     )
+    # A `project` is the folder with the user's code, which is sent to the nodes.
     if job.learner is not UNSET:
         if job.learner.project:
             code_location = f"in {job.learner.project}"

@@ -61,8 +61,8 @@ def monitor_lines(serving: ServingInfo) -> list[str]:
 def _monitor_facts(server: ServingNodeInfo) -> Iterator[str]:
     """Yield phrases about one node.
 
-    Drift compares windows of requests with a reference, which the node first learns. The accuracy is measured on the
-    `judged` captured rows: those that were sampled at random and have been labelled.
+    Drift compares windows of requests with a reference distribution, which the node first learns. The accuracy is
+    measured on the `judged` captured rows: those that were sampled at random and have been labelled.
     """
     if (drift := server.drift) and drift.windows:
         yield {
@@ -95,8 +95,8 @@ def cut_lines(serving: ServingInfo) -> list[str]:
     """Describe the job's early exits, and how each entry node splits the model.
 
     A node's `cut` names the chain of nodes that its requests pass now (`taken`), and the one that the coordinator has
-    `chosen`. It is `settled` once they agree and the measurements are complete. `row_s`, `row_j` and `row_bytes` are
-    the estimated seconds, joules and bytes for one sample.
+    `chosen`. It is `settled` once they agree and the measurements on which the choice rests are complete. `row_s`,
+    `row_j` and `row_bytes` are the estimated seconds, joules and bytes for one sample.
     """
     lines = [
         (
@@ -165,7 +165,7 @@ def example_request_lines(serving: ServingInfo) -> list[str]:
 def _zero_request_body(signature: Signature) -> str:
     """Return a request full of zeros, quoted as one shell argument.
 
-    The result is empty if the inputs are too large for that, or cannot be sent as JSON.
+    The result is empty if the inputs are too large for that, or are FP16, which the server accepts only as binary data.
     """
     input_jsons = []
     value_count = 0

@@ -27,7 +27,7 @@ DEADLINE_S: Final = 2.0
 RECOVERY_LIMIT_S: Final = 45.0
 """How long after the last fault a node may take to answer again."""
 STOPPING_FAULTS: Final = ("kill_worker", "kill_agent", "power_loss", "stop", "freeze", "drain")
-"""The faults that may fail requests on their node.
+"""The faults that may fail requests on their node. `stop` is a clean shutdown, and `drain` moves all work away.
 
 A pause of the job may do so on all nodes, but no other fault may, nor may a change of the model's version.
 """
@@ -51,7 +51,7 @@ class ClientOracle:
         good_versions: Mapping[int, bytes],
         faults: Sequence[Fault],
     ) -> None:
-        """Start the clients.
+        """Start the clients in the simulation `world`, whose `kernel` is its clock and event queue.
 
         `good_versions` maps each version that may answer to its file. The times of `faults` are relative to now.
         """
@@ -129,7 +129,7 @@ class ClientOracle:
                     )
             if request.id and self._rng.random() < 0.2:
                 next_request = partial(self._send_request, node, request, (incarnation, reply.version))
-        elif node in self.versions:
+        elif node in self.versions:  # errors before a node's first answer are not checked
             self.versions[node] = 0
             if not self._may_fail(node):
                 self._record_violation(

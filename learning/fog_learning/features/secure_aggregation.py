@@ -36,11 +36,14 @@ def _too_few_nodes_errors(job: JobFile) -> dict[str, str]:
 def _is_star(job: JobFile) -> bool:
     """Whether the masked updates go directly to the top-level server.
 
-    Otherwise cluster heads unmask the sums, and any rule and codec works above them.
+    They do if the method has no aggregation tree, or the job gives the tree no intermediate layers. Otherwise cluster
+    heads unmask the sums, so any aggregation rule and any compression can be used between them and the server.
     """
     return "topology" not in method_of(job).sections or job.given_topology.layers == []
 
 
+# In the reasons, $method and $rule stand for the job's method and aggregation rule. `fog` is the method that averages
+# over a tree.
 FEATURE: Final = Feature(
     "privacy.secure_aggregation",
     "Secure aggregation",
@@ -73,6 +76,7 @@ FEATURE: Final = Feature(
             f"a sum hides its updates only among {MIN_GROUP_SIZE} nodes or more in a round",
             find_violations=_too_few_nodes_errors,
         ),
+        # Settings that would single out one update from the sum, or reveal something else about a single node.
         *UPDATE_EXPOSURE_CONFLICTS,
         *NODE_EXPOSURE_CONFLICTS,
     ),

@@ -146,6 +146,7 @@ class PrivacyGuard:
         """Run an op with the secrets, the noise and the ledger entries that it needs."""
         job = self._job
         dp = self._job.privacy.dp
+        # The secrets are the node's keys and its source of private randomness. An op declares whether it needs them.
         if self._method.op(op).secrets:
             inputs = {**inputs, "secrets": self._secrets}
         elif dp and op == "train":
@@ -170,7 +171,10 @@ class PrivacyGuard:
     def _train_with_node_dp(
         self, dp: DifferentialPrivacy, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]
     ) -> OpResult:
-        """Charge and train. A repeated round is charged again, because the server may already have published it."""
+        """Charge and train. A repeated round is charged again, because the server may already have published it.
+
+        Once the job's ε is used up, the weights are returned untrained, as an update of one example.
+        """
         if self._charge_training(dp, params) is None:
             return dict(inputs), {"examples": 1.0}
         return self._backend.run("train", task, inputs, params)
@@ -210,6 +214,7 @@ class PrivacyGuard:
 
         The same inputs get the saved result.
         """
+        # FINAL_PARAM marks the evaluation of the job's finished model.
         purpose: Purpose = "final_evaluation" if FINAL_PARAM in params else "evaluation"
         if (planned := self._planned_evaluations.get(purpose)) is None:
             return {"examples": 0.0}
@@ -223,6 +228,7 @@ class PrivacyGuard:
         saved = next((record for record in reversed(records) if record.input_digest == digest), None)
         if saved is None:
             slot = int(params["slot"])
+            # An evaluation is entered under round 0, as one Gaussian mechanism on all rows.
             entry = LedgerEntry(self._secrets.job, 0, "row", planned.sigma, rate=1.0, steps=1, purpose=purpose)
             if not self._charge(dp, slot, entry):
                 return {"examples": 0.0}
@@ -279,6 +285,7 @@ class PrivacyGuard:
                     self._ledgers.append(dataset_name, entry)
         except OSError as error:
             raise OpError(
+                # `public` marks a text as free of private data.
                 public(
                     f"the privacy ledger cannot be written: {error.strerror}; "
                     "check the space and the owner of the state folder"

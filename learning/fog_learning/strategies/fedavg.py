@@ -121,6 +121,7 @@ def accumulate_all(backend: ArrayBackend, task: str, inputs: dict[str, Any], par
 
     The sum is unchanged if any of them is refused.
     """
+    # Add the batch up in a new sum (None) first, so that a refusal leaves the running sum untouched.
     batch = accumulate_each(partial(accumulate, backend, task), None, inputs, params)
     return accumulate(backend, task, {"sum": inputs.get("sum"), "add": batch}, {})
 
@@ -160,6 +161,7 @@ def round_to_grid(weights: Arrays) -> Arrays:
             if isfinite(np.vdot(part, part)):  # so no value is above 2^64
                 _round_grid_steps(np.multiply(part, WEIGHT_GRID, out=part))
             else:
+                # Scaling a huge value would overflow. A float32 of 1 or more is on the grid already.
                 small = np.abs(part) < 1.0
                 part[small] = _round_grid_steps(part[small] * WEIGHT_GRID)
     return weights
@@ -237,6 +239,7 @@ def mean(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Argum
     for name, result in weights.items():
         divisor = n if name in total else 1.0
         all_finite = _divide(numerators[name], divisor, result, use_grid=not params.get("off_grid"))
+        # Buffers and frozen parameters are exempt. An attention mask, for example, may hold infinity.
         if not all_finite and name not in backend.untrained_tensors:
             raise OpError(f"the mean of {name} is not finite: an update holds NaN, infinity or values beyond 1e28")
     return {"weights": weights}, {"n": n, "bytes": float(weights.size_bytes)}

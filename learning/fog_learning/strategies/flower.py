@@ -3,7 +3,7 @@
 A job that runs a Flower app uses them in place of the app's own (docs/how-to/flower.md).
 
 They differ in details from those of `server_optimizers.py` and `robust.py`: the second moment starts at zero, FedAdam
-corrects its bias, Multi-Krum weighs by examples, and running statistics are treated like weights.
+corrects its bias, Multi-Krum weighs by examples, and BatchNorm's running statistics are treated like weights.
 
 Stored jobs name these classes, so their names must stay. This module imports only numpy and the standard library.
 """
@@ -202,7 +202,7 @@ class IterativeBulyan(Bulyan):
 def _krum_ranking(distances: Array, malicious: int) -> list[int]:
     """Return the indices of the updates, by the sum of the squared distances to their nearest neighbours."""
     neighbours = max(1, len(distances) - malicious - 2)
-    scores = np.sort(distances, axis=1)[:, 1 : neighbours + 1].sum(axis=1)
+    scores = np.sort(distances, axis=1)[:, 1 : neighbours + 1].sum(axis=1)  # column 0 is the distance to itself
     return [int(index) for index in np.argsort(scores, kind="stable")]
 
 

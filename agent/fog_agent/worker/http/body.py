@@ -61,6 +61,7 @@ class RequestBody:
         encoding = headers.get(b"content-encoding", b"identity").lower()
         if encoding != b"identity" and encoding not in WINDOW_BITS:
             raise HttpError("unsupported", "Content-Encoding: expected gzip, deflate or none")
+        # Leading zeros are stripped, because `int` refuses a text of thousands of digits.
         length = int(headers.get(b"content-length", b"").lstrip(b"0") or 0)
         self._check_size(length)
         inflater = zlib.decompressobj(WINDOW_BITS[encoding]) if encoding in WINDOW_BITS else None

@@ -69,9 +69,10 @@ class InboundRouter:
         """For each (node, task), the label and the message key of the last answer to a `Fetch`."""
 
     def blob_purpose(self, node: str, offer: Offer) -> BlobPurpose:
-        """Predict whether the large blobs of an offered message will be stored, wait for aggregation or be used now.
+        """Predict whether the large blobs of a message will be stored, wait for aggregation or be used now.
 
-        This decides only where the blobs are put. The message itself is checked when it has arrived.
+        `offer` announces the message ahead of its blobs. This decides only where the blobs are put. The message itself
+        is checked when it has arrived.
         """
         table = self._host_state.table
         program = self._host_state.program
@@ -84,7 +85,8 @@ class InboundRouter:
             return "store" if holds_replicas or self._host_state.fetches.awaits_node(node) else "use"
         if sender is None or sender.node != node:
             return "use"
-        # The model that the root sends out will also be part of its checkpoint, whose replica is stored here.
+        # With `checkpoints_calls`, the model that the root sends out to open a round will also be part of its
+        # checkpoint, whose replica is stored here.
         if program.checkpoints_calls and sender.task == table.root and table.holds_replicas_of(sender.task):
             return "store"
         return "wait" if receiver is not None and receiver.role in program.aggregating_roles else "use"
@@ -100,13 +102,15 @@ class InboundRouter:
             else:
                 host_state.refuse(envelope, "not_placed")
             return
-        # `view_lag` is by how many views this node's table may be older than the sender's.
+        # The sender's last `view_lag` views changed nothing in this node's table, so this node need not have them.
         if envelope.view - envelope.view_lag > table.view:
             self._park(envelope)
             return
         if table.incarnation(envelope.node) > envelope.incarnation:
             host_state.refuse(envelope, "dead_incarnation")
             return
+        # `rollbacks` counts how often the root has gone back to an older checkpoint, after which a lower label is
+        # newer.
         announced = (envelope.rollbacks, envelope.root_safe_label)
         has_newer_safe_label = announced > (host_state.rollbacks, host_state.root_safe_label)
         stale = envelope.view < table.view_of(envelope.node)
@@ -159,7 +163,9 @@ class InboundRouter:
         if host_state.consent_gate.refusal_reason(host_state.table, message, envelope.node, host_state.me.node):
             host_state.refuse(envelope, "no_consent")
             return
+        # A FrequentMessage is sent for every inference request, so several of them share one acknowledgement.
         host_state.endpoint.accept(envelope, ack_at_once=not isinstance(message, FrequentMessage))
+        # Keep the blobs for a while, so that they need not cross the network again if the message is repeated.
         if content.blobs and role and not isinstance(message, RowMessage):
             host_state.recent_blobs.add(content.sender, content.blobs, host_state.endpoint.link_is_slow)
         if content.blobs and host_state.table.holds_replicas_of(content.sender):
@@ -177,7 +183,7 @@ class InboundRouter:
         if not self._host_state.parked:
             self._host_state.mark_report_changed(urgent=True)  # the report says which table this host has
         if not self._host_state.parked.add(envelope):
-            self._host_state.count("postponed_letters_total")
+            self._host_state.count("postponed_letters_total")  # the metric calls messages "letters"
             self._host_state.endpoint.postpone(envelope)
 
     # -- messages between hosts ------------------------------------------------------------
@@ -194,7 +200,7 @@ class InboundRouter:
             if not host_state.fetches.is_answer(envelope, record.task):
                 pass  # an ordinary replica, which does not end a fetch
             elif host_state.program.lockstep and getattr(decode_host_message(envelope.content.body), "more", False):
-                # All tasks of a lockstep method resume from the same label, so fetch the sender's newer ones as well.
+                # With `lockstep`, all tasks must resume from one label. So if the sender has `more`, fetch those too.
                 self._placement_handler.fetch_checkpoint(now, record.task, envelope.node, record.label)
             elif self._placement_handler.on_fetch_finished(now, record.task):
                 self.unpark(now)
@@ -258,7 +264,7 @@ class InboundRouter:
             isinstance(message, Missing)
             or peer is None
             or peer.node != envelope.node
-            or peer.incarnation not in (0, envelope.incarnation)
+            or peer.incarnation not in (0, envelope.incarnation)  # 0 means that its worker is not ready yet
         ):
             return "not_placed"
         if isinstance(message, Replica) and not host_state.table.holds_replicas_of(name):

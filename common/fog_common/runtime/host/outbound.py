@@ -6,7 +6,7 @@ handle (a ref to a value in this process) is encoded as a blob (bytes that can t
 
 The *root* is the task whose checkpoints make a round final. A message with `keep`, a round or step number, also goes
 into the sender's *spool*. From there it can be sent again until the root has a safe (replicated) checkpoint with that
-number as its label.
+number as its label. A message with `latest` is made obsolete by a newer one of its type to the same receiver.
 """
 
 from __future__ import annotations
@@ -68,11 +68,13 @@ class OutboundRouter:
         peer = host_state.table.peers.get(send.to)
         if host_state.table.is_ingress(send.to):
             address = host_state.table.address_of(send.to)
+            # `prepare_reply` drops the earlier replies that this one supersedes, and is False if the client has gone.
             if address is not None and host_state.sessions.prepare_reply(send.to):
                 self._send_remote(now, name, self._with_blobs(name, send), address)
                 return
         if peer is None or not peer.live:
             host_state.count("sends_without_receiver_total")  # a spooled message leaves once the receiver is placed
+            # `undelivered` buffers messages for tasks whose nodes have fallen silent and may return.
             if send.to in host_state.undelivered and send.keep is None:
                 host_state.undelivered.add(name, self._with_blobs(name, send))
             return
@@ -80,13 +82,17 @@ class OutboundRouter:
         if peer.node == host_state.me.node:
             host_state.post(send.to, Delivered(name, with_blobs.message))
             return
+        # `mark_ready` queues the message for sending, and is False if it is no longer in the spool.
         if send.keep is not None and task.spool.mark_ready(with_blobs):
             self.send_spooled(now, task, send.to)
         else:
             self._send_remote(now, name, with_blobs, host_state.table.address(peer))
 
     def _with_blobs(self, name: str, send: Send) -> Send:
-        """Return a message of the task `name` with its handles replaced by blobs."""
+        """Return a message of the task `name` with its handles replaced by blobs.
+
+        With `send.once`, the blobs are for a single use, and are neither hashed nor stored.
+        """
         return map_refs(send, lambda ref: self._host_state.refs.blob(name, ref, send.once))
 
     def send_spooled(self, now: float, task: RunningTask, to: str) -> None:
@@ -160,7 +166,7 @@ class OutboundRouter:
         if policy is not None and name == host_state.table.root and not has_failed and not has_collected:
             if task.collector is None:
                 task.collector = ModelCollector.of(policy, finish, host_state.table.peers.values(), task.job_now(now))
-                host_state.post(name, Started())
+                host_state.post(name, Started())  # the collector now gets the task's events, and needs this one first
                 host_state.mark_report_changed(urgent=True)
             return
         finish = msgspec.structs.replace(finish, why=printable(finish.why))
@@ -168,6 +174,7 @@ class OutboundRouter:
         task.failure_reason = finish.why
         task.wake_at = None
         if task.peer.task == self._host_state.table.root:
+            # The result also includes those models of earlier rounds that the job keeps.
             models_by_round = task.machine.kept_models() if finish.refs else {}
             kept_models = {str(round_number): ref for round_number, ref in models_by_round.items()}
             task.pending_result = msgspec.structs.replace(finish, refs={**finish.refs, **kept_models})

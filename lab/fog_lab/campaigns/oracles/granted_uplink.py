@@ -34,6 +34,8 @@ class GrantedUplinkOracle(StarOracle):
 
         If the run was `fault_free`, every granted update without an error must have been counted.
         """
+        # All sets hold (slot, round). `self.trainings` has the trainings that ran, and `verdict.counted` the updates
+        # that are in the final weights.
         granted = {(use.grant.slot, use.round) for use in log}
         error_free = {(use.grant.slot, use.round) for use in log if not use.grant.garbled}
         offenders = {
@@ -50,9 +52,9 @@ class GrantedUplinkOracle(StarOracle):
 
 
 def budget_violations(log: Sequence[GrantUse], rules: SchedulerModel) -> list[str]:
-    """Check that each grant kept within the budgets, and that no block was granted twice.
+    """Check that each grant kept within the budgets, and that no resource block was granted twice.
 
-    The check uses the bytes that the blocks really carried. A training that a fault repeats counts once.
+    The costs of sending are those of the bytes that were really sent. A training that a fault repeats counts once.
     """
     violations = []
     for use in log:

@@ -15,8 +15,8 @@ from fog_learning.job.compression_scheme import Scheme
 from fog_sim.links import LAN, NodeModel
 
 SLOW_NODE: Final = NodeModel(op_overhead_s=0.5)
-"""A deliberately slow node. FixedFleet checks once per virtual second whether to stop, so shorter rounds would waste
-computation after the target is reached.
+"""A deliberately slow node. The simulator (FixedFleet) checks once per virtual second whether to stop, so shorter
+rounds would waste computation after the target is reached.
 """
 
 
@@ -90,7 +90,8 @@ class RunHistory(Struct, frozen=True):
 class CompressionSetup(Struct, frozen=True, kw_only=True):
     """The parameters of the federated averaging job on which codecs are compared.
 
-    If `divide` is set, the inputs are divided by it and not shifted. Otherwise they are standardised.
+    If `divide` is set, the inputs are divided by it and not shifted. Otherwise they are standardised with the mean and
+    deviation of all nodes' data, which a job file calls the "shared" scale.
     """
 
     data: str = "mnist"
@@ -153,7 +154,8 @@ class CompressionSetup(Struct, frozen=True, kw_only=True):
         )
 
     def _link_bytes(self, run: FixedFleetResult, root: str) -> LinkBytes:
-        # The "ideal" counters hold the bytes of tensors alone, and count a broadcast ("cast") only once.
+        # The "ideal" counters hold the bytes of tensors alone, and count a broadcast ("cast") only once. The root's
+        # share is the downlink, where each broadcast must be added again for all receivers but the first.
         up = run.ideal_bytes - run.ideal_root_bytes
         down = run.ideal_root_bytes + (self.nodes - 1) * run.ideal_cast_bytes
         # In this star, all of a node's traffic passes its "far" network interface.

@@ -42,7 +42,10 @@ CONTRIBUTION_SECTIONS: Final[dict[str, Any]] = {
     LEAVE_ONE_OUT: "leave_one_out",
     EXACT: {"permutations": 2**NODES},
 }
-"""The value of the job file's section `contributions` for each rule of valuation."""
+"""The value of the job file's section `contributions` for each rule of valuation.
+
+With as many permutations as there are subsets of the nodes, the server evaluates all subsets instead of sampling.
+"""
 UNCHANGED, COPY, HONEST = "returns the weights unchanged", "sends a copy of another's update", "trains honestly"
 """What the last node does, among nodes with true labels."""
 PARTITIONS: Final = ("iid", "dirichlet", "shards")
@@ -124,6 +127,8 @@ def shapley_by_retraining(rounds: int, seed: int) -> list[float]:
 
     @cache
     def utility(slots: frozenset[int]) -> float:
+        """Run FedAvg on these slots with the default number of local steps, and return the negated test loss."""
+        # `run` takes the op, a task name, inputs and params, and returns outputs and metrics.
         model = backend.run("init", "", {}, {})[0]
         training_rounds = rounds if slots else 0  # the empty subset keeps the initial model
         for round_number in range(1, training_rounds + 1):
@@ -220,6 +225,6 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
                 "A gain is a fall of the loss on the test part, whose labels are true."
             )
         ],
-        simulated=["Training and valuation are real, in one process without links."],
+        simulated=["Training and valuation are real, in one process without a network."],
         findings=findings,
     )

@@ -1,4 +1,4 @@
-"""Measures how fast a team of drones (UAVs) learns a new task from three initialisations, called "starts".
+"""Measures how fast a team of drones (UAVs) learns a new task from three initialisations ("starts" in the report).
 
 The UAVs learn where to fly to serve ground users, by deep Q-learning with value decomposition (VDN). A task is a
 layout, one placement of those users, and the score is the fraction of their requests that are served. The initial
@@ -34,6 +34,7 @@ from fog_sim.local import run_local
 
 META_LEARNED = "meta-learned"
 JOINTLY_TRAINED = "simply trained"
+"""Ordinary training on all the training layouts in turn, without meta-learning."""
 RANDOM_INIT = "random"
 LAYOUTS_PER_SEED: Final = 1000
 """The number of layouts reserved for each seed. The first half is for training, and the second half stays unseen."""
@@ -63,8 +64,8 @@ class InitialisationStudy(Struct, frozen=True, kw_only=True):
     def job(self, initialisation: str, seed: int, layout: int, rounds: int, **method_keys: Any) -> JobFile:
         """Return a multi-agent reinforcement learning job. `method_keys` override settings of its `method` section.
 
-        There, `rated_episodes` counts a round's evaluation episodes, `target_every` is the period of the target
-        network, and `starts` names each agent's initial weights.
+        There, `rated_episodes` counts a round's evaluation episodes, `target_every` is the number of optimiser steps
+        between refreshes of the target network, and `starts` names each agent's (UAV's) initial weights.
         """
         method = {
             "name": "marl",
@@ -79,6 +80,8 @@ class InitialisationStudy(Struct, frozen=True, kw_only=True):
             "discount": 0.8,
             "replay": 20_000,
         }
+        # The probability of a random action falls from `first` to `last`, and `over` is the fraction of the rounds that
+        # this takes.
         method |= {"target_every": 5, "explore": {"first": 1.0, "last": 0.05, "over": 0.5}, **method_keys}
         train = {"rounds": rounds, "batch_size": 128, "optimizer": "adam", "lr": LEARNING_RATES[initialisation]}
         return job_from(
@@ -96,6 +99,8 @@ class InitialisationStudy(Struct, frozen=True, kw_only=True):
 
         Both trained initialisations get the same number of updates beforehand.
         """
+        # A first round only fills the replay buffer. Meta-learning has one on every layout, and joint training has only
+        # one.
         training: dict[str, dict[str, Any]] = {
             META_LEARNED: {"rounds": self.layouts * self.rounds, "meta": {"rounds": self.rounds, "step": self.step}},
             JOINTLY_TRAINED: {"rounds": self.layouts * (self.rounds - 1) + 1, "target_every": 30},
@@ -105,9 +110,9 @@ class InitialisationStudy(Struct, frozen=True, kw_only=True):
             if initialisation != RANDOM_INIT:
                 trained = run_local(self.job(initialisation, seed, 0, layouts=self.layouts, **training[initialisation]))
                 # `own` holds each agent's final weights by its number.
-                for slot, weights in sorted(trained.own.items()):
-                    file = f"{folder}/{slot}.safetensors"
-                    files[f"start-{slot}"] = file
+                for agent, weights in sorted(trained.own.items()):
+                    file = f"{folder}/{agent}.safetensors"
+                    files[f"start-{agent}"] = file
                     Path(file).write_bytes(trained.backend.encode(weights))
             job = partial(
                 self.job, initialisation, seed, rounds=self.rounds, rated_episodes=self.episodes, starts=list(files)
@@ -163,21 +168,22 @@ def run(settings: ExperimentSettings, study: InitialisationStudy | None = None) 
             for other in (RANDOM_INIT, JOINTLY_TRAINED)
         ],
         assumptions=[
-            "The paper has MAML and another field; ours is deep Q-learning with VDN and Reptile, "
-            "which is of first order. Its figure, up to 53.8 % faster convergence, does not compare.",
+            "The paper uses MAML and a different environment. We use deep Q-learning with VDN and Reptile, a "
+            "first-order method. So the paper's figure, up to 53.8 % faster convergence, is not comparable with ours.",
             f"Both trained starts have had {study.layouts * updates[-1]} updates on the same {study.layouts} layouts. "
-            "Simply trained: the next layout in each round, one replay for all, and one optimiser.",
+            "The simply trained one moves to the next layout in each round, and keeps one replay buffer and one "
+            "optimiser for all layouts.",
             (
-                "A seed has its own initial weights, layouts and episodes, the same for all starts; "
+                "Each seed has its own initial weights, layouts and episodes, which are the same for all starts; "
                 "± is the standard deviation over seeds."
             ),
-            "Learning rates, target network updates, discount and step were chosen from a few values on the seeds 100 "
-            "and 101, with a plain loop of the same algorithm.",
+            "The learning rates, the period of the target network, the discount and Reptile's step size were chosen "
+            "from a few values on the seeds 100 and 101, with a stand-alone training loop of the same algorithm.",
         ],
         simulated=[
             (
-                "Training is real (torch, CPU), by the same state machines as on a fleet, "
-                "in one process without links. The field is a model."
+                "Training is real (torch, CPU), and runs the same protocol code as on real nodes, "
+                "in one process without a network. The UAVs and the ground users are simulated."
             )
         ],
     )

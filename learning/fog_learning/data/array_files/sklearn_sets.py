@@ -1,7 +1,7 @@
 """Load the built-in data sets `digits` and `diabetes`, which come with scikit-learn and need no download.
 
 Their files are read without importing scikit-learn, which saves each worker a second and 60 MB. They have no test part,
-so `assemble_dataset` holds one out.
+so `assemble_dataset` holds one out. `with_row_ids` then gives each row its number as its id.
 """
 
 from __future__ import annotations
@@ -34,15 +34,15 @@ def load_digits(options: LoadOptions = LoadOptions()) -> Dataset:
     """Load 1 797 scanned digits of shape (1, 8, 8) with values 0..16. The same fifth is always held out.
 
     Raises:
-        DataError: scikit-learn is not installed.
+        DataError: scikit-learn is not installed, or `options` choose columns by name.
     """
     refuse_column_keys(ORIGIN, options)
     table = _load_table("digits", ("digits.csv.gz",), b",")
     x = table[:, :-1].astype(np.uint8).reshape(-1, 1, 8, 8)
     y = labels_from_array(ORIGIN, table[:, -1].astype(np.int64), options.regression)
-    scale = DATASETS["digits"].scale
+    normalisation = DATASETS["digits"].scale
     dataset = assemble_dataset("digits", ORIGIN, LabelledRows(ORIGIN, x, y), None)
-    return replace(dataset.with_row_ids(), scale=None if scale is None else Scale(*scale))
+    return replace(dataset.with_row_ids(), scale=None if normalisation is None else Scale(*normalisation))
 
 
 def load_diabetes(options: LoadOptions) -> Dataset:
@@ -51,11 +51,12 @@ def load_diabetes(options: LoadOptions) -> Dataset:
     The target, from 25 to 346, measures the progression of the disease after one year.
 
     Raises:
-        DataError: scikit-learn is not installed.
+        DataError: scikit-learn is not installed, or `options` choose columns by name.
     """
     refuse_column_keys(ORIGIN, options)
     table = _load_table("diabetes", ("diabetes_data_raw.csv.gz", "diabetes_target.csv.gz"), None, scaled=False)
     x = table[:, :-1].astype(np.float32)
+    # If the job needs no labels, the targets are read as numbers too, so that they need not be valid classes.
     y = labels_from_array(ORIGIN, table[:, -1], options.regression or not options.labelled)
     dataset = assemble_dataset("diabetes", ORIGIN, LabelledRows(ORIGIN, x, y), None, features=DIABETES_FEATURES)
     return dataset.with_row_ids()
@@ -68,6 +69,7 @@ def _load_table(name: str, files: tuple[str, ...], separator: bytes | None, **lo
     """
     package = importlib.util.find_spec("sklearn")
     if package is None or not package.submodule_search_locations:
+        # `public` marks a text as free of private data.
         raise DataError(public(f"data set {name} needs scikit-learn on this node; pip install 'foglearn[torch]'"))
     paths = [Path(package.submodule_search_locations[0], "datasets", "data", file) for file in files]
     if not all(path.is_file() for path in paths):

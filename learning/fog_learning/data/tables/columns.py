@@ -26,6 +26,7 @@ UNSCALED_KINDS: Final = ("word", "time")
 
 def column_kinds(description: ExampleSummary | Inputs) -> tuple[ColumnKind, ...]:
     """Return the kind of each feature column."""
+    # Without `columns`, all features are numbers, which is the default kind of an InputColumn.
     columns: Iterable[InputColumn | NodeColumn] = (
         map(InputColumn, description.features) if description.columns is UNSET else description.columns
     )
@@ -75,6 +76,7 @@ def with_encoded_columns(raw_inputs: Inputs, vocabulary: Vocabulary) -> Inputs:
 
 def _expand_scale(columns: Sequence[InputColumn], scale: tuple[float, ...], neutral: float) -> tuple[float, ...]:
     """Repeat the shift or divisor of each raw column for all its encoded values. Unscaled kinds get `neutral`."""
+    # The scale has one value for each column, or a single one for all, which the modulo below repeats.
     if len(scale) not in (1, len(columns)):
         raise ConfigError(f"data.scale does not fit the {len(columns)} columns; set data.scale: shared")
     return tuple(

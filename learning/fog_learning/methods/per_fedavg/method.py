@@ -2,9 +2,9 @@
 
 This is federated meta-learning: nodes average a model that becomes good after one gradient step on a node's local data.
 That step derives a node's personalised model from the shared one, so a trainer stores no model. The protocol is the
-*star*, one server with its trainers (`fog_learning.protocols.star`). This module takes the star's descriptor and
-substitutes its own settings (`Plan`, the job file's `method` section) and ops, the named tensor computations that the
-trainers run.
+*star*, one server with its trainers (`fog_learning.protocols.star`). This module copies the record that describes the
+star's method, and substitutes its own settings (`Plan`, the job file's `method` section) and ops, the named tensor
+computations that the trainers run.
 """
 
 from __future__ import annotations
@@ -62,11 +62,16 @@ TRAIN_OP: Final = replace(
 
 
 def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
+    """Return the protocol's state machine for the server or trainer `peer`.
+
+    A trainer gets the ops with which it trains, evaluates, and derives its personalised model.
+    """
     params: OpParams = {"adapt_steps": 1, "adapt_lr": plan.adapt_lr, "form": plan.form, "delta": plan.delta}
     return star.build(job, plan, peer, TrainerOps(TRAIN_OP.name, "evaluate_adapted", params, derive="adapt"))
 
 
 def check(job: JobFile, plan: Plan) -> None:
+    # `layers` would average only some layers, and leave the others to each node.
     refuse_ineffective_keys(plan, "method", ("layers",), "a node adapts the whole model in this method")
     if plan.form == "first_order":
         refuse_ineffective_keys(plan, "method", ("delta",), "only form: hessian_free reads it")
@@ -74,6 +79,7 @@ def check(job: JobFile, plan: Plan) -> None:
 
 
 def ineffective_keys(job: JobFile, plan: Plan) -> Iterator[IneffectiveKeys]:
+    """Yield the keys of the job file that have no effect in this job, which the star calls `idle`."""
     yield from star.idle(job, plan)
     if plan.form == "first_order":
         yield IneffectiveKeys("method", ("delta",), "only form: hessian_free reads it")
@@ -97,11 +103,11 @@ SYNCHRONOUS = replace(
     demands=requirements,
     own=lambda plan: "derived",  # the personalised models are derived from the shared one
     summed=TRAIN_OP.name,  # the server needs only the weighted mean of this op's outputs
-    # A Learner is training code that the user supplies.
+    # The features that the method cannot have, with the reasons. A Learner is training code that the user supplies.
     refuses={
         "learner": (
             "takes each gradient at weights that another gradient has moved, and a Learner does not show its gradients"
         )
     },
-).with_inferred_support()
+).with_inferred_support()  # works out from the fields above which other features the method supports
 METHOD = with_asynchronous_variant(SYNCHRONOUS, TRAIN_OP, *ops_named("adapt"))

@@ -21,8 +21,8 @@ def group_count(members: int) -> int:
 def max_row_share(rows: int, other_rows: Iterable[int], threshold: int) -> float:
     """Return a member's largest share of the rows in any sum that its group can unmask.
 
-    Any `threshold` members can unmask a sum without its consent, so the worst case is a sum of this member and the
-    smallest of the others.
+    A sum can be unmasked without this member's consent as long as it has `threshold` members. So the worst case is a
+    sum of this member and the `threshold` - 1 others with the fewest rows.
     """
     return rows / max(1, rows + sum(sorted(other_rows)[: threshold - 1]))
 

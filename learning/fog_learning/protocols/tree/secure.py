@@ -115,7 +115,7 @@ class SecureHeadChannel(Struct):
         This count adds up over clusters, whereas all other metrics are means.
         """
         clipped_counts = [member_input.metrics.get(CLIPPED_COUNT_METRIC, 0.0) for member_input in inputs]
-        total = sum(count for count in clipped_counts if is_plausible(count, 0.0))
+        total = sum(count for count in clipped_counts if is_plausible(count, 0.0))  # neither negative nor huge
         return {CLIPPED_COUNT_METRIC: total} if total else {}
 
     def wake_time(self) -> float | None:
@@ -131,7 +131,12 @@ class SecureHeadChannel(Struct):
         """
         if is_stalled and (answer_count or empty_members):
             return Waiting(
-                f"a cluster with enough {TOO_FEW_SUBJECT}", answer_count, MIN_GROUP_SIZE, empty_members, since
+                # This reads "a cluster with enough nodes with an update", followed by the number that is needed.
+                f"a cluster with enough {TOO_FEW_SUBJECT}",
+                answer_count,
+                MIN_GROUP_SIZE,
+                empty_members,
+                since,
             )
         return self.secure_sum.waiting()
 
@@ -161,14 +166,20 @@ class SecureMemberChannel(Struct):
         return self.inner.receive(event, member, now) if commands is None else commands
 
     def send_input(self, call: Call, member: ClusterMember) -> list[Command]:
-        """Answer the call with Ready, and hold the update and its metrics back until the head asks for them masked."""
-        # `d2d` asks the members to average among themselves, and `model` is set in a compressed cluster. In a
-        # "vertical" cluster the head does the averaging.
+        """Answer the call with Ready, and hold the update and its metrics back until the head asks for them masked.
+
+        Every answer echoes the call's `lineage`, which identifies the running processes of the heads above. With
+        `latest`, a newer message of the same type replaces one that has not been delivered yet.
+        """
+        # `d2d` (device to device) asks the members to average among themselves, whereas in a "vertical" cluster the
+        # head does the averaging. `model` is set in a compressed cluster.
         if call.d2d or call.model:
             reason = "secure aggregation needs a cluster that is vertical and not compressed"
             return [Send(call.head, NoUpdate(call.round_number, call.lineage, reason, is_empty=True), latest=True)]
+        # `subtotals` pools the evaluation metrics by groups of nodes. A trainer has only its own.
         metrics = SummedMetrics(member.metrics, member.evaluation.subtotals[0] if member.evaluation else {})
         trained_weights = None if call.evaluate == "only" else member.weights
+        # `base_digest` identifies the weights from which the training started.
         update = LocalUpdate(call.round_number, member.base_digest, member.examples, metrics)
         self.secure_sum.hold(update, trained_weights, call.weights)
         ready = Ready(call.round_number, call.lineage, member.examples, member.slots)

@@ -52,6 +52,7 @@ def session_options(threads: int, memory_bytes: int = 0) -> Any:
     # Without spinning, a node that waits for requests uses no CPU.
     options.add_session_config_entry("session.intra_op.allow_spinning", "0")
     options.add_session_config_entry("session.load_model_format", "ONNX")
+    # A model may name other files that hold its weights. No file can be found under the null device.
     options.add_session_config_entry("session.model_external_initializers_file_folder_path", os.devnull)
     if memory_bytes:
         cpu = onnxruntime.OrtMemoryInfo(
@@ -60,6 +61,8 @@ def session_options(threads: int, memory_bytes: int = 0) -> Any:
         # The arena is one region, so that runs of changing sizes do not fragment it. Its pages count only once they
         # are used. Earlier sessions keep their arenas.
         first_region_bytes = min(memory_bytes, 1 << 30)
+        # The arguments are the limit, the growth strategy (0 is by powers of two), the first size, and the most bytes
+        # that may stay unused in a chunk.
         arena = onnxruntime.OrtArenaCfg(memory_bytes, 0, first_region_bytes, 1 << 20)
         onnxruntime.create_and_register_allocator(cpu, arena)
         options.add_session_config_entry("session.use_env_allocators", "1")
@@ -97,6 +100,7 @@ class CpuGraph:
         return str(self._session.get_modelmeta().custom_metadata_map.get(key, ""))
 
     def options(self) -> Terminable:
+        """Return options for `run`, through which another thread can abort it by setting `terminate`."""
         options: Terminable = onnxruntime.RunOptions()
         return options
 
@@ -104,6 +108,7 @@ class CpuGraph:
         try:
             arrays: list[NDArray[Any]] = self._session.run(outputs, feed, options)
         except Exception as error:
+            # The arena has reached its limit, which the job file sets as `method.run_mb`.
             if "Available memory of" in str(error):
                 raise BadRun("it needs more memory than method.run_mb allows; send smaller inputs") from None
             if operator := _FAILED_OPERATOR.search(str(error)):

@@ -20,7 +20,7 @@ TOLERANCE: Final[dict[Precision, float]] = {"float32": 1e-4, "float16": 1e-2, "i
 """The allowed difference, as a fraction of an output's largest value.
 
 The float32 tolerance allows sums in another order, but rejects TF32, FP16 and BF16. With float16 a provider may compute
-in the type of the weights, and with int8 an activation may be rounded to the neighbouring step.
+in the type of the weights, and with int8 an activation may be rounded to the neighbouring quantisation level.
 """
 
 
@@ -69,7 +69,7 @@ def _test_inputs(signature: Signature, max_batch: int) -> Iterator[Feed]:
             if dtype.kind == "f":
                 values = rng.uniform(0.01, max_value, shape)
             else:
-                min_value = 1 if rows == 1 else 0
+                min_value = 1 if rows == 1 else 0  # a single row gets only ones
                 values = rng.integers(min_value, 2, shape)
             feed[spec.name] = values.astype(dtype)
         yield feed

@@ -256,8 +256,8 @@ def load(
             the node whose scale to use, with `data.scale: per_node`. If it is empty, each of several sources uses the
             scale of its own node.
         allow_models: The code that the file may use as its model, as "pkg.mod" or "pkg.mod:Factory", or as "FILE.py"
-            with the source of a module that was shipped to the nodes with the job, which then stays allowed in this
-            process. That code runs here, with arguments from the file.
+            with the code of a Python module that was shipped to the nodes with the job, which then stays allowed in
+            this process. That code runs here, with arguments from the file.
         supplied: The details that a result of format version 1 lacks.
         files: Weight files by name, for `with_frozen_base`.
 
@@ -274,6 +274,7 @@ def load(
         else:
             content = read_at_most(Path(path), MAX_UNCHECKED_BYTES)
     except OSError as error:
+        # A job without shared weights may have no such file, but only the folder of its personalised models.
         if not (personalised_path.parent.suffix == ".nodes" and personalised_path.parent.is_dir()):
             raise ConfigError(f"{path} cannot be read: {error.strerror}") from None
         return load(_require_personalised_file(personalised_path, node), "", allow_models, supplied)
@@ -295,6 +296,7 @@ def load(
     if sources:
         module = build_joint_module(path, card, sources, weights, dtype, allow_models)
     else:
+        # The architecture and inputs of the whole model, including a pretrained base that the job did not train.
         spec, inputs = served_model(card, inputs)
         spec = with_weight_files(spec, files or {})
         check_no_missing_blocks(path, card, spec, weights)
@@ -305,6 +307,7 @@ def load(
     module.load_state_dict(weights)
     model = LoadedModel(module, card, inputs, sources, dtype).eval()
     model.threshold = threshold
+    # A text model takes its tokenizer from the file of the pretrained model on which it is based.
     if model.text and (section := pretrained_of(card.model)) is not None:
         description = read_description(find_base(section, files or {}), section.source)
         model.tokenizer = TextTokenizer(description.tokenizer, section.max_tokens)
@@ -358,6 +361,7 @@ def with_frozen_base(
             job's.
         Refused: The module is not allowed.
     """
+    # Only a user's own model (`factory`) has such a base. `inputs.frozen` is its digest, and `seed` recreates it.
     if not (spec.factory and card.inputs is not None and card.inputs.frozen and card.seed is not UNSET):
         return weights
     module = _build_if_allowed(path, spec, _dtype(weights), allow_models, card.seed)
@@ -449,7 +453,7 @@ def _build_if_allowed(
 
 
 def _require_consent(path: str, module: ShippedModule, allow_models: Collection[str]) -> None:
-    """Raise Refused unless this process already trusts the module, or one of the allowed files is its source."""
+    """Raise Refused unless this process already trusts the Python module, or an allowed file holds its code."""
     refusal = Refused(
         f"{path} has a custom model, module {module.title}, and opening it runs that code here; "
         f"get it by `fogctl model pull {module.reference}`, and if you trust both, allow it: "

@@ -52,7 +52,7 @@ def load(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params: 
         partial(load_file, inputs["files"], release.export.whole),
         release.export,
         int(params["max_batch"]),
-        scale_feed(release),
+        scale_feed(release),  # the node's own normalisation as extra inputs, if the model takes it
     )
     backend.opened_versions.append(release.version)
     try:
@@ -64,6 +64,7 @@ def load(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params: 
         tokenizer = None
         if text and hasattr(graph, "metadata"):
             tokenizer = TextTokenizer(graph.metadata("tokenizer"), text.max_tokens)
+        # Move the graph to an accelerator (execution provider) if one suits it, and record which version uses it.
         graph = backend.providers.register_version(backend.providers.accelerate(graph, source), release.version)
         error_prefix = "the self-test failed: "
         session = ModelSession(graph, release, source.max_batch)
@@ -182,7 +183,8 @@ def shadow(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params
     """
     request: ShadowRequest = inputs["argument"]
     active, standby = inputs["active"], inputs["standby"]
-    order = -1 if request.standby_first else 1  # a slice step, between (active, standby) and the order of the runs
+    # `[::order]` turns (active, standby) into the order of the runs, and back.
+    order = -1 if request.standby_first else 1
     sessions = (active, standby)[::order]
     first_runs = [_try_first_output(session, request) for session in sessions]
     (old, _), (new, _) = first_runs[::order]
@@ -226,7 +228,11 @@ def _try_first_output(session: ModelSession, request: ShadowRequest) -> tuple[ND
 def _agreement(
     request: ShadowRequest, old: NDArray[Any], new: NDArray[Any], old_signature: Signature, new_signature: Signature
 ) -> float:
-    """Return the fraction of rows on which the versions agree. Classes are matched by name if both name them."""
+    """Return the fraction of rows on which the versions agree. Classes are matched by name if both name them.
+
+    `request.agree_by` says whether to compare the predicted "class" or the output "value". With "auto", classes are
+    compared if a version names them.
+    """
     if not (old.size and new.size) or (len(old), old.shape[2:]) != (len(new), new.shape[2:]):
         return float(old.shape == new.shape)
     is_numeric = object not in (old.dtype, new.dtype)

@@ -118,7 +118,7 @@ def dry_run_training_step(backend: TensorBackend, slot: int) -> str | None:
             # An op is a named tensor computation of the method. `trial` names the function for its dry run, if any.
             if op.trial:
                 resolve_function(op.trial)(small_batch_backend, slot)
-        release_spare_buffer()
+        release_spare_buffer()  # frees memory that was kept for reuse
         # Skip the evaluation under DP-SGD, where a module could memorise rows that it sees outside a private step.
         if spec.factory and not backend.job.privacy.per_row_dp:
             if custom_module is None:
@@ -155,8 +155,11 @@ def column_problems(job: JobFile, dataset: Dataset, examples: ExampleSummary) ->
     # The job's settings that need plain numeric columns, each with whether the job uses it.
     conflicts = {
         f"method {method.name}": method.branches,
+        # Each slot sees other features of the same examples.
         "data.views": bool(job.data.views),
+        # Unlabelled examples that all nodes have, for distillation.
         "data.public": job.data.public is not UNSET,
+        # Extra output heads, for early exit.
         "model.exits": bool(parse_exit_keys(job.model).exits),
         "data.scale: per_node": has_unscaled and job.data.scale == "per_node",
         "model.weights": has_unscaled and not job.retrain and any(model.get("weights") for model in models),
@@ -446,8 +449,10 @@ def _check_dataset(
     if not has_branches and (shapes := describe_shape_mismatch(job.data.resolved_views, dataset.input_shape)):
         problems.append(f"data.views: the nodes train one model, so their examples need one shape ({shapes})")
     slot = min(slots, default=job.data.default_view_slot)
+    # A branch of the model's first block alone is enough to give the slot's input shape.
     expected_shape = backend.models.branch_spec(slot, 1).input_shape if has_branches else spec.input_shape
     shape, _ = rows.shape(slot)
+    # `job.retrain` is set if the job continues from an earlier version of the model.
     if shape != expected_shape and not (job.retrain and dataset.columns):
         columns = ""
         if dataset.features:
@@ -469,6 +474,7 @@ def _check_dataset(
         )
     if not job.regression and max_label >= spec.classes:
         problems.append(_too_few_outputs_problem(job, dataset, max_label, spec.classes))
+    # With "data_node", the central evaluation runs on one of the nodes that train, so any of them may need test rows.
     if (evaluates_here or job.evaluation.by == "data_node") and not len(dataset.test_y):
         problems.append(
             public(
@@ -514,8 +520,9 @@ def _check_dataset(
 def _too_few_outputs_problem(job: JobFile, dataset: Dataset, max_label: int, outputs: int) -> Problem:
     """Describe a label that is too large for the model.
 
-    The agent announces a data set's class count anyway. If the job chooses the label column, however, its maximum is a
-    value from the data, and must not be disclosed.
+    A Problem has three texts: the full one, the `public` one, and the `unsealed` one, which may be sent without
+    end-to-end encryption. The last may name the largest label, since the node announces its data sets' class counts
+    anyway. If the job chooses the label column, however, its maximum is a value from the data, and must stay hidden.
     """
     text = (
         f"data set {dataset.name} has labels up to {max_label}, the model has {outputs} outputs; set model.classes: "
@@ -537,6 +544,7 @@ def _dp_leak_problem(job: JobFile, dataset: Dataset) -> str | None:
             f"privacy.dp: the vocabulary of column {word_column} would get no noise; "
             "leave it out with data.ignore, or write it as numbers"
         )
+    # A shared scale is measured on all nodes' rows, unless the data set comes with one.
     if job.data.scale == "shared" and dataset.scale is None:
         return f"data.scale: under privacy.dp {MEASURED_SCALE_REASON}"
     return None
@@ -566,6 +574,7 @@ def _precision_problems(backend: TensorBackend, dataset: Dataset, slot: int) -> 
     if overflowing_columns:
         overflow_text = f"column {overflowing_columns} is beyond {dtype} after data.scale; {hint}"
         full_text = f"{dataset.origin}: {overflow_text}"
+        # The `unsealed` text may be sent without end-to-end encryption. Unlike the public one, it may name a file.
         problems.append(Problem(full_text, public=f"data set {dataset.name}: {overflow_text}", unsealed=full_text))
     return notes, problems
 

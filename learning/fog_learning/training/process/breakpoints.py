@@ -79,7 +79,7 @@ class _RemoteConsole:
         return f"{reply['line']}\n"
 
     def quit(self) -> None:
-        """End the simulation, and with it this process."""
+        """Tell the parent, by None in place of a prompt, to end the simulation and with it this process."""
         self._request({"debugger": None})
 
     def _request(self, values: dict[str, Any]) -> dict[str, Any]:
@@ -123,7 +123,8 @@ def _adapt_pdb(console: _RemoteConsole) -> None:
 
         def set_trace(self, frame: FrameType | None = None, **options: Any) -> None:
             console.require_terminal()
-            signal.setitimer(signal.ITIMER_REAL, 0)  # cancel the time limit of a dry run
+            # A trial run of the user's code has a time limit, whose alarm must not fire while the user debugs.
+            signal.setitimer(signal.ITIMER_REAL, 0)
             super().set_trace(frame or sys._getframe(1), **options)
 
         def interaction(self, frame: FrameType | None, traceback: Any) -> None:
@@ -132,7 +133,7 @@ def _adapt_pdb(console: _RemoteConsole) -> None:
                 console.pending_output = ""
                 self.set_continue()
                 return
-            signal.setitimer(signal.ITIMER_REAL, 0)  # cancel the time limit of a dry run
+            signal.setitimer(signal.ITIMER_REAL, 0)  # cancel the time limit, as in `set_trace`
             super().interaction(frame, traceback)
 
         def set_quit(self) -> None:

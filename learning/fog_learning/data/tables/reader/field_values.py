@@ -28,6 +28,7 @@ _LOCALISED_SHEET_ERRORS: Final = (
 MISSING_MARKERS: Final = frozenset(
     ["", "#n/a", "#na", "#nv", "n/a", "na", "<na>", "nan", "-nan", "nat", "null", "(null)", "?", "\\n", "unavailable"]
 ).union(_SHEET_ERRORS, _LOCALISED_SHEET_ERRORS)
+"""The spellings of a missing value, in lower case. A backslash followed by N is the NULL of database dumps."""
 NUMERIC_MISSING_MARKERS: Final = MISSING_MARKERS | {
     "none",
     "nil",
@@ -56,6 +57,7 @@ _GROUPED_NUMBER: Final = {
 _WITH_UNIT: Final = re.compile(
     r"[+-]?(?:[$€£¥] ?-?\d[\d.,]*|\d[\d.,]*\s?(?:[%$€£¥]|°.?)|\d+[.,]\d+\s?[^\W\d][\w/]{0,5})"
 )
+"""Matches a number with a currency sign, a percent sign or degrees, or a decimal fraction with a short unit."""
 
 
 def is_missing_word(text: str) -> bool:

@@ -2,7 +2,7 @@
 
 The problem is that of network-aware learning (Tu et al. 2020), and `problem.py` defines it. A "point" is one training
 example, which is processed where it arrives, sent over a link to another node, or discarded. A node's load G is the
-number of points that it processes in an interval, not counting those "carried over" from before the first interval.
+number of points that it processes in a time interval, not counting those "carried over" from before the first one.
 
 The "error cost" prices lost accuracy. It is either `linear` in the discarded points, or proportional to (G+1)^(-1/2)
 (`sqrt`). A flow network approximates that convex curve by chords between chosen loads, the breakpoints.
@@ -67,24 +67,25 @@ def cheapest_plan(problem: MovementProblem, within: float = 0.0, solver: FlowSol
 def _solve_by_refinement(problem: MovementProblem, within: float, solver: FlowSolver) -> MovementPlan:
     """Solve a series of networks that approximate the `sqrt` error cost ever more exactly.
 
-    Each is exact around the loads that are best at the dual prices of the one before. The first prices come from a
-    sample of the links. A `rough` network has coarsely rounded costs, and is faster to solve.
+    The dual prices of each solution give an estimate of the best loads, and the next network has the exact costs near
+    those loads. The first estimate uses only a sample of the links. A `rough` network has coarsely rounded costs, and
+    is faster to solve.
     """
     sample = _subsample_links(problem)
     max_loads = max_processable(sample)
     network = build_network(sample, initial_breakpoints(max_loads, INITIAL_SEGMENTS), rough=True)
     loads, _ = lagrangian_relaxation(sample, network, solver(network), max_loads)
     max_loads = max_processable(problem)
-    for step in count():
-        breakpoints = breakpoints_around(max_loads, loads, INITIAL_EXACT_WIDTH << step)
-        rough = within > 0 and step < 2
+    for refinement in count():
+        breakpoints = breakpoints_around(max_loads, loads, INITIAL_EXACT_WIDTH << refinement)
+        rough = within > 0 and refinement < 2
         network = build_network(problem, breakpoints, rough)
         flows = solver(network)
         plan = network.plan_from_flows(problem, flows)
         if not rough and _is_exact(problem, plan, breakpoints, max_loads):
             return plan
-        loads, bound = lagrangian_relaxation(problem, network, flows, max_loads)
-        if within and plan.cost - bound <= within * bound:
+        loads, lower_bound = lagrangian_relaxation(problem, network, flows, max_loads)
+        if within and plan.cost - lower_bound <= within * lower_bound:
             return plan
     raise AssertionError("unreachable: in the end all costs are exact")
 
@@ -108,6 +109,6 @@ def _is_exact(problem: MovementProblem, plan: MovementPlan, breakpoints: Integer
     """Whether the network had the exact costs of one point more and of one less at each node."""
     processed = plan.processed - problem.carried_over()
     has_load, has_one_more, has_one_less = (
-        (breakpoints == (processed + step)[..., None]).any(axis=-1) for step in (0, 1, -1)
+        (breakpoints == (processed + offset)[..., None]).any(axis=-1) for offset in (0, 1, -1)
     )
     return bool((has_load & (has_one_more | (processed == max_loads)) & (has_one_less | (processed == 0))).all())

@@ -50,14 +50,14 @@ def solve_with_ortools(network: FlowNetwork) -> Integers:
     """
     rough = network.with_rough_costs()
     flows = _push_relabel(rough, rough.costs, rough.supplies)
-    if rough.cost_unit <= 2 * network.cost_unit:
+    if rough.cost_unit <= 2 * network.cost_unit:  # the rounding has lost at most one bit
         return flows
-    potentials = residual_distances(rough, flows)
-    potentials[np.isinf(potentials)] = 0
-    reduced_costs = network.costs + potentials[network.tails] - potentials[network.heads]
+    dual_prices = residual_distances(rough, flows)
+    dual_prices[np.isinf(dual_prices)] = 0
+    reduced_costs = network.costs + dual_prices[network.tails] - dual_prices[network.heads]
     tied = np.abs(reduced_costs) <= TIE_MARGIN_UNITS * rough.cost_unit
     tied_network = network.subnetwork(tied)
-    node_count = len(potentials)
+    node_count = len(dual_prices)
     fixed_arcs = np.flatnonzero(~tied & (flows > 0))
     outflow, inflow = (
         np.bincount(ends[fixed_arcs], flows[fixed_arcs], node_count).astype(np.int64)
@@ -65,8 +65,8 @@ def solve_with_ortools(network: FlowNetwork) -> Integers:
     )
     flows[tied] = _push_relabel(tied_network, reduced_costs[tied], network.supplies - outflow + inflow)
     # The flows are optimal if there are dual prices at which all arcs satisfy complementary slackness.
-    shift = relax_distances(np.zeros(node_count), tied_network, flows[tied], reduced_costs[tied])
-    reduced_costs += shift[network.tails] - shift[network.heads]
+    price_changes = relax_distances(np.zeros(node_count), tied_network, flows[tied], reduced_costs[tied])
+    reduced_costs += price_changes[network.tails] - price_changes[network.heads]
     if ((reduced_costs >= 0) | (flows == network.capacities)).all() and ((reduced_costs <= 0) | (flows == 0)).all():
         return flows
     return _push_relabel(network, network.costs, network.supplies)
@@ -118,6 +118,7 @@ def solve_with_highs(network: FlowNetwork) -> Integers:
 
 
 def _infeasible_error(network: FlowNetwork) -> ConfigError:
+    # The last vertex is the sink, whose supply is minus the number of all points.
     return ConfigError(
         f"no plan for {-network.supplies[-1]} datapoints: "
         "capacities are too small, and some points may not be discarded"
