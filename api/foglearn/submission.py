@@ -32,7 +32,9 @@ def submit(
     """Upload the code folders and the pretrained model that a validated job needs, and submit the job.
 
     `token` is an idempotency token, so repeating it submits no second job. `warn` receives a message for each key that
-    has no effect on this fleet. The other arguments and the errors are those of `ship_projects`.
+    has no effect on the nodes that the job was given. The code is signed with the private key in the file `key` (by
+    default the client's), unless `unsigned` is set. `log` receives notes on the uploads, such as files that are left
+    out. The errors are those of `ship_projects`, which uploads the code.
     """
     spec = _with_pretrained_base(client, spec, push=True, log=log)
     shipped_spec = ship_projects(client, spec, key, unsigned, log)
@@ -81,8 +83,8 @@ def start_serving(
     from foglearn.exporting import ensure_export
 
     model = spec["model"]
-    exported = ensure_export(client, model["registry"], model.get("precision", "float32"), log, timeout_s)
-    spec = {**spec, "model": {**model, "registry": exported}}
+    version_reference = ensure_export(client, model["registry"], model.get("precision", "float32"), log, timeout_s)
+    spec = {**spec, "model": {**model, "registry": version_reference}}
     plan(client, spec)  # only for its refusal, since a submitted job would wait for nodes
     return submit(client, spec)
 

@@ -18,7 +18,7 @@ from fog_common.errors import ConfigError
 if TYPE_CHECKING:
     from fog_learning.serving.results.loaded import LoadedModel
 
-deprecation.install()
+deprecation.install()  # lets imports find modules under their former names
 
 # onnxruntime sends telemetry to its maker unless this is set before its import.
 os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")
@@ -58,7 +58,7 @@ def load(
     Returns:
         A torch module in evaluation mode that takes raw, unscaled examples. The result of a Learner gives a dict of
             numpy arrays, which needs neither torch nor the Learner's code. With `project`, or if `allow_models` names
-            the Learner, it gives `Learner.module` of these arrays, unless the Learner has no module.
+            the Learner, it gives the torch module that `Learner.module` builds from them, if the Learner has one.
 
     Raises:
         ConfigError: The file is not a result, has an unknown format version, or lacks something that was not supplied.
@@ -80,6 +80,7 @@ def load(
     loaded_model = loaded.load(
         path, node, allow_models, supplied, {name: str(file) for name, file in (weights or {}).items()}
     )
+    # Warn of whatever had to be assumed because a result of format version 1 did not store it.
     for warning in assumptions(loaded_model.card):
         warnings.warn(warning, stacklevel=2)
     return loaded_model

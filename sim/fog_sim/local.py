@@ -1,8 +1,8 @@
 """Runs a federated training job in one process, as fast as it can be computed (docs/how-to/simulate.md).
 
-A simulated fleet takes the job up to its start, so the placement of its tasks (the server, the trainers and so on), the
-checks of its data and the input scaling are the same as in the simulator. From there `DirectTasks` calls the tasks'
-state machines directly, without a network or modelled time.
+A simulated fleet (the coordinator and its nodes) takes the job up to its start, so the placement of its tasks (the
+server, the trainers and so on), the checks of its data and the input scaling are the same as in the simulator. From
+there `DirectTasks` calls the tasks' event handlers directly, without a network or modelled time.
 
 The backend holds the model and the data, and runs the ops, which are named tensor computations. A slot is one node's
 numbered part of the training data, and a job's roster lists the node of each slot. The root is the task that closes
@@ -93,23 +93,26 @@ def run_local(
 def fleet_for(job: JobFile, nodes: int | Sequence[NodeSpec] | None, backend: OpenBackend) -> Simulation:
     """Create a simulated fleet for `run_on`. The arguments are those of `run_local`."""
     if nodes is None or isinstance(nodes, int):
+        # Describe that many data nodes, and the further nodes that the job's topology needs.
         nodes = shape_for(job, nodes or job.nodes.count or DEFAULT_NODES)
     return Simulation(nodes, PRESETS["lan"], backend)
 
 
 def run_on(world: Simulation, job: JobFile, on_round: Callable[[int, int], None]) -> LocalRun:
-    """Run a job like `run_local`, on a newly created fleet. The fleet's clock must not be advanced afterwards."""
+    """Run a job like `run_local`, on `world`, a newly created fleet. Its clock must not be advanced afterwards."""
     job_record = _start_job(world, job)
-    shared = world.shared_backend(job_record.id)
+    job_and_backend = world.shared_backend(job_record.id)  # one for all simulated workers of the job
     peers = [assignment.peer() for assignment in job_record.assignments]
     data_peers = [peer for peer in peers if peer.slot >= 0]
-    shared.backend.assign({peer.task: peer.slot for peer in data_peers}, len(job_record.roster), job_record.inputs)
+    job_and_backend.backend.assign(
+        {peer.task: peer.slot for peer in data_peers}, len(job_record.roster), job_record.inputs
+    )
     row_permissions = RowPermissions(
         job.privacy.share_samples, {peer.slot: SharingNode(peer.node, peer.site) for peer in data_peers}
     )
     tasks = DirectTasks(
-        shared.job,
-        shared.backend,
+        job_and_backend.job,
+        job_and_backend.backend,
         peers,
         job_record.root,
         row_permissions,
@@ -131,7 +134,7 @@ def run_on(world: Simulation, job: JobFile, on_round: Callable[[int, int], None]
             if (ref := _personalised_model(job, tasks, peer, job_record.root, finish)) is not None
         },
         logs=dict(tasks.logs),
-        backend=shared.backend,
+        backend=job_and_backend.backend,
     )
 
 
@@ -167,6 +170,7 @@ def submit_result(world: Simulation, job: JobFile, run: LocalRun) -> None:
     coordinator.kept_models[job.name] = {
         round_number: bytes(coordinator.files.contents[digest]) for round_number, digest in kept_digests.items()
     }
+    # The "" after the digest is the failure reason, which is empty for a job that has succeeded.
     coordinator.core.on_result(
         world.kernel.now, job.name, run.numbers, weights.digest if weights else "", "", run.history, kept_digests, files
     )

@@ -24,7 +24,7 @@ class Subscriptions:
         """The filters that the broker has refused for good."""
         self.next_retry_at = math.inf
         self._final_refusal_flags: set[bool] = set()
-        """Contains True if any answer was a final refusal, and False if any answer was not."""
+        """The kinds of answer seen so far: True for a final refusal, and False for any other. See `all_refused`."""
         self._awaiting_suback: dict[int, list[SubscriptionChange]] = {}
         """The filters of each unanswered SUBSCRIBE, by its packet id."""
         self._pending_retries: list[SubscriptionChange] = []

@@ -44,9 +44,9 @@ class Pmic(PowerIntegrator):
 
     @classmethod
     def detect(cls, config: EnergyConfig, root: Path, run: Callable[[], str] | None = None) -> Self | None:
-        """Return a reader if the PMIC can be read.
+        """Return a reader if a test reading succeeds. Otherwise return None, or raise NoReading on a Pi 5.
 
-        Tests pass `run` in place of `vcgencmd`. The real program is looked for only if `root` is the real root.
+        Tests pass `run` in place of `vcgencmd`. The real program is looked for only if the file system `root` is `/`.
         """
         try:
             if run is None and not (root == Path("/") and shutil.which("vcgencmd")):
@@ -61,7 +61,7 @@ class Pmic(PowerIntegrator):
         if self._failure_count < 3 or self._failure_count % RETRY_EVERY == 0:
             try:
                 rail_watts = total_rail_watts(self._run_command())
-                self._failure = "vcgencmd prints no rails"
+                self._failure = "vcgencmd prints no rails"  # reported only if `rail_watts` is None
             except OSError as error:
                 rail_watts = None
                 self._failure = f"vcgencmd fails: {error}"

@@ -1,7 +1,7 @@
 """The interface to a store of files that are named by their BLAKE3 digest, and an implementation in memory.
 
-The coordinator, the agent and the command-line tool fogctl all use it, for example for models. `folder.py` has the
-implementation on disk.
+The coordinator, the agent (each node's daemon) and the command-line tool fogctl all use it, for example for models.
+`folder.py` has the implementation on disk.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ def stored_file(content: bytes | memoryview) -> StoredFile:
 def load_file(store: FileStore, file: StoredFile) -> bytes:
     """Return the bytes of a file. Raises BadFile if they cannot be read or do not match the digest."""
     try:
-        content = store.read(file.digest, 0, file.size_bytes + 1)
+        content = store.read(file.digest, 0, file.size_bytes + 1)  # one byte more, to notice a file that is too long
     except OSError as error:
         raise BadFile(f"file {file.digest[:12]} cannot be read: {error.strerror or error}") from None
     if stored_file(content) != file:

@@ -82,6 +82,7 @@ def planned_codecs(job: Job, file: JobFile, node_table: NodeTable) -> tuple[str,
         node = node_table.get(assignment.node)
         node_profile = NodeProfile(assignment.node, node.facts if node is not None else None)
         chooser.add_peer(replace(assignment.peer(), link=NodeLink.of(node_profile.effective_facts)))
+        # The chooser expects measured training times. None exist yet, so give it the modelled one.
         chooser.slots[assignment.slot].link.recent_compute_s = [compute_s(training_phase, node_profile)]
     chooser.assign_new_slots()
     return tuple(chooser.status_lines(chooser.slots))
@@ -96,7 +97,8 @@ def dry_run(core: Core, now: float, spec: Mapping[str, Any]) -> DryRun:
 
     In the reply, `heads_with_data` warns if cluster heads (intermediate aggregators) would also train. `rows_stay` says
     why rows of training data may not move between some nodes, and `rows` has each node's costs for such rows.
-    `waiting_bytes` is the disk space for the updates of a round that wait to be aggregated.
+    `waiting_bytes` is the disk space for the updates of a round that wait to be aggregated. `automatic` means that the
+    job leaves the planner something to choose.
 
     Raises:
         ConfigError: The job file is invalid.
@@ -158,6 +160,7 @@ def _assign_helpers(job: Job, file: JobFile, method: Method, node_table: NodeTab
     shortages = []
     for entry in filter(None, map(node_table.get, job.roster[:MAX_DRY_RUN_ENTRIES])):
         helpers = pool.shortlist(entry, (), split_state.plan.helpers)
+        # Count the entries that use each helper, so that later entries prefer the less used ones.
         pool.entry_counts.update(map(pool.task_id_on, helpers))
         for node in helpers:
             if not job.assignment_index.on_node(node.node):
@@ -212,6 +215,11 @@ def _faster_plan_by_placement(core: Core, job: Job) -> PlacementPlan | None:
 
 
 def plan_info(plan: PlacementPlan, rounds: int) -> PlanInfo:
+    """Convert a plan to the API's form.
+
+    `guessed` lists the node properties that have not been measured, and `assumed` the energy parameters that have not
+    been configured.
+    """
     return PlanInfo(
         title=plan.title,
         settings=dict(plan.settings),
@@ -248,8 +256,8 @@ def plan_report(job: Job, history: RoundHistory, sums: Mapping[int, RoundSums]) 
 def measure_step_costs(job: Job, history: RoundHistory, sums: Mapping[int, RoundSums] = {}) -> MeasuredStepCosts | None:
     """Return the measured costs of one training step, or None until two rounds are closed.
 
-    The first one or two rounds are left out as warm-up. `sums` holds each round's bytes and joules; without it only the
-    time is known. The joules include the nodes' idle power, as a prediction's do.
+    The first one or two rounds are left out as warm-up. `sums` holds the job's cumulative bytes and joules at each
+    round; without it only the time is known. The joules include the nodes' idle power, as a prediction's do.
     """
     rounds = history.rounds_after(0)
     if len(rounds) < 2 or job.plan is None:
@@ -270,19 +278,21 @@ def measure_step_costs(job: Job, history: RoundHistory, sums: Mapping[int, Round
     steps = steps_between(first.record.round, last.record.round)
     if steps <= 0:
         return None
-    sent: float | None = None
+    sent_bytes: float | None = None
     joules: float | None = None
     seconds = (last.record.closed_at - first.record.closed_at) / steps
+    # A round is "pending" while some nodes' reports of their usage are outstanding.
     complete_rounds = [round_number for round_number, usage in sums.items() if usage.counted != "pending"]
     if len(complete_rounds) > 1:
         start, end = sums[complete_rounds[0]], sums[complete_rounds[-1]]
         counted_steps = steps_between(complete_rounds[0], complete_rounds[-1])
-        sent = (end.bytes - start.bytes) / counted_steps
+        sent_bytes = (end.bytes - start.bytes) / counted_steps
         if start.joules is not None and end.joules is not None and last.record.closed_at:
             work_joules = (end.joules - start.joules) / counted_steps
+            # `closed_at` is on the job's own clock, so it is also the time that the job has run.
             idle_watts = (job.energy().idle or 0.0) / last.record.closed_at
             joules = work_joules + idle_watts * seconds
-    return MeasuredStepCosts(step_s=seconds, steps=float(steps), step_bytes=sent, step_joules=joules)
+    return MeasuredStepCosts(step_s=seconds, steps=float(steps), step_bytes=sent_bytes, step_joules=joules)
 
 
 def step_bytes(job: Job, file: JobFile, records: Sequence[RoundRecord]) -> StepBytes | None:

@@ -56,17 +56,17 @@ def serving_info(core: Core, job: Job) -> ServingInfo | None:
         return None
     model, pinned_version = job.pinned_model
     sums = core.job_table[job.id].worker_counters.sums
-    active = job.serving.active if job.serving is not None else None
-    nodes = sorted(_node_infos(core, job), key=lambda server: server.node) if job.state in PLACED_STATES else []
+    active_version = job.serving.active if job.serving is not None else None
+    nodes = sorted(_node_infos(core, job), key=lambda node_info: node_info.node) if job.state in PLACED_STATES else []
     return ServingInfo(
         model=model,
-        version=active.version if active else pinned_version,
-        precision=active.export.precision if active else job.spec["model"].get("precision", "float32"),
+        version=active_version.version if active_version else pinned_version,
+        precision=active_version.export.precision if active_version else job.spec["model"].get("precision", "float32"),
         requests=_sum_counters(sums, REQUESTS_COUNTER),
         errors=_sum_counters(sums, *ERROR_COUNTERS.values()),
         nodes=tuple(nodes),
-        exits=active.exits if active else (),
-        signature=active.export.signature if active else None,
+        exits=active_version.exits if active_version else (),
+        signature=active_version.export.signature if active_version else None,
     )
 
 
@@ -94,17 +94,19 @@ def serving_line(job: Job, info: ServingInfo) -> str:
     if job.state not in PLACED_STATES:
         return f"{'waiting for nodes' if job.state == WAITING else job.state}: {job.reason}"
     nodes: dict[int, list[str]] = {}
-    for server in info.nodes:
-        if server.version:
-            nodes.setdefault(server.version, []).append(server.node)
+    for node_info in info.nodes:
+        if node_info.version:
+            nodes.setdefault(node_info.version, []).append(node_info.node)
     versions = [
         f"{info.model}:{version} answers on {format_list(names, 4)}" for version, names in sorted(nodes.items())
     ]
     remarks = [
         f"{count} node{'s' if count > 1 else ''} {state}"
-        for state, count in Counter(server.state for server in info.nodes if not server.version).items()
+        for state, count in Counter(node_info.state for node_info in info.nodes if not node_info.version).items()
     ]
-    if drifting := [server.node for server in info.nodes if server.drift and server.drift.state == "drifting"]:
+    if drifting := [
+        node_info.node for node_info in info.nodes if node_info.drift and node_info.drift.state == "drifting"
+    ]:
         remarks.append(f"drift on {format_list(drifting, 4)}")
     if job.serving is not None and (rollout := job.serving.rollout) is not None and not rollout.settled:
         remarks.append(rollout_line(info.model, rollout))
@@ -120,8 +122,8 @@ def provider_info(report: ServingState | None) -> tuple[str, str]:
 
 def _node_infos(core: Core, job: Job) -> list[ServingNodeInfo]:
     """Describe the job's members and, if it has room for more, why other selected nodes have not joined."""
-    entry = core.job_table[job.id]
-    servers = [
+    entry = core.job_table[job.id]  # the job's record in the table, not an entry node
+    node_infos = [
         _member_info(job, node)
         for node in (core.node_table.get(assignment.node) for assignment in job.assignments)
         if node is not None
@@ -130,18 +132,20 @@ def _node_infos(core: Core, job: Job) -> list[ServingNodeInfo]:
         non_members = candidates_with_refusals(
             job, entry.file, entry.method, core.node_table, [other.job for other in core.job_table.placed]
         )
-        servers += [_excluded_node_info(node.node, reasons[0] if reasons else None) for node, reasons in non_members]
-        servers += [
+        node_infos += [_excluded_node_info(node.node, reasons[0] if reasons else None) for node, reasons in non_members]
+        node_infos += [
             _excluded_node_info(name, absence_refusal(None))
             for name in entry.file.nodes.select.names
             if core.node_table.get(name) is None
         ]
-    with_counters = ((server, entry.worker_counters.node_totals(server.node)) for server in servers)
+    with_counters = ((node_info, entry.worker_counters.node_totals(node_info.node)) for node_info in node_infos)
     return [
         replace(
-            server, requests=_sum_counters(sums, REQUESTS_COUNTER), errors=_sum_counters(sums, *ERROR_COUNTERS.values())
+            node_info,
+            requests=_sum_counters(sums, REQUESTS_COUNTER),
+            errors=_sum_counters(sums, *ERROR_COUNTERS.values()),
         )
-        for server, sums in with_counters
+        for node_info, sums in with_counters
     ]
 
 
@@ -222,18 +226,23 @@ def _member_info(job: Job, node: Node) -> ServingNodeInfo:
 
 
 def _lacks_chain(job: Job, node: Node) -> bool:
-    """Whether the coordinator has found no chain for this entry node, and is not waiting for a helper either."""
+    """Whether the coordinator has found no chain for this entry node, and is not waiting for a helper either.
+
+    The coordinator makes a choice for each entry node and version. Its `reason` is set if it has found no chain.
+    """
     if job.serving is None or job.serving.split_state is None:
         return False
     split_state = job.serving.split_state
     task = job.assignment_index.on_node(node.node)[0].task
-    active = job.serving.active
-    choice = split_state.entries[task].versions.get(active.version) if task in split_state.entries else None
+    active_version = job.serving.active
+    chain_choice = (
+        split_state.entries[task].versions.get(active_version.version) if task in split_state.entries else None
+    )
     return (
-        choice is not None
-        and bool(choice.reason)
-        and not choice.awaits_helper
-        and not split_state.entry_split(task, active.version, active.export).chains
+        chain_choice is not None
+        and bool(chain_choice.reason)
+        and not chain_choice.awaits_helper
+        and not split_state.entry_split(task, active_version.version, active_version.export).chains
     )
 
 
@@ -241,7 +250,8 @@ def _split_info(job: Job, node: Node, report: ServingState) -> ModelSplitInfo | 
     """Describe how the model is split for requests that enter at this node, or return None if it is not split.
 
     `taken` is the chain in use, and `chosen` the one that the coordinator wants. `row_s`, `row_j` and `row_bytes` are
-    the predicted seconds, joules and bytes for one row.
+    the predicted seconds, joules and bytes for one row. `settled` means that the two chains are the same, and that the
+    measurements for the choice are complete.
     """
     serving = job.serving
     task = job.assignment_index.on_node(node.node)[0].task

@@ -45,7 +45,8 @@ def find_feasible_assignment(
 
     Tasks with few candidates are placed first, then in the order of `tasks`, and earlier candidates are preferred.
     `fits` tests a partial assignment; once it is false, adding tasks must not make it true. The search gives up after
-    `max_steps` partial assignments, so it is exact if there are at most `max_steps / 2` complete ones.
+    trying `max_steps` partial assignments. That is enough to try everything if the tasks' candidates can be combined in
+    at most `max_steps / 2` ways.
     """
     order = sorted(tasks, key=lambda task: len(candidates[task]))
     chosen: dict[T, P] = {}

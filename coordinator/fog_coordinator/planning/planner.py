@@ -200,7 +200,7 @@ def estimate_memory(file: JobFile, method: Method) -> dict[str, int]:
         if not role.copies or not spec.blocks:
             continue
         copies = role.large_copies(file, spec) if role.large_copies and large_model_bytes(file, spec) else role.copies
-        has_data = role.bound == "slot"
+        has_data = role.bound == "slot"  # such a role has one task on the node of each slot
         bytes_by_role[role.name] = role_memory_bytes(file, spec, copies, has_data, role.name in torch_free_roles)
     return bytes_by_role
 
@@ -217,7 +217,8 @@ def model_spec_of(file: JobFile, block_reports: BlockReports = ()) -> ModelSpec:
             for block in block_reports
         )
         return ModelSpec(file.learner.reference, (), 0, factory=file.learner.reference, told=blocks)
-    feature_view = file.data.view(file.data.default_view_slot)  # the features of the examples that the model sees
+    # Nodes may see different features of the same examples, called views. The job's model is sized for this one.
+    feature_view = file.data.view(file.data.default_view_slot)
     default_classes = 1 if file.regression else None
     shape, classes = known_shape(file.data.name, file.regression, feature_view) or (None, default_classes)
     if not is_custom_model(file.model) or not block_reports:
@@ -243,6 +244,7 @@ def model_spec_of(file: JobFile, block_reports: BlockReports = ()) -> ModelSpec:
 
 
 def count_test_examples(file: JobFile) -> int:
+    """Return the size of the test set, counted once for each of `data.views`, or 0 if it is not known here."""
     count = known_test_examples(file.data.name) if method_of(file).reads_data and file.learner is UNSET else 0
     return min(count, file.data.test_limit or count) * max(1, len(file.data.views))
 
@@ -308,7 +310,7 @@ class _PlanSearch:
         self.tasks = tasks
         self.roster = roster
         self.all_candidates = all_candidates
-        self.links = links_of((*roster, *all_candidates))
+        self.links = links_of((*roster, *all_candidates))  # the network connections between the nodes
         self.data_nodes = {profile.node for profile in roster}
         self.candidates_by_task: dict[str, list[NodeProfile]] = {}
         for task in tasks:
@@ -326,6 +328,7 @@ class _PlanSearch:
 
     def plans_for_one_task(self, keep: int) -> list[PlacementPlan]:
         """Price every candidate with every cut of the model. Ties go to the earlier node, then to the earlier cut."""
+        # `blocks` is the number of blocks before the cut, or None if the model is not cut.
         cuts = {option.blocks: option for option in self.options if option.blocks}
         options = self.options[:1] if self.options[0].blocks is None else [cuts[blocks] for blocks in sorted(cuts)]
         task = self.tasks[0].task
@@ -401,7 +404,11 @@ class _PlanSearch:
             prices[key] = price, assignment
 
     def _role_flops(self, option: Requirements, role: str) -> float:
-        """Return the role's FLOPs over all phases, each weighted by how often it occurs."""
+        """Return the role's FLOPs over all phases, each weighted by how often it occurs.
+
+        The phases in `cycle` repeat, those in `beside` run in parallel with its first, and those in `round` occur once
+        per round.
+        """
         return sum(
             phase.flops * phase.often for phase in (*option.cycle, *option.beside, *option.round) if phase.role == role
         )
@@ -431,7 +438,7 @@ class _PlanSearch:
         )
 
     def _needed_bytes(self, option: Requirements, assignment: Mapping[str, NodeProfile], profile: NodeProfile) -> int:
-        """Return the memory of the job's worker on this node under the assignment."""
+        """Return the memory of the job's worker, the process that runs all its tasks on this node."""
         needs = [
             option.memory.get(task.role.name, 0)
             for task in self.tasks

@@ -1,7 +1,8 @@
 """Decides whether a job leaves its frozen base, the weights that are not trained, out of messages and checkpoints.
 
 That is safe only if all workers have the same base. The coordinator decides once, when the job starts, and records the
-base's digest in `job.inputs.frozen`. A job without that digest sends full models. This module does no I/O.
+base's digest as `frozen` in `job.inputs`, the description of the model's inputs that all workers get. A job without
+that digest sends full models. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -50,7 +51,8 @@ def base_mismatch(job: Job, worker: WorkerState) -> str | None:
     """Return why a worker that joined late lacks the job's frozen base, or None if it has it."""
     if job.inputs is None or job.inputs.frozen is UNSET or worker.frozen_digest == job.inputs.frozen:
         return None
-    # A job whose job file names the layers to share uses the digest only to describe its result.
+    # With `method.layers`, the nodes exchange only the named layers. The digest then merely describes the job's result,
+    # so a different base is no reason to refuse the worker.
     if job.spec["method"].get("layers"):
         return None
     return (

@@ -56,6 +56,7 @@ def needs_torch(version: ModelVersion) -> bool:
 
 
 def export_check_for(version: ModelVersion, claimed_export: Export | None = None) -> CheckModel:
+    """Return the task that converts the version's file to ONNX, or verifies `claimed_export`, which a node has made."""
     return CheckModel(version.name, version.number, version.source, version.card, claimed_export)
 
 
@@ -108,6 +109,7 @@ class ModelRegistry:
             and selector != LATEST
             and not any(selector in version.tags for version in versions)
         )
+        # If the reference may mean a version whose record is unreadable, say so rather than pick another version.
         for model, number in sorted(self.unreadable):
             if model != name:
                 continue
@@ -188,8 +190,9 @@ class ModelRegistry:
     ) -> None:
         """Record a checked export or, if `outcome` is a string, why the attempt failed.
 
-        A failure keeps any earlier export. `card` is the model card with which the export was made. If its `learner`
-        section, which names the user's code, differs from the version's, it is stored in `exported_with`.
+        A failure keeps any earlier export. `card` is the description of the model with which the export was made. If
+        its `learner` section, which names the user's code, differs from the version's, that section is stored in
+        `exported_with`.
         """
         if isinstance(outcome, str):
             version = replace(version, failed={**version.failed, precision: outcome})
@@ -224,6 +227,7 @@ class ModelRegistry:
 
     def _write_record(self, name: str, number: int, version: ModelVersion | None) -> None:
         records = self._records.setdefault(name, {})
+        # The revision tells whether the journal's row or its backup on disk is newer.
         revision = records[number].revision + 1 if number in records else 1
         records[number] = VersionRecord(revision, version)
         self._effects.write(record_row(name, number, records[number]))

@@ -34,11 +34,12 @@ def candidates_with_refusals(
 ) -> list[tuple[Node, tuple[Refusal, ...]]]:
     """Return the selected nodes that have no assignment yet, each with the reasons why it cannot join, if any.
 
-    `jobs` are all placed jobs, whose memory reservations count against the nodes.
+    `jobs` are all jobs that occupy nodes, whose memory reservations count against the nodes.
     """
 
     def refusals_of(node: Node) -> tuple[Refusal, ...]:
         needed_bytes = job.serving_bytes(memory=_memory_for(job, node, jobs))
+        # "slot" marks a task that is tied to a selected node. The `{}` means that no node counts as busy.
         needs = TaskNeeds(method.root, "slot", needed_bytes, promised_bytes=_promised_bytes(node, jobs))
         return refusals(node, needs, job, {})
 
@@ -76,7 +77,9 @@ def update_members(now: float, entry: JobEntry, nodes: Iterable[Node], fleet_sta
         if not node.exclusion_reason
     ]
     leaving = set(job.roster) - {node.node for node in members}
-    if job.adopted:  # the job was recovered from its nodes: one that runs it already must keep its task
+    # An adopted job was recovered from its nodes' reports. A node that runs it already must keep its task, so skip the
+    # nodes that have not reported yet, and those that know more about the job than the coordinator.
+    if job.adopted:
         nodes = [
             node
             for node in nodes
@@ -90,7 +93,7 @@ def update_members(now: float, entry: JobEntry, nodes: Iterable[Node], fleet_sta
         joining = joining[:vacancies]
         surplus = max(0, len(members) + len(joining) - count)
         for node in replaceable[:surplus]:
-            record_refusal(node, job)
+            record_refusal(node, job)  # if its worker refused the job, remember that after the worker has exited
             leaving.add(node.node)
     if not leaving and not joining:
         return
@@ -126,6 +129,7 @@ def _memory_for(job: Job, node: Node, jobs: Sequence[Job]) -> NodeMemory:
 
 
 def _assign_node(job: Job, node: Node, method: Method, jobs: Sequence[Job]) -> None:
+    # `max_batch` is 0 unless the node needs smaller batches than the job's.
     if job.serving is not None and (memory := _memory_for(job, node, jobs)).max_batch:
         job.serving.memory[node.node] = memory
     add_assignment(
@@ -154,6 +158,7 @@ def drop_assignments(job: Job, nodes: Collection[str]) -> None:
 
 
 def _is_replaceable(now: float, job: Job, node: Node, fleet_state: FleetState) -> bool:
+    """Whether the node has been offline for `orphan_after_s` seconds, is being drained, or refuses the job."""
     if node.state == OFFLINE:
         return now - node.since >= fleet_state.rules.orphan_after_s
     return node.leaving or worker_refusal(node, job) is not None

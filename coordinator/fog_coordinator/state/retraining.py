@@ -46,7 +46,7 @@ class Loop(Struct):
         return self.cycles[-1] if self.cycles and self.cycles[-1].phase in ACTIVE_CYCLE_PHASES else None
 
     def token(self, step: str) -> str:
-        """Return the idempotency token of a step of the newest cycle.
+        """Return the idempotency token of one action of the newest cycle, such as submitting a job. `step` names it.
 
         The cycle finds its jobs and its rollout again by these tokens, so that none is started twice.
         """
@@ -63,13 +63,14 @@ class LoopTable:
     """All retraining loops, by the name of their model."""
 
     def __init__(self, tables: JournalTables, effects: EffectQueue) -> None:
-        """Load the loops from the journal's `tables`. Changed rows go to `effects`, which is written to it later."""
+        """Load the loops from the journal's `tables`. Changes are queued in `effects` and written later."""
         self._effects = effects
         loops = (decode_loop(body) for _, body in tables.get("loops", []))
         self.by_model = {loop.file.model: loop for loop in loops}
         self.wait_reasons: dict[str, str] = {}
-        """For each model, what its loop was waiting for at the last step."""
+        """For each model, what its loop was waiting for when it was last examined."""
         self.next_step_at = 0.0
+        """The earliest time at which the loops are examined again."""
 
     def write(self, loop: Loop) -> None:
         del loop.cycles[:-MAX_KEPT_CYCLES]
@@ -81,4 +82,5 @@ class LoopTable:
         projects = (
             code for loop in self.by_model.values() if not loop.stopped for code in job_projects(loop.file.job).values()
         )
+        # `shipped` describes the uploaded copy of a folder of code.
         return [code.shipped.file.digest for code in projects if code.shipped is not None]

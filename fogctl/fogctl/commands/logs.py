@@ -46,6 +46,7 @@ def logs(
     out = session.out
     if follow and out.json:
         raise ConfigError("--follow prints lines as they come, --json one object; leave one of them out")
+    # With `watching`, a note is printed as soon as the connection to the coordinator goes silent.
     with session.client(watching=follow) as client:
         if follow:
             with contextlib.suppress(KeyboardInterrupt):  # the usual way to stop following
@@ -67,7 +68,7 @@ def follow_events(client: RequestClient, request: ReadLog, out: Output) -> None:
     while True:
         log = ask_with_retry(client, request)
         if log.events:
-            is_first_request = request.after < 0
+            is_first_request = request.after < 0  # later ones hold the number of the last event that was printed
             if not is_first_request and log.events[0].number > request.after + 1:
                 out.note("some events are missing here: they came too fast")
             request = ReadLog(request.job, MAX_LINES, log.events[-1].number)

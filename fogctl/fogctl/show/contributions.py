@@ -1,8 +1,8 @@
 """Formats how much each node has improved a federated job's model, and what it has spent, as a table or CSV.
 
 A node's gain is the improvement of a metric that is credited to its updates, by the rule that `report.by` names. Its
-share is its fraction of all positive gains. In a pooled round only the gain of the node's whole cluster was measured,
-and divided among the members.
+share is its fraction of all positive gains. A round is pooled if the node's update arrived already averaged with those
+of its cluster. Only the cluster's gain is then known, and it is divided among the members.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ RULE_TITLES: Final = {"shapley": "Shapley values", "leave_one_out": "leave-one-o
 
 
 def contribution_lines(report: ContributionReport) -> list[str]:
+    """Return the table. A round is "valued" once its gains are computed, and "J, with idle" includes idle energy."""
     if not report.nodes:
         return ["no round has been valued yet"]
     rows = [

@@ -1,7 +1,8 @@
 """Validates a job file that fine-tunes a pretrained model, which is called its base.
 
-Each `Conflict` gives a setting that cannot be combined with it, the reason that the user is shown, and optionally the
-test that detects it. The nodes check the rest once they have the base.
+`FEATURE` holds the rules for the jobs that its `when` selects. Each `Conflict` gives a setting that cannot be combined
+with a pretrained model, the reason that the user is shown, and optionally the test that detects it. The nodes check the
+rest once they have the base.
 """
 
 from __future__ import annotations
@@ -62,6 +63,7 @@ def _with_source_folder(job: JobFile, folder: Path) -> JobFile:
 FEATURE: Final = Feature(
     "model.name: pretrained",
     "Pretrained models",
+    # The rules look up the job's learning method, so they apply only if `method.name` is valid.
     when=lambda job: is_pretrained(job.model) and has_known_method(job),
     error_template="{key}: this does not work with a pretrained model ({reason}); remove the key",
     resolve_paths=_with_source_folder,
@@ -77,7 +79,7 @@ FEATURE: Final = Feature(
             "only `train: lora` has adapters",
             lambda job: "lora_rank" in job.model and job.model.get("train") != "lora",
         ),
-        Conflict("model.exits", "it has no side heads"),
+        Conflict("model.exits", "it has no side heads"),  # the extra classifiers of early exits
         Conflict("models", "all nodes have the same base"),
         conflict_unless_default("data.scale", "it scales its inputs as it was trained to"),
         Conflict("data.views", "it sees whole images or texts"),

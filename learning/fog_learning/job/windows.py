@@ -12,8 +12,8 @@ ColumnName = Annotated[str, Meta(min_length=1, max_length=1000)]
 
 
 class Windows(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """Each example is a window of consecutive rows of a table, with the shape (columns, length). No window crosses a
-    gap or a group.
+    """Each example is a window of consecutive rows of a table, with the shape (columns, length). No window spans a
+    gap in time, or mixes rows of several series.
     """
 
     length: RowCount

@@ -110,10 +110,9 @@ def cnn(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
 
 
 def lenet5(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
-    """LeNet-5 (LeCun et al. 1998) with ReLU and max pooling. Images under 32x32 are padded by 2, as MNIST was in the
-    paper.
+    """Describe LeNet-5 (LeCun et al. 1998) with ReLU and max pooling, with the blocks c1, c2, f1, f2 and head.
 
-    Blocks c1 c2 f1 f2 head (6, 16 channels, 120, 84 units).
+    Images under 32x32 are padded by 2, as MNIST was in the paper.
     """
     padding = 2 if len(input_shape) == 3 and min(input_shape[1:]) < 32 else 0
     return ModelSpec(
@@ -142,10 +141,9 @@ class LeafParameters(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def leaf_cnn(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
-    """The CNN of LEAF for FEMNIST (Caldas et al. 2018): two 5x5 convolutions (32, 64) with pooling, 2048 units,
-    classes.
+    """Describe the CNN that the LEAF benchmark uses for FEMNIST (Caldas et al. 2018).
 
-    Blocks c1 c2 f1 f2.
+    Its two 5x5 convolutions with pooling and its two linear layers are the blocks c1, c2, f1 and f2.
     """
     first, second = parameters.channels
     return ModelSpec(

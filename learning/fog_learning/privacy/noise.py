@@ -59,6 +59,7 @@ class SecretStream:
 
     def uniform(self, count: int) -> Array:
         """Draw values in [0, 1) with 53 random bits each."""
+        # Keep the top 53 of each 64 bits of the key stream, which is as many as a float64 holds exactly.
         return (np.frombuffer(self._cipher.update(bytes(8 * count)), "<u8") >> np.uint64(11)).view(np.int64) * 2.0**-53
 
     def normal(self, count: int) -> Array:
@@ -73,4 +74,4 @@ class SecretStream:
         return values[:count]
 
 
-keep_old_names(__name__)
+keep_old_names(__name__)  # names that were renamed or moved out of this module can still be imported from it

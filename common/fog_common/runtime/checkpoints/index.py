@@ -26,9 +26,9 @@ def labels_to_keep(labels: Iterable[int], written_label: int, root_safe_label: i
         labels: The labels on the disk. Those above `written_label` were undone by a rollback, and are dropped.
         written_label: The label of the new checkpoint.
         root_safe_label: For a lockstep method, the label of the root task's newest replicated checkpoint. The root may
-            restart from there, and take all tasks back one checkpoint further because one of them may lack it.
-            Everything from that earlier checkpoint on is therefore retained. If that exceeds
-            `MAX_LOCKSTEP_CHECKPOINTS`, the two oldest and the newest ones stay.
+            restart from there. If another task lacks that label, all tasks go back one checkpoint further, so
+            everything from that earlier checkpoint on is retained. If that exceeds `MAX_LOCKSTEP_CHECKPOINTS`, the two
+            oldest stay, and the newest fill the remaining places.
     """
     retained = tuple(sorted({label for label in labels if label <= written_label} | {written_label}))
     if root_safe_label is None:

@@ -32,11 +32,11 @@ class TaskLog(Protocol):
         ...
 
     def trim(self, first: int) -> None:
-        """Drop the entries below `first`."""
+        """Drop the entries below `first`. On disk, their files may be kept to be overwritten by later entries."""
         ...
 
     def erase(self, first: int) -> None:
-        """Drop the entries below `first`, without keeping their files for reuse. This is for entries with secrets."""
+        """Drop the entries below `first`, and delete their files for good. This is for entries with secrets."""
         ...
 
 

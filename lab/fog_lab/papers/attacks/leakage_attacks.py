@@ -39,7 +39,7 @@ def match_gradient(
     steps: int,
 ) -> Tensor:
     """Find images whose gradient points the same way as the flat vector `observed` (Geiping et al. 2020)."""
-    images = (0.1 + 0.1 * torch.rand(len(labels), *shape)).requires_grad_()
+    images = (0.1 + 0.1 * torch.rand(len(labels), *shape)).requires_grad_()  # start from dark noise
     optimizer = torch.optim.Adam([images], 0.1)
     schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, steps)
     for _ in range(steps):

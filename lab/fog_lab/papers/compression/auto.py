@@ -21,7 +21,7 @@ from fog_lab.papers.fixed_fleet import CLOUD_NODE, FixedFleet, FixedTask, first_
 from fog_learning.compression.auto.cost_model import ROUNDS_BY_SCHEME
 from fog_sim.links import LAN, PRESETS, WIRED, LinkModel, NodeModel
 
-WIFI, LTE = (link for name in ("wifi", "lte") if (link := PRESETS[name].link))
+WIFI, LTE = (link for name in ("wifi", "lte") if (link := PRESETS[name].link))  # the `if` only rules out None
 CELL_EDGE_LTE: Final = replace(LTE, up_bytes_s=12_500, down_bytes_s=25_000)
 """An LTE link at the edge of a cell, with an uplink of 100 kbit/s."""
 FLEETS: Final[Mapping[str, Sequence[LinkModel]]] = {
@@ -49,19 +49,21 @@ def run_to_target(
     """Simulate a job with one training node per link, until it reaches the target accuracy.
 
     `uplink_codec` is a codec with its parameter (such as "topk 0.01"), "auto", or AUTO_UNANNOUNCED, in which case the
-    nodes do not declare their link rates.
+    nodes do not announce their link rates.
     """
     spec = setup.spec(CodecPair("auto" if uplink_codec == AUTO_UNANNOUNCED else uplink_codec), seed)
 
-    def with_declared_link(task: FixedTask) -> FixedTask:
+    def with_announced_link(task: FixedTask) -> FixedTask:
         # A task is the server or a trainer. Its slot numbers its part of the data, and is negative for the server.
+        # `facts()` is the link as a real node would measure and announce it.
         if task.slot < 0:
             return task
         return replace(task, link=NodeLink() if uplink_codec == AUTO_UNANNOUNCED else links[task.slot].facts())
 
-    tasks = [with_declared_link(task) for task in star_tasks(spec, len(links))]
+    tasks = [with_announced_link(task) for task in star_tasks(spec, len(links))]
 
     def link(task: FixedTask) -> tuple[LinkModel, None]:
+        """Return the task's simulated link. The None means that it has no second link to nearby nodes."""
         return WIRED if task.slot < 0 else links[task.slot], None
 
     fixed_fleet = FixedFleet(
@@ -84,7 +86,7 @@ def run(
     """Run the experiment. Tests override `setup`, `target` and `fleets`."""
     setup = setup or CompressionSetup(rounds=80)
     seeds = settings.seed_range(full=3, quick=1)
-    single_codecs = [str(scheme) for scheme in ROUNDS_BY_SCHEME]
+    single_codecs = [str(scheme) for scheme in ROUNDS_BY_SCHEME]  # the codecs among which `auto` chooses
     cases = {
         (name, uplink_codec): partial(run_to_target, setup, links, uplink_codec, target)
         for name, links in fleets.items()
@@ -108,7 +110,7 @@ def run(
         simulated=[
             (
                 "Training, codecs and messages are real; links and speeds are modelled. "
-                "No node holds a replica of the root's checkpoints."
+                "No node holds a replica of the server's checkpoints."
             )
         ],
     )

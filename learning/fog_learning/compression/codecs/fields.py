@@ -19,13 +19,14 @@ MIN_SCALE: Final = 2.0**-100
 """A smaller scale travels as 0, so no decoded value is subnormal: processors differ in whether they flush those."""
 MAX_SCALE: Final = 2.0**120
 MAX_VALUE: Final = 2.0**50
-"""The largest magnitude that a codec accepts. A sum of many squares of such values still fits into float32."""
+"""The largest absolute value that a codec accepts. A sum of many squares of such values still fits into float32."""
 FLOAT16_EXPONENTS: Final = range(-100, 100)
 PACKING_SHIFTS: Final = {8: (), 4: (4,), 2: (6, 12)}
 """For each code width in bits, the shifts that convert between packed codes and one code per byte."""
 
 
 def is_encodable(values: Array) -> bool:
+    """Whether all values lie within ±MAX_VALUE. A NaN fails the comparisons, so it is not encodable."""
     return -MAX_VALUE <= float(values.min(initial=0)) <= float(values.max(initial=0)) <= MAX_VALUE
 
 
@@ -48,10 +49,10 @@ def write_bit_fields(codes: Array, bits: int) -> bytes:
         for shift in PACKING_SHIFTS[bits]:
             words = words >> shift | words
         return words.astype(np.uint8).tobytes()
-    planes = np.empty((len(codes), bits), np.uint8)
+    unpacked_bits = np.empty((len(codes), bits), np.uint8)
     for bit_index in range(bits):
-        planes[:, bit_index] = codes >> bit_index & 1
-    return np.packbits(planes, bitorder="little").tobytes()
+        unpacked_bits[:, bit_index] = codes >> bit_index & 1
+    return np.packbits(unpacked_bits, bitorder="little").tobytes()
 
 
 def write_float16(values: Array) -> bytes:
@@ -74,7 +75,7 @@ def write_scales(scales: Array) -> bytes:
 
 
 def write_magnitude(value: float) -> bytes:
-    """Encode one scale as float32."""
+    """Encode a single scale as float32, which is more precise than `write_scales`."""
     return np.array(value if value >= MIN_SCALE else 0, "<f4").tobytes()
 
 
@@ -152,12 +153,12 @@ class FieldReader:
             codes = words.view(np.uint8)[:count]
             codes &= (1 << bits) - 1
             return codes
-        planes = np.unpackbits(packed, count=count * bits, bitorder="little")
+        unpacked_bits = np.unpackbits(packed, count=count * bits, bitorder="little")
         if bits == 1:
-            return planes
+            return unpacked_bits
         wide_codes: Array = np.zeros(count, np.uint8 if bits < 8 else np.int64)
         for bit_index in range(bits):
-            wide_codes |= planes[bit_index::bits].astype(wide_codes.dtype) << bit_index
+            wide_codes |= unpacked_bits[bit_index::bits].astype(wide_codes.dtype) << bit_index
         return wide_codes
 
     def read_float16(self, count: int) -> Array:

@@ -52,6 +52,7 @@ def _convert_column(input_column: InputColumn, raw_values: Any) -> Column:
         values = values.astype("datetime64[us]").astype(object)
     if input_column.kind == "word":
         code_by_word: dict[str, int] = {}
+        # Turn the values into text in the same way as for a request to a served model.
         texts = convert_cells(
             [None if _is_missing(value) else value for value in values.tolist()],
             ServedColumn(input_column.name, "word"),
@@ -74,7 +75,7 @@ def _convert_column(input_column: InputColumn, raw_values: Any) -> Column:
     if input_column.kind == "time":
         from fog_learning.data.tables.reader.typed import to_epoch_seconds
 
-        numbers = to_epoch_seconds(numbers)[0]
+        numbers = to_epoch_seconds(numbers)[0]  # very large numbers are taken as milli-, micro- or nanoseconds
     return Column(input_column.kind, numbers)
 
 
@@ -114,9 +115,9 @@ def _parse_timestamp(value: Any) -> float:
     if isinstance(value, str):
         if value.strip().isdecimal() and len(value.strip()) == len("YYYYMMDD"):  # ambiguous: a date, or seconds
             raise ValueError
-        readings = {parse_timestamp(value.strip(), day_first) for day_first in (True, False)} - {None}
-        # Unpacking raises ValueError for a date with two readings, such as 03/04/2024.
-        (value,) = readings or {float(value)}
+        interpretations = {parse_timestamp(value.strip(), day_first) for day_first in (True, False)} - {None}
+        # Unpacking raises ValueError for a date with two interpretations, such as 03/04/2024.
+        (value,) = interpretations or {float(value)}
     if not isinstance(value, date):
         return float(value)
     timestamp = value if isinstance(value, datetime) else datetime.combine(value, time())

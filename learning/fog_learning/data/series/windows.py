@@ -3,7 +3,8 @@
 Each window is one example of shape (columns, length). `Windowing` holds the job's `data.windows` settings: the `length`
 of a window and the `step` between windows, the `time` column, the `group` column that separates several series, and
 `forecast`, the number of future values of the label to predict. A window never spans a gap in time. It lies within one
-run, a stretch of rows without a gap, which `Series.runs` gives as (first, end).
+run of rows without a gap, which messages call a stretch. `Series.rows` lists the table's rows by group and time, and
+the starts and ends of runs and windows are positions in that list.
 
 A column of kind `word` is categorical: its `values` are indices into its `words`, with -1 if missing. A "part" is the
 training or the test part. The second argument of an error is the message that a node with private data reports instead
@@ -82,9 +83,10 @@ def load_windows(name: str, path: Path, options: LoadOptions) -> Dataset:
     features, label, notes = _select_columns(source, options, windowing)
     windowing = msgspec.structs.replace(windowing, label=label, skips_missing=options.missing == "drop")
     series_columns = _read_series_columns(source, features, options, windowing)
+    # The period is the usual time between two rows.
     windowing = msgspec.structs.replace(windowing, period=series_columns.series.period)
     ordered_rows = series_columns.series.rows
-    dtype = max(
+    dtype = max(  # compares the names, so "float64" wins if any column needs it
         smallest_float_dtype(column.values[ordered_rows][~column.missing[ordered_rows], None])
         for column in series_columns.features.values()
     )
@@ -340,6 +342,7 @@ def _read_series_columns(
 def _check_kinds(
     table: Table, columns_by_name: dict[str, Column], features: tuple[str, ...], windowing: Windowing
 ) -> None:
+    """Raise a DataError if a feature or the time has the wrong kind. It is `Unclear` if the job file can settle it."""
     for name in features:
         kind = columns_by_name[name].kind
         if kind in ("word", "time") and not columns_by_name[name].missing.all():
@@ -415,7 +418,7 @@ def _window_targets(
     """Return each window's target, or None without a label column.
 
     The target is the window's most frequent class, or its last value in a regression. For a forecast it is the values
-    that follow the window, which are NaN from the window's entry in `ends` on.
+    that follow the window, with NaN for those at or beyond the window's position in `ends`.
     """
     if series_columns.label is None:
         return None
@@ -427,6 +430,7 @@ def _window_targets(
         return future[:, 0] if windowing.forecast == 1 else future
     if series_columns.label.kind != "word":
         return values[last]
+    # The empty name at the end is for the index -1 of a missing label.
     label_names, codes = np.unique([*map(normalise_label, series_columns.label.words), ""], return_inverse=True)
     values = codes[values]
     changes_so_far = np.concatenate([[0], np.cumsum(np.diff(values) != 0)])

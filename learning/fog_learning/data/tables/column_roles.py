@@ -21,7 +21,7 @@ from fog_learning.data.labels import natural_sort_key
 
 LABEL_COLUMNS: Final = ("label", "class", "target", "y")
 _UNNAMED_COLUMN_PATTERN: Final = re.compile(r"|Unnamed: \d+(\.\d+)?")
-"""Matches the name of an index column that pandas has written along with the rows."""
+"""Matches the name of an index column that pandas has written with the rows: empty, or such as "Unnamed: 0"."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,6 +128,7 @@ def drop_label_columns(file: Path, names: Iterable[str], options: LoadOptions, n
 
 
 def _select_all_columns(file: Path, header: tuple[str, ...], requested_label: str | None) -> ColumnSelection:
+    """Take every column but the label as a feature, in file order, even one that is unnamed or holds ids."""
     label_candidates = (column for name in LABEL_COLUMNS for column in header if column.lower() == name)
     label = header.index(find_label_column(file, list(header), requested_label or next(label_candidates, None)))
     return ColumnSelection(

@@ -140,6 +140,7 @@ class Aggregator(MultiTimerMachine, kw_only=True):
         if self.head.channel.can_handle(event):
             return self._after_head_step(self.head.handle_channel_event(event, now), now)
         if isinstance(event, Joined):
+            # `subtrees` records below which member of this cluster each slot of the tree lies.
             self.head.intake.subtrees.add_peer(event.peer, event.peer.parent == self.task_id)
         match event:
             case Started(roster):
@@ -172,7 +173,7 @@ class Aggregator(MultiTimerMachine, kw_only=True):
             case Delivered(sender, message) if isinstance(message, HeadBoundMessage):
                 return self._after_head_step(self.head.receive_message(sender, message, now), now)
             case Delivered(sender, message) if not self.member.accepts_from(sender, message):
-                return [ReportMetric("updates", 1, "bad")]
+                return [ReportMetric("updates", 1, "bad")]  # only counts the rejected message
             case Delivered(sender, message):
                 return self.member.receive_message(sender, message, now)
             # `open_count` counts how often the head has opened a round, so the op of an abandoned one does not match.
@@ -254,6 +255,7 @@ class Aggregator(MultiTimerMachine, kw_only=True):
                 self.awaits_full_model = not self._store_full_model(call)
                 if self.awaits_full_model:
                     self.newest_round = min(self.newest_round, call.round_number - 1)  # the parent repeats this call
+                    # `keep` stores the message for resending until the root's checkpoint of that round is safe.
                     return [
                         Send(call.head, MissingBlocksRequest(call.round_number, call.lineage), keep=call.root_round)
                     ]
@@ -267,7 +269,10 @@ class Aggregator(MultiTimerMachine, kw_only=True):
         return []
 
     def _store_full_model(self, call: Call) -> bool:
-        """Keep the call's full model, and return whether there is one for members that lack blocks in this round."""
+        """Keep the call's full model, and return whether there is one for members that lack blocks in this round.
+
+        The full model is either the call's `weights`, or comes beside them as `base`.
+        """
         if not self.block_schedule.deep:
             return True
         last_full_round = self.block_schedule.last_full_round_before(call.root_round)
@@ -286,6 +291,8 @@ class Aggregator(MultiTimerMachine, kw_only=True):
         root_round = call.root_round
         round_number = (call.round_number - 1) * self.period + self.subrounds_done + 1
         is_full_model = self.block_schedule.is_full_round(root_round) if self.subrounds_done else call.is_full_model
+        # With "only", the call asks to evaluate the job's result without training, so all clusters take part.
+        # Otherwise `plan.clusters` is the fraction of them that do.
         cluster_fraction = 1.0 if call.evaluate == "only" else self.plan.clusters
         # The cohort is the members that take part. Gains are the factors by which importance sampling scales updates.
         cohort = Cohort.from_slots(cluster_fraction, call.chosen_slots, self.head.intake.subtrees)
@@ -306,7 +313,10 @@ class Aggregator(MultiTimerMachine, kw_only=True):
         )
 
     def _after_head_step(self, commands: list[Command], now: float) -> list[Command]:
-        """Start the next sub-round or answer the parent, if the head's round has ended, failed or has no members."""
+        """Start the next sub-round or answer the parent, if the head's round has ended, failed or has no members.
+
+        A message that is sent with `latest` becomes obsolete once a newer one of its type follows.
+        """
         call = self.current_call
         result = self.head.result
         if call is None:
@@ -344,6 +354,7 @@ class Aggregator(MultiTimerMachine, kw_only=True):
         result = replace(result, metrics=metrics)
         self.summed_metrics = UNSET
         if self.subrounds_done < self.period:
+            # Two metrics add up: the bound on the aggregate's distance from the exact mean, and the training time.
             running_totals: Metrics = {name: metrics[name] for name in (CONSENSUS_BOUND, TRAINING_S) if name in metrics}
             self.summed_metrics = running_totals or UNSET
             return [*commands, *self._after_head_step(self._open_subround(result.weights, now), now)]
@@ -363,6 +374,7 @@ class Aggregator(MultiTimerMachine, kw_only=True):
         self.waiting_since = now
         self.checkpoint_label = max(self.checkpoint_label + 1, call.round_number)
         examples_per_slot = tuple(self.examples_by_slot.values()) if self.plan.has_subrounds else ()
+        # The observations are each slot's response time and update norm, which guide the sampling of slots.
         self.member.observations = self.head.intake.observations_for(result.slots)
         self.member.update_ids = update_ids
         self.member.evaluation = self.evaluation

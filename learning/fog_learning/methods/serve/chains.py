@@ -92,6 +92,7 @@ class RouteTable(Struct):
         """Treat the chain's helpers as not ready until they report again."""
         for hop in chain.hops:
             if hop.task in self.latest_pongs:
+                # This pong lists no ready chains. It keeps the serial number, so that older pongs are still ignored.
                 self.latest_pongs[hop.task] = LinkPong(0, self.latest_pongs[hop.task].serial)
 
     def is_ready(self, chain: SegmentChain) -> bool:
@@ -132,6 +133,7 @@ class RouteTable(Struct):
             health.backoff_s = min(MAX_BACKOFF_S, max(INITIAL_BACKOFF_S, 2 * health.backoff_s))
             health.backoff_until = now + health.backoff_s
             health.backoff_reason = reason
+            # With a TIMEOUT_FACTOR of 4, this makes the next regular timeout at least twice as long as this wait.
             health.slow_latency_s = max(health.slow_latency_s, elapsed_s / 2)
 
     def choose_routes(self, blocks: BlockLoader, now: float) -> None:
@@ -144,14 +146,15 @@ class RouteTable(Struct):
         self.awaited_helpers = []
         for version, release in blocks.releases.items():
             assert release.split is not None
+            # The coordinator gives a `reason` if it has found no chain that splits the model as the job asks.
             problems = [release.split.reason] if release.split.reason else []
             reason: str | None
             for chain in release.split.chains:
                 health = previous_health.get(chain.key) or ChainHealth()
                 self.health[chain.key] = health
-                span = BlockSpan.of(chain, chain.entry, release)
-                if (loaded := blocks.loaded.get(span)) is None:
-                    reason = blocks.failed.get(span, "its own blocks are not loaded yet")
+                entry_blocks = BlockSpan.of(chain, chain.entry, release)
+                if (loaded := blocks.loaded.get(entry_blocks)) is None:
+                    reason = blocks.failed.get(entry_blocks, "its own blocks are not loaded yet")
                 else:
                     score_bytes = row_bytes(release.export.signature.outputs[0])
                     sent_row_bytes = max(

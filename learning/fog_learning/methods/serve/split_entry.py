@@ -92,7 +92,9 @@ class SplitEntryTask(EntryTask, kw_only=True):
     """An EntryTask that computes only the first blocks itself, and has helpers on other nodes compute the rest.
 
     In addition to the state of EntryTask, it holds its loaded blocks, a table of routes, the batches in flight and a
-    prober that measures its links. After admission, a request passes through these phases:
+    prober that measures its network links to the helpers. The inherited `plan` holds the job's serving settings, and
+    `versions.deployment` is what the coordinator wants this node to serve. After admission, a request passes through
+    these phases:
 
     1. Queued. It waits until its version has a route, and that route can take another batch.
     2. Decoding. If its inputs are media (files or texts), they are decoded first, and it returns to the queue.
@@ -132,6 +134,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
 
     def step(self, event: Event, now: float) -> list[Command]:
         commands = super().step(event, now)
+        # The prober has an estimator for each link to measure. A batch that was held back for a probe may start now.
         if self.prober.estimators and (probes := self._probe_links(now)):
             commands += probes
             if self.queue.waiting and not self.batch:
@@ -209,6 +212,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
     # -- batches -----------------------------------------------------------------------------
 
     def _unanswered_requests(self) -> Iterator[AdmittedRequest]:
+        """Include those in flight, unless they were already `refused`, for example because their deadline passed."""
         yield from super()._unanswered_requests()
         yield from (
             admitted
@@ -306,8 +310,8 @@ class SplitEntryTask(EntryTask, kw_only=True):
             )
             return self._end_batch([InferRefusal("too_large", reason)] * len(self.batch), now)
         self.route = route
-        self.session = route.session
-        self.prober.uses += len(self.batch)
+        self.session = route.session  # the inference session that holds this node's blocks
+        self.prober.uses += len(self.batch)  # links are measured again only after enough requests
         checks_byte_inputs = int(self.batch_count % BYTE_INPUT_CHECK_EVERY == 1)
         timing_ops = self.blocks.retime_if_due(self.plan, self.prober.interval_s, now)
         # Without helpers and early exits, use the plain op, so that this costs no more than a model that is not split.
@@ -318,7 +322,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
             "flops": max(1.0, route.flops) * rows,
             "batch": self.batch_count,
             "activations": cut_codec_name(self.plan.activations),
-            "look": checks_byte_inputs,
+            "look": checks_byte_inputs,  # asks the op whether the inputs fit into one byte each
         }
         return [
             RunOpOnMessage("advance", {"session": route.session}, ("advance",), params, argument=[inputs]),
@@ -395,7 +399,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
                 Send(
                     route.chain.hops[0].task,
                     ForwardedRows(route.chain.key, self.last_batch_id, result.pending_rows),
-                    newest=2 * MAX_BATCHES_IN_FLIGHT,
+                    newest=2 * MAX_BATCHES_IN_FLIGHT,  # older unacknowledged messages are dropped
                 )
             )
             commands += self._set_timer(timeout_at)
@@ -566,6 +570,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
         )
         if self._update_desired_blocks():
             routes.choose_routes(blocks, now)
+        # `links` names the helpers to which this node may have to send activations.
         self.prober.set_targets(task for task in versions.deployment.links if task in routes.live_helpers)
         commands: list[Command] = [*blocks.next_op(self.plan), *self._poll_helpers(now)]
         if urgent or previous_state != (routes.best, routes.problems, versions.default_version):
@@ -597,6 +602,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
             if release.split is not None
             for chain in release.split.chains
         ]
+        # `attempt` numbers the rollout. A new number makes the node retry what has failed to load.
         blocks.set_desired(releases, desired_spans, versions.attempt)
         return changed
 

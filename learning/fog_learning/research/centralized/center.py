@@ -73,13 +73,14 @@ class SampleSource(Machine):
                         {"slot": self.slot, "layers": ""},
                     )
                 ]
-            case OpCompleted(("evaluated", str(center), int(instance), int(request_number)), _, metrics):
-                return [Send(center, EvaluationResult((instance, request_number), metrics))]
-            case OpFailed(("evaluated", str(center), int(instance), int(request_number)), reason):
-                return [Send(center, EvaluationResult((instance, request_number), reason=reason))]
+            case OpCompleted(("evaluated", str(center), int(id_prefix), int(request_number)), _, metrics):
+                return [Send(center, EvaluationResult((id_prefix, request_number), metrics))]
+            case OpFailed(("evaluated", str(center), int(id_prefix), int(request_number)), reason):
+                return [Send(center, EvaluationResult((id_prefix, request_number), reason=reason))]
         return []
 
     def waiting(self, now: float) -> Waiting | None:
+        """Say what the job's status shows: an idle source waits for "a question", a request from the center."""
         return None if self.requester else Waiting("a question", since=self.waiting_since)
 
     def _pop_requester(self, now: float) -> str:
@@ -91,7 +92,7 @@ class SampleSource(Machine):
 
 
 OPT = Handle("opt")
-"""The in-process name of the optimiser state."""
+"""The ref of the optimiser state. A `Handle` names a value that stays in this process."""
 EVALUATION_TIMEOUT_S = 300.0
 """How long a federated evaluation waits for the next answer."""
 
@@ -140,6 +141,7 @@ class Center(Machine):
                 return [RunOp("init", {}, ("init",), {"layers": ""})]  # an empty `layers` selects the whole model
             case Restored(_, roster):
                 self._set_roster(roster)
+                # With `latest`, a newer message of the same type to the same task makes this one obsolete.
                 sample_requests: list[Command] = [
                     Send(task, SamplesRequest(), latest=True)
                     for task, slot in self.sources.items()
@@ -240,9 +242,11 @@ class Center(Machine):
         loss_report = ReportMetric("loss", metrics["loss"])
         is_evaluated_centrally = self.round_log.is_evaluated_centrally(round_number)
         needs_evaluation = self.round_log.is_evaluated(round_number)
+        # With `rate`, the round enters the history only once its evaluation is recorded.
         close_commands = self.round_log.close(record, rate=needs_evaluation, weights=self.weights)
         if self.round_log.awaits_evaluation(round_number) and not is_evaluated_centrally:
             self.evaluation = PeerEvaluations(EVALUATION_TIMEOUT_S)
+            # A request's id is a pair of numbers. Here the round alone identifies it, so the first is always 0.
             return [
                 loss_report,
                 SaveCheckpoint(round_number),

@@ -67,8 +67,9 @@ class TrunkEvaluation(Struct):
             case Joined(peer) if peer.role == "front" and peer.slot not in self.metrics_by_slot:
                 self.awaited_fronts[peer.task] = peer.slot
                 self.failures.pop(peer.slot, None)
+                # With `latest`, a newer request to this front makes this one obsolete.
                 return [Send(peer.task, self.request, latest=True)]
-            case Left(peer, False):  # no new instance of the task is about to join
+            case Left(peer, False):  # `False` means that no new process of the task is about to join
                 self.awaited_fronts.pop(peer.task, None)
             case Delivered(sender, HeldOutActivations(trunk_instance, attempt, batch, rows)) if self._is_awaited(
                 sender, trunk_instance, attempt
@@ -83,6 +84,7 @@ class TrunkEvaluation(Struct):
             case OpCompleted(("held", trunk_instance, attempt, str(front), int(batch)), refs) if self._is_awaited(
                 front, trunk_instance, attempt
             ):
+                # With `once`, the tensors are sent for a single use, and are never stored.
                 return [Send(front, HeldOutOutputs(*evaluation_key, batch, refs["features"]), once=True)]
             case OpFailed(("held", trunk_instance, attempt, str(front), _), reason) if self._is_awaited(
                 front, trunk_instance, attempt
@@ -103,6 +105,7 @@ class TrunkEvaluation(Struct):
         return is_this_evaluation and front in self.awaited_fronts
 
     def is_over(self, plan: Plan) -> bool:
+        """Whether the quorum in `plan`, the method's settings, is reached, or a front failed and none is awaited."""
         if self.failures and not self.awaited_fronts:
             return True
         return len(self.metrics_by_slot) >= plan.quorum_size(len(self.metrics_by_slot) + len(self.awaited_fronts))

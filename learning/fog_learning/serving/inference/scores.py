@@ -42,5 +42,6 @@ def confidence(scores: NDArray[Any]) -> NDArray[Any]:
 
     The result is NaN for a row whose largest score is NaN or infinite.
     """
+    # After subtracting the largest score, the softmax's numerator for that class is exp(0) = 1.
     with np.errstate(invalid="ignore"):
         return np.asarray(1 / np.exp(scores.astype(np.float64) - scores.max(1, keepdims=True)).sum(1))

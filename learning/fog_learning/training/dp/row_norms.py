@@ -55,7 +55,8 @@ KNOWN_LAYERS: Final[dict[type[nn.Module], Callable[[Any, Tensor], bool]]] = {
     ),
 }
 """For each supported layer type, a check that on a given input it keeps the rows separate and in order, and that Opacus
-computes its norms correctly. Subclasses are not supported.
+computes its norms correctly. `dim % x.dim() > 0` rules out the batch dimension, also if `dim` is negative. Subclasses
+are not supported.
 """
 
 

@@ -8,6 +8,7 @@ data, and so may leave the node.
 from __future__ import annotations
 
 # This comes first, because it refuses a release of Flower that lacks the modules below.
+# `legacy` is Flower's own module that converts the messages of its older API.
 from fog_learning.training.flower.releases import legacy
 
 # isort: split
@@ -78,7 +79,9 @@ class FlowerLearner(Learner):
         """Descriptions of the privacy mods (Flower's client middleware) that were disabled."""
         self._module = FlowerModule(arguments, folder) if "module" in arguments else None
         if self._module is not None:
-            # The export to ONNX checks whether a Learner overrides `module`, so override it only on this instance.
+            # `module` names the torch model to serve. The export to ONNX checks whether a Learner overrides the method
+            # `module`, so override it only on this instance. EXPORT_DECLARATIONS are the arguments that describe the
+            # model's inputs and outputs, such as `classes`.
             vars(self).update(module=self._module.with_weights, example_input=self._module.example_input)
             vars(self).update({key: arguments[key] for key in EXPORT_DECLARATIONS if key in arguments})
         elif ineffective_keys := [key for key in ("example_input", *EXPORT_DECLARATIONS) if key in arguments]:
@@ -151,6 +154,7 @@ class FlowerLearner(Learner):
                 )
             trained = named_arrays(next(iter(reply.array_records.values())))
             examples, metrics = self._parse_metrics(reply)
+        # `round.state` stays on this node and is checkpointed. `evaluate` reads the round's number from it.
         round.state["round"] = np.array(round.number)
         self._state = round.state
         self._examples = examples
@@ -186,6 +190,7 @@ class FlowerLearner(Learner):
         else:
             records = RecordDict()
         context = FlowerContext(_RUN_ID, node_id, dict(self._node_config), records, dict(self._project.run_config))
+        # "call" is the message's id. It replies to no message and belongs to no group, hence the empty strings.
         metadata = Metadata(_RUN_ID, "call", _SERVER_NODE_ID, node_id, "", "", time.time(), MESSAGE_TTL_S, message_type)
         reply = self._app(Message(metadata=metadata, content=content), context)
         if not isinstance(reply, Message):
@@ -200,7 +205,7 @@ class FlowerLearner(Learner):
         return reply.content
 
     def _build_content(self, weights: Arrays, config: dict[str, Any]) -> Any:
-        # Older releases take no plain dict.
+        # Older releases of Flower take no plain dict.
         arrays = ArrayRecord(OrderedDict((name, Array(array)) for name, array in weights.items()))
         return RecordDict({self._project.arrays_key: arrays, self._project.config_key: ConfigRecord(config)})
 

@@ -39,9 +39,9 @@ TRANSFER_PREFIX = "from"
 def receive_rows(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Distribute by `flows` the rows that arrive at a slot in the intervals `first` to `last`.
 
-    Without `flows`, all rows stay. So do those of the first `stay` intervals, and those for a slot to which they may
-    not move or which is missing from `reach`, a list of slots with commas. Sending is refused without the job's
-    consent.
+    Without `flows`, all rows stay. With it, a row still stays if it arrives in the first `stay` intervals, if its
+    receiver is missing from `reach` (the reachable slots, separated by commas), or if the input
+    `may_move(sender, receiver)` forbids the move. Sending is refused unless the job sets `privacy.share_samples`.
 
     The outputs are `kept`, and a transfer `to{slot}` for each slot that gets rows. The metrics are `arrived`, `kept`,
     `discarded`, `rows{slot}` for each receiver, `row_bytes` and `known`. The last is the number of rows in the node's
@@ -100,7 +100,7 @@ def receive_rows(backend: TensorBackend, task: str, inputs: dict[str, Any], para
     counts = {"arrived": len(row_indices), "kept": kept, "discarded": discarded, **sent}
     return outputs, {
         **{name: float(count) for name, count in counts.items()},
-        "row_bytes": rows.unscaled_inputs(slice(1)).nbytes + 1.0,
+        "row_bytes": rows.unscaled_inputs(slice(1)).nbytes + 1.0,  # one row's inputs, and one byte for its class
         "known": float(len(rows)),
     }
 
@@ -160,6 +160,7 @@ def train_interval(backend: TensorBackend, task: str, inputs: dict[str, Any], pa
     if not len(y):
         unchanged: dict[str, Any] = {name: inputs[name] for name in ("weights", "opt") if name in inputs}
         return unchanged, {"examples": float(previous_examples), "loss": loss}
+    # `stream` returns a random generator that is seeded by its arguments.
     order = torch.from_numpy(stream("interval", backend.job.seed, slot, interval).permutation(len(y)))
     module = backend.models.module().train()
     opt = prepare_optimizer_state(inputs.get("opt"), backend.device)
