@@ -1,8 +1,9 @@
 """The request-reply client through which an operator (a user of the CLI fogctl or of the API) talks to the coordinator.
 
-Requests travel through the fleet's MQTT broker, which the code reaches through a `Bus`. Replies arrive in the user's
-inbox, the topics addressed to that user. Each client has a random session id, so that one user can run several at once.
-The last level of an inbox topic, its `kind`, names the type of traffic and the session, as in `reply~SESSION`.
+Requests travel through the MQTT broker of the fleet (the coordinator and its nodes), which the code reaches through a
+`Bus`. Replies arrive in the user's inbox, the topics addressed to that user. Each client has a random session id, so
+that one user can run several at once. The last level of an inbox topic, its `kind`, names the type of traffic and the
+session, as in `reply~SESSION`.
 
 Each request has an id and is resent until it is answered. Resending is safe: `job.submit` is deduplicated by its
 idempotency token, and all other requests are idempotent.
@@ -46,7 +47,7 @@ ECHO_INTERVAL_S: Final = 0.75
 SILENCE_THRESHOLD_S: Final = 1.75
 """Seconds after which the broker or the coordinator counts as silent.
 
-Together with the pause between two polls, someone who watches a job learns of an outage within 3 s.
+With the pause between two requests for a job's status added, a user who watches it learns of an outage within 3 s.
 """
 
 
@@ -102,7 +103,7 @@ class Signer:
         Raises:
             Refused: The reply cannot be shown to come from the coordinator.
         """
-        if reply.envelope is None:
+        if reply.envelope is None:  # the reply has no signed and encrypted content
             if self.insecure:
                 return reply
             if reply.exit_code:
@@ -160,7 +161,7 @@ class Client:
         self.session = secrets.token_hex(6)
         self.user = settings.user
         self.signer = _make_signer(settings, self.session)
-        """The signer of requests, or None if the settings have no identity."""
+        """The signer of requests, or None if the settings have no identity (key and certificate)."""
         self._events: queue.SimpleQueue[BusEvent] = queue.SimpleQueue()
         make_bus = connect or _make_mqtt_bus
         self._bus = make_bus(settings, f"fogctl-{self.user}", self._events.put)
@@ -190,6 +191,7 @@ class Client:
 
     def __enter__(self) -> Self:
         kinds = (self._reply_kind, self.bulk_kind, topics.files_kind(self.session))
+        # An address includes a site (a local network). Users always have that of the cloud.
         inbox = [
             topic_filter
             for kind in kinds
@@ -350,6 +352,7 @@ class Client:
             TooLarge: The message exceeds the limit that the broker has announced.
         """
         id = f"{text}-{secrets.token_hex(8)}"
+        # This is the form of topic on which the coordinator's replies arrive.
         topic = topics.CROSS_SITE.format(
             fleet=self.settings.fleet,
             site=CLOUD_SITE,
@@ -420,6 +423,8 @@ class Client:
                 self._disconnect_reason = reason
                 if is_permanent:
                     hint = ", or give --user and --password-file" if reason.endswith("broker.password") else ""
+                    # Some reasons begin with the broker's address, of which there may be several. They need "the
+                    # broker" before them.
                     starts_with_address = reason.startswith(tuple(self.broker_address.split(", ")))
                     raise Refused(f"the broker {reason}{hint}" if starts_with_address else reason)
             case Received(topic, payload):

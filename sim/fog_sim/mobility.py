@@ -20,9 +20,9 @@ from fog_sim.links import LinkModel, MobilityModel
 from fog_sim.position_traces import Track, load_tracks
 
 FOREVER_S: Final = 86_400.0
-"""The contact time of nodes that do not move apart, and the upper limit for all others."""
+"""The contact time (how long two nodes stay in range) if they do not move apart, and its upper limit otherwise."""
 SENSING_INTERVAL_S: Final = 0.1
-"""The maximum age, in seconds, of a worker's knowledge of which nodes are in range."""
+"""The maximum age, in seconds, of a node's knowledge of which others are in range."""
 
 
 def contact_duration_s(offset: complex, relative_velocity: complex, range_m: float) -> float:
@@ -84,7 +84,10 @@ class Mobility:
         return contact_s
 
     def links(self, name: str, now: float) -> dict[str, Link]:
-        """Return the links that the node reports to the coordinator, which should last until its next report."""
+        """Return the latency and bandwidth of the direct links that the node reports to the coordinator.
+
+        It reports only those that it expects to last until its next report.
+        """
         radios = self._radios
         return {
             other: Link(

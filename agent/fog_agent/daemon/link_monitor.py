@@ -43,6 +43,8 @@ class LinkMonitor:
         self._stats[source] = stats
         new_bytes = stats.sent_bytes + stats.received_bytes - previous.sent_bytes - previous.received_bytes
         self.traffic_counter.add(max(0, new_bytes))
+        # Take a rate only if it is a new measurement, so that one connection's old value cannot replace another's newer
+        # one.
         if stats.up_bytes_per_s not in (None, previous.up_bytes_per_s):
             self._up_bytes_per_s = stats.up_bytes_per_s
         if stats.down_bytes_per_s not in (None, previous.down_bytes_per_s):

@@ -51,7 +51,7 @@ MEMORY_CHECK_INTERVAL_S: Final = 1.0
 CAPTURE_EXPIRY_INTERVAL_S: Final = 3600.0
 """The interval at which the inference requests that the node has captured for labelling are checked for their age."""
 MAX_SAMPLE_AGE_S: Final = 0.2
-"""A heartbeat carries samples that are at most this old, even if many urgent ones follow each other."""
+"""A heartbeat's measurements of the node are at most this old. Heartbeats in quick succession share them."""
 
 
 DaemonEvent = (
@@ -159,12 +159,14 @@ class Daemon:
                 self._messaging.on_bus_event(now, event)
             case Received():
                 self._receive(event, now)
+            # An `urgent` report should reach the coordinator at once.
             case WorkerReported(job, state, urgent, link, transfers):
                 if self._config.metrics and self._sampler.on_worker_state(state):
                     self._next_sample_at = now
                 self._throttler.on_worker_state(now, state)
                 self._core.on_worker_state(job, state, urgent, now)
                 self._core.on_worker_link_stats(job, link, transfers, now)
+            # `incarnation` is the number of the worker's start, and `hint` is a detail for the operator.
             case WorkerExited(job, incarnation, exit_code, hint):
                 self._workers.on_exited(job)
                 self._next_sample_at = now  # the next heartbeat is the last one that counts for the job
@@ -215,7 +217,7 @@ class Daemon:
         return min(time for time in times if time is not None)
 
     def _run_housekeeping(self, now: float, timer_due: bool) -> None:
-        """Sample the node, expire captured requests, and report to systemd.
+        """Measure (sample) the node, expire captured requests, and report to systemd.
 
         `timer_due` means that a heartbeat may follow, which should carry fresh samples. The watchdog is fed even while
         the node is offline, because that is no fault of the agent.
@@ -233,11 +235,12 @@ class Daemon:
             self._core.on_warning("disk", self._state_dir.disk_full_warning(), now)
             local_time = time.localtime()
             minute_of_day = 60 * local_time.tm_hour + local_time.tm_min
-            gauges = self._core.sample.gauges
+            gauges = self._core.sample.gauges  # the node's latest measurements, by name
             self._workers.throttle(self._throttler.decide_throttle(now, minute_of_day, gauges))
             self._core.on_warning("training", self._throttler.missing_sensor_warning(gauges), now)
             interval_s = MEMORY_CHECK_INTERVAL_S if rss_by_job and has_memory_limit else self._config.heartbeat_s
             if metrics_enabled:
+                # The energy meter must be read at least once in its period.
                 interval_s = min(interval_s, self._sampler.meter.period_s)
             self._next_sample_at = now + interval_s
         if now >= self._next_expiry_at:
@@ -281,6 +284,7 @@ class Daemon:
     # -- out ---------------------------------------------------------------------------------
 
     def _apply_link_limits(self) -> None:
+        """Pass on a change in how the network link may be used: its rate limit, and whether it is paid by the byte."""
         if (limits := self._core.link_limits) != self._link_limits:
             self._link_limits = limits
             self._bus.set_keepalive(limits.keepalive_s(self._config.broker))
@@ -300,9 +304,10 @@ class Daemon:
                             self._core.on_worker_exited(job, incarnation, EXIT_CANNOT_START, now, reason)
                     case do.StoreTable(job, table):  # the job's spec and the placement of its tasks
                         self._core.on_stored(job, self._assignment_files.write_table(job, table), now)
-                    case do.StoreTerm(term):  # the coordinator's leadership number
+                    case do.StoreTerm(term):  # the coordinator's term, as in a leader election
                         self._assignment_files.write_term(term)
                     case do.StoreJobEnds(ends):
+                        # An empty job name stands for the list of ended jobs.
                         self._core.on_stored("", self._assignment_files.write_job_ends(ends), now)
                     case do.StartWorker(job, incarnation, torch_free):
                         if job not in unsaved_jobs:
@@ -322,6 +327,7 @@ class Daemon:
                         unseal_in_background(self._config.identity, self._state_dir.folder, digest, self._inbox.put)
                     case do.SendLog(query, running):
                         log_file = LogFile(self._state_dir.folder, query.job)
+                        # The node's owner decides whether a log that may quote private data leaves the node.
                         share_private = bool(self._config.policy.logs)
                         chunk = log_file.read_chunk(self._config.node, query, running, share_private=share_private)
                         self._publish(do.SendControl(chunk))
@@ -364,6 +370,7 @@ class Daemon:
 
     def _publish(self, effect: PublishEffect) -> None:
         if isinstance(effect, do.SendControl) and isinstance(effect.message, Heartbeat):
+            # A negative `clock` would make the message invalid.
             effect = do.SendControl(replace(effect.message, clock=max(0.0, time.time())))
         try:
             for message in self._messaging.messages_for(effect):

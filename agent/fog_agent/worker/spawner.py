@@ -80,6 +80,7 @@ class Spawner:
                     elif key.fileobj == self._parent_fd:
                         if not os.read(self._parent_fd, 4096):
                             return
+                    # A connection that an earlier event of this batch has closed has the descriptor -1.
                     elif isinstance(key.fileobj, socket.socket) and key.fileobj.fileno() >= 0:
                         self._on_readable(key.fileobj)
         finally:
@@ -98,7 +99,7 @@ class Spawner:
     def _on_readable(self, connection: socket.socket) -> None:
         """Handle a fork request, or the end of a connection."""
         try:
-            request, fds, _, _ = socket.recv_fds(connection, 64, 2)
+            request, fds, _, _ = socket.recv_fds(connection, 64, 2)  # the descriptors of the worker's socket and log
         except OSError:
             request, fds = b"", []
         if request == FORK_REQUEST and len(fds) == 2 and connection not in self._pid_by_connection:

@@ -43,7 +43,7 @@ from fog_common.transfer.frames import is_hash
 from fog_common.wire.control.personalised_models import MissingModelReason
 
 RESTART_GRACE_S: Final = 10.0
-"""How long to wait for a task that is not live. A worker that restarts is back within this time."""
+"""How long to wait for a task that is offline. A task whose process restarts is back within this time."""
 KEEP_MODEL_OP: Final = "keep_own_model"
 """The built-in op that lays the personalised weights over the shared ones and writes the model to the node's disk."""
 _OP_TAG: Final = "own model"
@@ -103,7 +103,7 @@ COLLECTION_MESSAGES: Final = (PersonalisedModelRequest, PersonalisedModelReply)
 class ModelCollector(Struct):
     """The root's side of the collection, a state machine that takes over once the root's machine has finished.
 
-    It broadcasts a request, and repeats it to each task that rejoins. It returns the withheld `Finish` when every task
+    It broadcasts a request, and repeats it to each task that rejoins. It returns the root's `Finish` when every task
     has answered or the deadline has passed. A slot without an answer is then recorded as "away" if its task is offline,
     and as "silent" otherwise.
     """
@@ -115,7 +115,7 @@ class ModelCollector(Struct):
     pending_slots: dict[str, int]
     """The slot of each task that has not answered."""
     offline_tasks: set[str]
-    """The pending tasks that are not live."""
+    """The pending tasks that are offline."""
     left_at: float
     """When the last of the offline tasks left."""
     models: dict[int, Blob | MissingModelReason] = field(default_factory=dict)
@@ -130,7 +130,7 @@ class ModelCollector(Struct):
 
     @classmethod
     def of(cls, policy: CollectionPolicy, finish: Finish, peers: Iterable[Peer], now: float) -> ModelCollector:
-        """Create a collector for the tasks in `peers`, live or not. Its first event must be `Started`."""
+        """Create a collector for the tasks in `peers`, online (`live`) or not. Its first event must be `Started`."""
         owners = [peer for peer in peers if peer.role == policy.role]
         return cls(
             policy=policy,
@@ -150,6 +150,7 @@ class ModelCollector(Struct):
                 commands.append(Broadcast(self.policy.role, self._build_request()))
             case Joined(peer) if peer.task in self.pending_slots:
                 self.offline_tasks.discard(peer.task)
+                # With `latest`, a message makes the earlier ones of its type to that task obsolete.
                 commands.append(Send(peer.task, self._build_request(peer.task), latest=True))
             case Left(peer, False) if peer.task in self.pending_slots:  # False: no new instance has replaced it
                 self.offline_tasks.add(peer.task)
@@ -176,6 +177,7 @@ class ModelCollector(Struct):
         return commands
 
     def waiting(self, now: float) -> Waiting:
+        """Describe the wait for the job's status, where `then` says what happens at the deadline."""
         received = len(self.models)
         return Waiting(
             what="the nodes' personalised models",
@@ -188,6 +190,10 @@ class ModelCollector(Struct):
         )
 
     def _build_request(self, task: str = "") -> PersonalisedModelRequest:
+        """Build the request for one task, or for all.
+
+        It includes the shared weights if the policy shows that the nodes need them, or if the task has asked for them.
+        """
         needs_shared = (
             self.policy.derived_from_shared
             or (self.policy.stays_on_node and self.policy.overlays_shared)
@@ -244,6 +250,7 @@ class ModelProvider(Struct):
             ):
                 return self._prepare_model(machine, root)
             case OpCompleted((str(tag), "made", _), refs) if tag == _OP_TAG:
+                # An op that computes the model may give its output either name.
                 return self._send_or_keep(root, refs.get("own") or refs.get("weights"))
             case OpCompleted((str(tag), _, _)) | OpFailed((str(tag), _, _)) if tag == _OP_TAG:
                 # The model has been written to the disk, or an op of either stage has failed.
@@ -257,6 +264,7 @@ class ModelProvider(Struct):
 
     def _prepare_model(self, machine: Machine, root: str) -> list[Command]:
         assert self.request is not None
+        # The root does not know that this node withholds its model, and so may have left out the shared weights.
         needs_shared = (self.policy.derived_from_shared or self._stays_on_node) and self.policy.overlays_shared
         if needs_shared and self.request.shared is None:
             return self._reply(root, PersonalisedModelReply("lacks_shared"))

@@ -54,7 +54,7 @@ def allocate_recycled(size_bytes: int) -> memoryview:
     from zeroing new pages.
     """
     memory = memoryview(b"")
-    slack = size_bytes // 16
+    slack = size_bytes // 16  # a new buffer gets this much extra, so that it also fits a slightly larger request
     with suppress(IndexError):
         memory = _spare_buffer.pop()
     if not size_bytes <= len(memory) <= size_bytes + 2 * slack:

@@ -6,7 +6,7 @@ frame (MQTT payload), and a *flow* tracks one such blob on its way to one peer. 
 its chunks from a broadcast to many peers. One with `ask_first` sends nothing until the peer has reported what it has.
 After a silence, the sender sends a *probe* to ask for such a report.
 
-The modules `sender` and `ack_handling` work on these tables.
+The modules `sender` and `ack_handling` work on these tables. They belong to an *endpoint*, one party of the protocol.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ class Outbox:
         if connection is None or connection.to != to:
             existing = connection
             connection = PeerConnection(to, *self._route_to(to), self.stream(to.node), self.peer_info(to.node))
-            if existing is not None:  # the peer moved to another site: the next frames go there
+            if existing is not None:  # the peer moved to another site (local network): the next frames go there
                 existing.to = connection.to
                 existing.topic = connection.topic
                 existing.plane = connection.plane
@@ -245,13 +245,17 @@ class Outbox:
             self.broadcasts.pop(broadcast.id, None)
             self.ready_broadcasts.pop(broadcast.id, None)
         _, seq = message_id
-        message.stream.open_seqs.pop(seq, None)
+        message.stream.open_seqs.pop(seq, None)  # the sequence numbers of the unfinished messages
         self.release(message.blobs)
 
     # -- retransmission --------------------------------------------------------------------
 
     def requeue(self, message: OutgoingMessage) -> None:
-        """Schedule a message's offer again. For a broadcast, repair planning chooses between unicast and broadcast."""
+        """Schedule a message's offer again.
+
+        A broadcast only notes that the peer lacks the offer, unless it is about to be sent anyway (`offer_due`). It
+        decides later whether to repeat the offer to that peer or to all.
+        """
         connection = message.connection
         connection.unanswered_offers.pop(message.id, None)
         message.offer_received = False
@@ -268,7 +272,7 @@ class Outbox:
 
     def restart_flow(self, flow: BlobFlow) -> None:
         """Send a blob again, because the peer does not know its number. It is asked first, as it may have the bytes."""
-        if flow.broadcast_pass is not None and not flow.received_mask:
+        if flow.broadcast_pass is not None and not flow.received_mask:  # the mask has a bit for each received chunk
             flow.mark_nothing_received()
             return
         if flow.broadcast_pass is not None:
@@ -283,10 +287,11 @@ class Outbox:
             flow.restart(ask_first=False)
         connection.peer_info.known_blobs.clear()
         connection.unanswered_offers.clear()
-        connection.granted_window = 1 << 16  # no limit until the peer grants a window
+        connection.granted_window = 1 << 16  # no limit on the frames in flight until the peer sets one
         connection.last_ack = 0
         connection.probing = False
         for message in connection.messages.values():
+            # A message that the peer has refused for its outdated view (`refused_view`) keeps waiting for a newer one.
             if message.refused_view is None and (message.broadcast is None or not message.broadcast.offer_due):
                 message.offer_received = False
                 message.probe_at = math.inf
@@ -330,7 +335,7 @@ class Outbox:
             too_large = min(blob.chunk_bytes, blob.size) > RECHUNK_FACTOR * fitting_bytes and not flow.done
             too_small = (
                 RECHUNK_FACTOR * blob.chunk_bytes < fitting_bytes
-                and flow.bytes_left > 8 * fitting_bytes
+                and flow.bytes_left > 8 * fitting_bytes  # enough is left to make the change worthwhile
                 and self._is_last_receiver(flow)
             )
             if too_large and self._has_faster_receivers(flow):
@@ -342,7 +347,7 @@ class Outbox:
     def fit_inline(self, message: OutgoingMessage) -> None:
         """Send a message's inline blobs in chunks instead, if the link is too slow for so large an offer."""
         down_bytes_per_s = message.connection.peer_info.down_bytes_per_s
-        link_is_slow = self.up_bytes_per_s or down_bytes_per_s
+        link_is_slow = self.up_bytes_per_s or down_bytes_per_s  # a fast link has the rate 0
         if (
             link_is_slow
             and message.inline
@@ -368,6 +373,8 @@ class Outbox:
         """
         for connection in self.connections.values():
             other = connection.flows.get(flow.blob.digest)
+            # Skip a peer that has yet to answer a probe, or that has no chunks in flight (`outstanding`) and is in no
+            # broadcast.
             if other is None or other.done or connection.probing or not (other.outstanding or other.broadcast_pass):
                 continue
             bytes_per_s = slower_rate(self.up_bytes_per_s, connection.peer_info.down_bytes_per_s)
@@ -380,7 +387,7 @@ class Outbox:
         """Whether a broadcast blob should keep its chunk size.
 
         A rechunked blob goes to each receiver separately. On a slow uplink that is worse than large chunks, unless a
-        single chunk takes too long.
+        single chunk takes longer than WINDOW_S, the time allowed for all frames in flight.
         """
         shared = flow.broadcast_pass is not None and len(flow.broadcast_pass.flows) > 1
         if not (shared and self.up_bytes_per_s):

@@ -5,10 +5,10 @@ and a helper computes a later segment for it. Each has an assignment, which plac
 Entries are numbered by their slot and listed in `job.roster`. Helpers have the slot -1, and a role (kind of task) that
 is "free": bound to no particular node.
 
-Each entry has a few helpers, so that they can be measured and are ready when the cut moves: first the best of each
-tier, then the runners-up. The tiers are thing, edge, fog and cloud, from low to high. Unless the job's `placement`
-section sets constraints, a helper is of a higher tier than its entry, and is either in the same site (local network) or
-a fog or cloud node.
+Each entry has a few helpers, so that they can be measured and are ready when the model is cut differently: first the
+best of each tier, then the runners-up. The tiers are thing, edge, fog and cloud, from low to high. Unless the job's
+`placement` section sets constraints, a helper is of a higher tier than its entry, and is either in the same site (local
+network) or a fog or cloud node.
 """
 
 from __future__ import annotations
@@ -48,7 +48,10 @@ MAX_NAMED_REASONS: Final = 3
 
 
 def block_capacity_bytes(job: Job, node: Node) -> int:
-    """Return the memory that the job's worker on this node could use for the model's blocks."""
+    """Return the memory that the job's worker on this node could use for the model's blocks.
+
+    SERVING_WORKER_BYTES is what the worker process needs without them. MAX_SAFE_INTEGER stands for no known limit.
+    """
     if (declared_mb := job.spec["resources"]["memory_mb"]) is not None:
         return max(0, min(MAX_SAFE_INTEGER, int(declared_mb) * 1_000_000 - SERVING_WORKER_BYTES))
     if node.free_bytes is None:
@@ -70,7 +73,7 @@ def restore_capacities(job: Job, node_table: NodeTable) -> None:
 
 
 class HelperPool:
-    """A snapshot of the nodes that could be helpers in one job."""
+    """A snapshot of the nodes that could be helpers in one job. `file` holds the job's settings."""
 
     def __init__(self, job: Job, file: JobFile, method: Method, node_table: NodeTable) -> None:
         self._job = job
@@ -90,8 +93,8 @@ class HelperPool:
         split_state = job.serving.split_state if job.serving is not None else None
         self.entry_counts = Counter(
             helper
-            for cuts in (split_state.entries.values() if split_state is not None else ())
-            for helper in cuts.helpers
+            for entry_state in (split_state.entries.values() if split_state is not None else ())
+            for helper in entry_state.helpers
         )
         """For each helper task, the number of entries that have it as a helper."""
 
@@ -134,7 +137,7 @@ class HelperPool:
         needed_bytes = 0 if assignments else SERVING_WORKER_BYTES
         if reasons := refusals(node, TaskNeeds(self._role, "free", needed_bytes, self._constraints), self._job, {}):
             return reasons[0].text
-        # The node can help if it may see either the raw inputs or the activations.
+        # The node can help if it may see either the raw inputs or the activations, so only two refusals rule it out.
         return self.policy_refusal(entry, node, inputs=True) and self.policy_refusal(entry, node, inputs=False)
 
     def topology_refusal(self, entry: Node, node: Node) -> str | None:
@@ -161,7 +164,8 @@ class HelperPool:
             return refusal.text
         if not meets_constraints(self._constraints, node):
             return f"not {describe_constraints(self._constraints)} (placement)"
-        # `profile.rows` is a node's policy on sharing data with other nodes.
+        # `profile.rows` is a node's policy on sharing data with other nodes. `may_see_samples` is the operator's
+        # permission, which `rights_refusal` has checked above if the role needs it.
         receiver = SharingNode(node.node, node.profile.site, node.profile.rows.to_terms(may_see_samples=True))
         return request_refusal(SharingNode(entry.node, entry.profile.site), entry.profile.rows, receiver, inputs)
 

@@ -42,6 +42,7 @@ class LogRelay:
         self._nonce = nonce
         self._effects = effects
         self._open_queries: dict[tuple[str, ReadWorkerLog], OpenQuery] = {}
+        # The first argument is the size of a burst.
         self._rate_limit = RateLimit(2 * QUERIES_PER_S, QUERIES_PER_S)
         self._query_count = 0
 
@@ -50,9 +51,11 @@ class LogRelay:
 
         `site` is the name of the node's local network, which is part of its address.
         """
+        # A query that is still unanswered is put back below, which keeps the dict in the order of the last poll.
         open_query = self._open_queries.pop((user, request), None)
         if open_query is None or now > open_query.last_polled_at + ABANDONED_AFTER_S:
             self._query_count += 1
+            # `after` is the position in the log at which the previous chunk ended, if any.
             query = LogQuery(f"{self._nonce}-{self._query_count}", request.job, request.lines, request.after)
             open_query = OpenQuery(query, opened_at=now, last_polled_at=now, resend_at=now)
         if open_query.chunk is None:

@@ -22,6 +22,7 @@ def docs(
     files = manual.pages()
     if page is None:
         rows = [(name, manual.page_title(file)) for name, file in files.items()]
+        # The arguments are the output for --json, the column titles, the rows, and the text for an empty table.
         session.out.table(
             {"pages": [{"page": name, "title": title} for name, title in rows]},
             ("page", "title"),

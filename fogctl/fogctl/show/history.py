@@ -1,8 +1,9 @@
 """Formats a training job's completed rounds as a table, as CSV, or as named values for MLflow and TensorBoard.
 
 A job's status lists its primary metrics in `headline`, and sums up its state in the sentence `line`. Each round has its
-metrics in `numbers`. Its `counted` says how complete its bytes and joules are: "exact", "pending" while a node has yet
-to report them, or "spread" if reports were lost and their totals were divided evenly over several rounds.
+metrics in `numbers`. A round's `bytes` and `joules` are totals since the job began, and its field `counted` says how
+complete they are: "exact", "pending" while a node has yet to report them, or "spread" if reports were lost and their
+totals were divided evenly over several rounds.
 """
 
 from __future__ import annotations
@@ -33,7 +34,9 @@ COST_COLUMNS: Final = (
     "cumulative_joules",
 )
 REMARK_COLUMNS: Final = ("counted", "energy_source")
-"""The CSV columns that hold text. `energy_source` says whether the energy was measured, fitted or modelled."""
+"""The CSV columns that hold text. `energy_source` says whether the energy was measured, fitted (read from a
+sensor and corrected) or modelled.
+"""
 LOST_REPORTS_NOTE: Final = "~ reports were lost; their sums are divided evenly over these rounds"
 SINGLE_PEER_NOTE: Final = (
     "rounds before the last evaluate one peer's model; the result is the mean of the peers' last models"
@@ -58,7 +61,8 @@ def round_metrics(entry: RoundInfo) -> dict[str, float | None]:
 def extra_learner_metrics(status: JobStatus) -> list[MetricInfo]:
     """Return the metrics that a Learner (the user's training code) has reported besides the primary metrics.
 
-    The names of built-in columns (RESERVED) are left out, except for the evaluation loss.
+    The names of built-in columns (RESERVED) are left out, except for the evaluation loss. So is ERROR_BAR, the
+    uncertainty that privacy noise adds to the accuracy.
     """
     if "learner" not in status.spec:
         return []
@@ -161,5 +165,6 @@ def history_lines(status: JobStatus) -> list[str]:
 
 
 def _evaluated_peer_text(entry: RoundInfo) -> str:
+    """Say which node's model was evaluated, if the round's metrics are those of a single peer."""
     peer = entry.evaluated_peer
     return f"{peer.node}, round {peer.round}" if peer else "-"

@@ -1,7 +1,7 @@
-"""A fleet of local processes that is secured as in production, for tests and benchmarks.
+"""A fleet (a coordinator and its nodes) of local processes, secured as in production, for tests and benchmarks.
 
 It uses the files that the command `fogctl broker init` writes: a Mosquitto broker with TLS and an access list, and a
-certificate for each member. Jobs are sealed, which means that their messages are encrypted end to end.
+certificate for each member: the coordinator, the nodes and the operator. Jobs' messages are encrypted end to end.
 """
 
 from __future__ import annotations
@@ -61,6 +61,7 @@ class TlsFleet(LocalFleet):
         if not port:
             port = free_port()
             self.password_port = free_port()
+            # A tier is the kind of node, such as edge or cloud.
             nodes = [Member(node, "node", tier, site) for node, (tier, site) in self.tiers_and_sites().items()]
             members = [Member(COORDINATOR, "coordinator"), Member("operator", "operator"), *nodes]
             broker_folder.write_fleet_folder(
@@ -68,9 +69,11 @@ class TlsFleet(LocalFleet):
             )
         # `_broker_lines` is the extra Mosquitto configuration that the caller gave to LocalFleet.
         lines = (self.broker_dir / "mosquitto.conf").read_text() + self._broker_lines
+        # `listener=False`, because the generated configuration already has a listener on the port.
         return Broker.start("mosquitto", port, lines, self.folder / "broker.log", listener=False, tls=True)
 
     def _write_config(self, name: str, config: dict[str, Any]) -> Path:
+        """Write the configuration of a node or the coordinator, whose certificate also serves as its broker login."""
         identity = config["identity"]
         if identity is not None:
             config["broker"] = {

@@ -32,6 +32,7 @@ class VectorLayout:
 
     def flatten(self, model: Mapping[str, Array]) -> Array:
         """Return the model's trained tensors as a new 1-d array."""
+        # The empty array lets this work for a model without trained tensors.
         return np.concatenate(
             [np.empty(0, self.dtype), *(model[name].reshape(-1) for name in self.trained_names)], dtype=self.dtype
         )
@@ -65,6 +66,8 @@ class VectorLayout:
 
         `scheme` is the codec with its parameter. `last_change` is the model's previous change, from which one codec
         predicts the positions to send. Raise OpError if the vector is not finite.
+
+        The result is read-only (`frozen`), and holds the compressed bytes under the name PAYLOAD_TENSOR.
         """
         payload = np.frombuffer(coding.encode(vector, self.shapes, scheme, seed, last_change), np.uint8)
         changed = {}
@@ -94,7 +97,11 @@ class VectorLayout:
 
 
 def has_changed(tensor: Array, before: Array) -> bool:
-    """Whether a buffer has changed by more than the rounding of float64 and of the fixed-point sums of updates."""
+    """Whether a buffer has changed by more than rounding can explain.
+
+    The relative tolerance covers float64 arithmetic. The absolute one covers averaging, which rounds updates to
+    multiples of 2**-32.
+    """
     if tensor.tobytes() == before.tobytes():
         return False
     return tensor.dtype.kind != "f" or not np.allclose(tensor, before, rtol=2.0**-45, atol=2.0**-31, equal_nan=True)

@@ -39,6 +39,7 @@ def adapt(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arg
     tensors = backend.models.tensors(module)
     gradient_fn = make_gradient_fn(backend, module, backend.rows.train(slot).y)
     layers = parse_block_names(params.get("layers"))
+    # `layers` names the blocks that the nodes average, which are not personalised. `state` has all tensors by name.
     fixed_blocks = shared_blocks(layers, tensors.state) if layers else set()
     values_per_row = prod(backend.models.spec.input_shape)
     batches = backend.batches.iter_batches(slot, steps, values_per_row, stream_name=ADAPTATION_STREAM)

@@ -21,7 +21,7 @@ from fog_sim.runs.call import RunResult, perform_call
 
 REPORT_INTERVAL_S: Final = 0.5
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-"""A terminal sends these to all processes of a command; only the parent acts on them."""
+"""A terminal sends these to the parent and all its children; only the parent acts on them."""
 _shared: Final[dict[str, Any]] = {}
 """In a child: the memory that it shares with its parent."""
 

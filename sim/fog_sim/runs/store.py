@@ -1,4 +1,4 @@
-"""Caches the results of experiments' runs on disk, one MessagePack file each, so that a stopped command can resume.
+"""Caches the results of experiments' runs on disk, one MessagePack file each, so that an experiment can resume.
 
 A run is a deterministic function call, such as one simulation, and `call` is a string that identifies its function and
 arguments. A file's name is a digest of everything that its result depends on: the call, foglearn's source, the versions
@@ -24,11 +24,11 @@ from fog_sim.runs.call import RunResult
 PACKAGES: Final = ("fog_common", "fog_learning", "fog_agent", "fog_coordinator", "fog_sim")
 LIBRARIES: Final = ("torch", "numpy", "scipy", "scikit-learn", "ortools", "clarabel", "pillow", "msgspec")
 RETENTION_S: Final = 30 * 86_400
-"""Age at which the result of a command that was never resumed is removed."""
+"""Age at which the result of an experiment that was never resumed is removed."""
 
 
 class RunStore:
-    """A folder of cached results, which several commands may share."""
+    """A folder of cached results, which several processes may share."""
 
     def __init__(self, folder: Path, data: Sequence[Path] = (), source: Sequence[Path] = ()) -> None:
         """Open the store, or raise OSError if its folder cannot be created.
@@ -47,7 +47,7 @@ class RunStore:
         self._context_digest = blake3(repr(context).encode()).digest()
 
     def get(self, call: str) -> RunResult | None:
-        """Return the result for a call's identity, or None if it is missing or damaged."""
+        """Return the result of a call, or None if it is missing or damaged."""
         try:
             digest, body = msgspec.msgpack.decode(self._path(call).read_bytes(), type=tuple[bytes, bytes])
             return msgspec.msgpack.decode(body, type=RunResult) if blake3(body).digest() == digest else None

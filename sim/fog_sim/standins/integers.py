@@ -114,7 +114,8 @@ class StandinBackend(BackendDefaults):
                     raise OpError("no update to average; the method should have kept the round open")
                 mean = array("q", [number // total.n for number in total.values])
                 return {"weights": Value(mean)}, {"n": total.n / WEIGHT_SCALE}
-            case "pair" if "before" not in inputs:  # start a consensus with y = n * weights
+            # Start a consensus with y = n * weights. Scaling the change since the weights `before` is not supported.
+            case "pair" if "before" not in inputs:
                 scaled = round(params["n"] * CONSENSUS_SCALE)
                 value = Value(array("q", [scaled * number for number in self._weights(inputs, "weights").values]))
                 return {"value": value, "sent": value}, {}
@@ -123,6 +124,7 @@ class StandinBackend(BackendDefaults):
             case "settle" if int(params["of"]) == 1:  # end a consensus; `of` is the number of slices of the result
                 y = inputs["value"].values
                 m = float(params["m"]) * CONSENSUS_SCALE
+                # The added 1 / WEIGHT_SCALE keeps rounding errors from pulling a whole number down to the next.
                 return {"weights": Value(array("q", [math.floor(number / m + 1 / WEIGHT_SCALE) for number in y]))}, {}
             case "sketch":  # summarise y, here without loss
                 return {"sketch": inputs["value"]}, {"exact": 1.0}
@@ -143,7 +145,7 @@ class StandinBackend(BackendDefaults):
                 first = self._weights(inputs, "weights").values[0]
                 error = 1000.0 / (first + 1000.0)
                 if self.job.regression:
-                    scores = regression_partial_result([error], [0.0], [1.0])
+                    scores = regression_partial_result([error], [0.0], [1.0])  # a target of mean 0 and variance 1
                 else:
                     scores = {"accuracy": first / (first + 1000.0)}
                 if self.job.finds_anomalies:
@@ -205,7 +207,10 @@ class StandinBackend(BackendDefaults):
         return {"value": value, "sent": value}, {"change": 0.0}
 
     def _advance(self, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> Value:
-        """Apply an asynchronous round: add the weighted mean of the changes, whichever rule the job names."""
+        """Apply an asynchronous round: add the weighted mean of the changes, whichever rule the job names.
+
+        Change i is `add{i}`, from `n{i}` examples. `factor{i}` is the server's learning rate, discounted for staleness.
+        """
         updates = range(int(params["updates"]))
         total = None
         for i in updates:

@@ -1,11 +1,11 @@
 """Reads and writes the folder `assignments`, from which a node's agent resumes its jobs after a restart.
 
 There is one file for each job's table (its spec and the placement of its tasks on nodes), one for the records of ended
-jobs, and one for the coordinator's term (its leadership number). Each job has its own file, so that the node can forget
-a job even on a full disk.
+jobs, and one for the coordinator's term, as in a leader election. Each job has its own file, so that forgetting a job
+needs no write, and works even on a full disk.
 
 A file holds the BLAKE3 digest of its body, followed by the body, which is a `_Body` in msgpack. JSON would not
-guarantee that a table is read back exactly as it was signed.
+guarantee that a table is read back exactly, as it must be to match its MAC (message authentication code).
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ DIGEST_BYTES: Final = 32
 class _Body(Struct):
     format_version: Any
     owner: str = ""
-    """The writer, as `FLEET/NODE`. The node may have joined another fleet since."""
+    """The writer, as `FLEET/NODE`. The node may since have joined another fleet (a coordinator and its nodes)."""
     content: Raw = Raw()
 
 

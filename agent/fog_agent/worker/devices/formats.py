@@ -56,6 +56,7 @@ class JsonFormat(Struct, frozen=True, gc=False):
         Raise HttpError if the request is invalid, or if its tensors need more than `limit_bytes`.
         """
         parsed = parse_request(payload, None, limit_bytes, signature)
+        # `outputs` says for each requested output whether it is wanted as binary data.
         wants_binary_output = parsed.binary or any(parsed.outputs.values())
         if wants_binary_output:
             raise HttpError("bad_input", "a JSON request over MQTT has no binary outputs; send it in the binary form")
@@ -63,6 +64,7 @@ class JsonFormat(Struct, frozen=True, gc=False):
             raise HttpError(
                 "bad_input", f"the id of a request over MQTT may have {MAX_ID_CHARS} characters, got {len(parsed.id)}"
             )
+        # Version 0 is the one that the node serves by default.
         request = InferRequest(parsed.inputs, parsed.id, 0, needed_outputs(parsed, signature), parsed.deadline_s)
         return JsonFormat(parsed.id, replace(parsed, inputs=(), parameters={})), request
 
@@ -79,6 +81,7 @@ class BinaryFormat(Struct, frozen=True, gc=False):
     """The binary format of one request and its reply: a fixed header, followed by the raw values."""
 
     id: int = 0
+    """The id that the device gave the request, or 0 if it gave none."""
 
     def parse(self, payload: bytes, signature: Signature, limit_bytes: int) -> tuple[BinaryFormat, InferRequest]:
         """Return the format for the reply, and the request. Raise HttpError as `JsonFormat.parse` does."""
@@ -93,6 +96,7 @@ class BinaryFormat(Struct, frozen=True, gc=False):
                 "bad_input", "the binary form is for models with one input whose samples have a fixed size; send JSON"
             )
         _, coding, deadline_ms, _ = REQUEST_HEADER.unpack_from(payload)
+        # FILE_MAGIC_BYTES are the bytes with which JPEG, PNG and WAV files begin.
         if coding == CODING_FILE and (
             signature.takes_media or payload.startswith(FILE_MAGIC_BYTES, REQUEST_HEADER.size)
         ):

@@ -1,8 +1,9 @@
 """The HTTP endpoints of a node that serves a model, as an ASGI application.
 
-They implement the Open Inference Protocol, version 2. Requests are handed to the worker, whose serving task queues,
-batches and computes them. Two additions support retraining: clients can post feedback, the true labels of earlier
-requests, and a person can label stored requests on the page `/label`. The worker's monitor stores both kinds of labels.
+They implement the Open Inference Protocol, version 2. Requests are handed to the worker, the process that runs the job
+on this node. Its serving task queues, batches and computes them. Two additions support retraining: clients can post
+feedback, the true labels of earlier requests, and a person can label stored requests on the page `/label`. The worker's
+`monitor` stores both kinds of labels.
 """
 
 from __future__ import annotations
@@ -94,6 +95,7 @@ class InferenceApp:
         self._token = bearer_token(config)
         self._label_token = bearer_token(config, "label_token_file")
         self._budget = BodyBudget(config)
+        """Limits the memory that the bodies of all open requests and their responses hold together."""
         self._error_log_throttle = LogThrottle()
         self._replies: deque[tuple[asyncio.Future[InferReply], InferReply]] = deque()
         self._wakeup_scheduled = False
@@ -110,6 +112,7 @@ class InferenceApp:
             headers = dict(scope["headers"])
             self._check_access(endpoint, scope["method"], headers)
             if endpoint == "infer":
+                # The server sets this key once the whole body has arrived.
                 is_complete = BODY_COMPLETE_KEY in scope.get("state", ())
                 response, task_s = await self._infer(path_params, headers, body, receive, is_complete)
             elif endpoint == "label_page":
@@ -130,7 +133,8 @@ class InferenceApp:
             is_large = len(response.body) > SMALL_BODY_BYTES
             await send({"type": "http.response.start", "status": response.status_code, "headers": response.raw_headers})
             await send({"type": "http.response.body", "body": response.body, "more_body": is_large})
-            if is_large:  # waits for the client, so that unread bytes count against the budget
+            if is_large:
+                # Sending an empty last part waits for the client to read. Until then, the body stays in the budget.
                 await send({"type": "http.response.body"})
         finally:
             body.release()
@@ -217,6 +221,7 @@ class InferenceApp:
             )
         content = await body.read(headers, receive, is_complete)
         served_versions = self._worker.served_versions
+        # Resolve the version again, because the loaded ones may have changed while the body was being read.
         version_number, signature = _resolve_version(served_versions, path_params)
         parsed = parse_request(content, headers.get(_JSON_LENGTH_KEY), served_versions.max_request_bytes, signature)
         del content
@@ -241,7 +246,7 @@ class InferenceApp:
             )
         else:
             response = Response(text, media_type=JSON_MEDIA_TYPE)
-        body.release()
+        body.release()  # in the memory budget, the response takes the place of the request
         body.reserve(len(response.body))
         return response, reply.queue_s + reply.compute_s
 
@@ -271,6 +276,7 @@ class InferenceApp:
                 with contextlib.suppress(RuntimeError):  # the server has closed
                     loop.call_soon_threadsafe(self._deliver_replies)
 
+        # Given `call_soon`, the worker may run a quick batch on this thread instead of waking another.
         self._worker.submit_request(request, on_reply, loop.call_soon)
         return future
 
@@ -304,7 +310,7 @@ def _match_route(path: str) -> tuple[str, dict[str, str]]:
 
 
 def _resolve_version(served_versions: ServedVersions, path_params: Mapping[str, str]) -> tuple[int, Signature]:
-    """Return the version that the path names, or 0 for the default version, and that version's signature.
+    """Return the version that the path names, or 0 for the default version, and its signature (inputs and outputs).
 
     Names from the path are only compared, and never used to open a file. Raise HttpError if the model or version is
     unknown (404), or if no model is loaded (503).

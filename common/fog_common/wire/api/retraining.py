@@ -37,7 +37,7 @@ class Trigger(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class LoopFile(Struct, frozen=True, forbid_unknown_fields=True):
-    """One loop file."""
+    """The settings of one retraining loop, as written in its file."""
 
     model: Id
     """The name of the served model. It can have one loop."""
@@ -52,7 +52,7 @@ class LoopFile(Struct, frozen=True, forbid_unknown_fields=True):
     gate: LabelGate = LabelGate()
     """What the new version must show before it answers."""
     timeout_s: Annotated[float, Meta(ge=1, le=1e9)] = 172_800.0
-    """A cycle fails if its training and export take longer than this, as they do when a node stays away."""
+    """A cycle fails if its training and export take longer than this, as they do when a node stays offline."""
 
     def cycle_job(self, parent: str, reason: str = "") -> dict[str, Any]:
         """Return the job file of a cycle that retrains the version `parent`."""

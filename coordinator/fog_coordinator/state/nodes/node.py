@@ -1,12 +1,13 @@
-"""One node of the fleet, as the coordinator knows it.
+"""One of the machines that run jobs' tasks, as the coordinator knows it.
 
 A node is *online* while its connection, which a nonce identifies, is known and a message has arrived recently. After a
 restart of the coordinator it is *unknown* until its first message or a long silence, and its tasks count as running
 meanwhile. Otherwise it is *offline*.
 
-The node's agent announces a *profile* of its hardware and software, which includes its *tier* (such as `edge` or
-`cloud`) and its *site* (its local network). An operator's *record* of the node overrides those two. `Desired` is the
-message that tells a node what to run. Where a field has `name=`, that is an older name under which it is encoded.
+The node's daemon, its *agent*, announces a *profile* of its hardware and software, which includes its *tier* (such as
+`edge` or `cloud`) and its *site* (its local network). An operator's *record* of the node overrides those two. `Desired`
+is the message that tells a node what to run. Where a field has `name=`, that is the older name under which it is
+encoded.
 """
 
 from __future__ import annotations
@@ -69,18 +70,20 @@ class Node(Struct):
     profile: Profile
     """What the agent has announced, with the tier and site of the record, and with implausible values corrected."""
     record: NodeRecord | None = None
-    """The tier, site and rights that an operator has given the node, or None if there is no record."""
+    """The tier, site and rights (such as to aggregate updates) that an operator has given the node, if any."""
     operator_labels: dict[str, str] = field(default={}, name="given_labels")
     """Labels that operators have set."""
     certificate_holder: CertificateHolder | None = field(default=None, name="holder")
     """The holder of the certificate that the node has announced.
 
-    It is None unless the fleet's CA has issued the certificate to this node, for the key that was enrolled last.
+    It is None unless the coordinator's CA has issued the certificate to this node, for the key that was enrolled last.
     """
     renew_at: float = 0.0
     """The earliest time at which the node is sent another certificate."""
     announced_location: tuple[str, str] = field(default=("", ""), name="announced")
-    """The (tier, site) that the agent has announced. Both are empty until it does so to this process."""
+    """The (tier, site) that the agent has announced. Both are empty until it has done so to this coordinator
+    process.
+    """
     exclusion_reason: str | None = field(default=None, name="shut")
     """Why the node gets nothing to run, with the remedy, as text for an operator. It is None if it may run tasks."""
     drain: bool = False
@@ -120,13 +123,13 @@ class Node(Struct):
     awaits_heartbeat: bool = field(default=True, name="held")
     """Whether this connection has yet to send a heartbeat, so that `workers` are those of an earlier one."""
     workers: dict[str, WorkerState] = {}
-    """The node's workers by job, from the last heartbeat."""
+    """The state of each job's worker process on the node, from the last heartbeat."""
     reserved_bytes: dict[str, int] = field(default={}, name="reserved")
     """The memory that is reserved for each serving job on this node."""
     confirmed_desired_number: int = field(default=0, name="desired_heard")
     """The number of the last Desired that the node has applied."""
     desired_number: int = field(default=0, name="number")
-    """The number of the last Desired that was sent, or 0 if this process has sent none."""
+    """The number of the last Desired that was sent, or 0 if none was since the coordinator started."""
     last_desired_content: tuple[object, ...] | None = field(default=None, name="told")
     """A summary of the last Desired, with which the next one is compared."""
     removed_jobs: dict[str, float] = field(default={}, name="removed")
@@ -138,7 +141,7 @@ class Node(Struct):
     gauges: dict[str, float] = {}
     counters: dict[str, float] = {}
     energy_j: dict[str, float] = {}
-    """Joules by how they were obtained: measured, fitted or modelled."""
+    """Joules by how they were obtained: measured, fitted (by a sensor, with a correction) or modelled."""
     energy_reading: EnergyReading | None = field(default=None, name="reading")
     """The reading of the last heartbeat. See `fog_coordinator.telemetry.energy`."""
     totals: CounterTotals = field(default_factory=CounterTotals)
@@ -190,7 +193,7 @@ class Node(Struct):
         free -= sum(self.unused_reserved_bytes(job, needed_bytes) for job, needed_bytes in self.reserved_bytes.items())
         if self.profile.memory_bytes:
             free = min(free, self.profile.memory_bytes - sum(self.reserved_bytes.values()))
-        return max(1, free)
+        return max(1, free)  # in a profile, 0 would mean unknown
 
     def unused_reserved_bytes(self, job: str, needed_bytes: int) -> int:
         """Return how many of the bytes that a job needs here its worker has not allocated yet."""
@@ -223,6 +226,8 @@ class Node(Struct):
         record = self.record
         tier, _ = self.announced_location
         if self.exclusion_reason:
+            # A record is no remedy if the reason is an incompatible version. `oldest_peer` is the oldest version of the
+            # coordinator that the agent works with.
             lacks_record = record is None and self.exclusion_reason != version_mismatch(
                 profile.version, profile.oldest_peer
             )
@@ -241,7 +246,7 @@ class Node(Struct):
                 "two machines have this id and take the connection from each other; "
                 "give each its own (node: in agent.yaml)"
             )
-        if profile.payload_bytes:
+        if profile.payload_bytes:  # set only if the broker was found to drop longer messages
             problems.append(payload_limit_warning(profile.payload_bytes))
         return [*problems, *(f"its agent warns: {printable(text)}" for text in profile.warnings if text)]
 
@@ -257,7 +262,7 @@ class Node(Struct):
     def is_flapping(self, now: float) -> bool:
         """Whether the node's tasks have restarted so often that the next restart must wait.
 
-        Each restart sends a new placement table to all nodes of the job.
+        After each restart, all nodes of the job are sent a new table of where its tasks run.
         """
         return self._decayed_restart_score(now) >= MAX_RECENT_RESTARTS
 
@@ -271,7 +276,7 @@ class Node(Struct):
     def record_removed_job(self, job: str, submitted_at: float) -> None:
         """Record that the node must delete a job's files.
 
-        Beyond `MAX_ITEMS` jobs, the oldest are left to the node's own time limit.
+        Beyond `MAX_ITEMS` jobs, the oldest are forgotten, and the node deletes their files after its own time limit.
         """
         self.removed_jobs = dict([*self.removed_jobs.items(), (job, submitted_at)][-MAX_ITEMS:])
         if job in self.workers and self.workers[job].submitted_at <= submitted_at:

@@ -1,4 +1,4 @@
-"""Decides when and where the coordinator asks a node whose connection it does not know to announce itself.
+"""Decides when and where the coordinator asks a node to announce itself, after a message from an unknown connection.
 
 The MQTT topic on which a node listens contains its site (the name of its local network). If the site is not known, the
 request is sent to every likely one.
@@ -13,7 +13,10 @@ from fog_coordinator.state.nodes.node_table import NodeTable
 
 MAX_UNKNOWN_NODES: Final = 20_000
 DEFAULT_SITES: Final = (CLOUD_SITE, "home")
-"""The sites at which a node that has never announced itself is asked, besides the sites of known nodes."""
+"""The sites at which a node that has never announced itself is asked, besides the sites of known nodes.
+
+"home" is the site of a node whose configuration names none.
+"""
 
 
 class UnknownNodes:
@@ -32,7 +35,7 @@ class UnknownNodes:
         if now - self._asked_at.get(name, float("-inf")) < self._interval_s:
             return []
         if len(self._asked_at) >= MAX_UNKNOWN_NODES:
-            self._asked_at.clear()
+            self._asked_at.clear()  # bounds the memory, at the cost of asking some nodes again early
         self._asked_at[name] = now
         if is_id(site):
             return [site]

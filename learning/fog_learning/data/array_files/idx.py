@@ -82,7 +82,7 @@ def load_idx(name: str, path: Path, options: LoadOptions) -> Dataset | None:
     files = _find_file_sets(path) if path.is_dir() else {}
     if not files:
         return None
-    refuse_column_keys(path, options)
+    refuse_column_keys(path, options)  # raises if the job names columns, which idx files do not have
     if len(files) > 1 and name.lower() not in files:
         file_names = ", ".join(sorted(file_set["train", "images"].name for file_set in files.values()))
         raise DataError(
@@ -104,7 +104,7 @@ def _find_file_sets(path: Path) -> dict[str, dict[tuple[str, str], Path]]:
     Sets without training images are dropped. A plain file is preferred to its gzipped copy.
     """
     sets: dict[str, dict[tuple[str, str], Path]] = {}
-    for file in reversed(list_visible(path)):
+    for file in reversed(list_visible(path)):  # NAME sorts before NAME.gz, so it comes later here and replaces it
         if (match := FILE_NAME_PATTERN.fullmatch(file.name)) and file.is_file():
             part = "train" if match["part"].lower() == "train" else "test"
             sets.setdefault(match["set"].lower(), {})[part, match["kind"].lower()] = file
@@ -121,7 +121,7 @@ def _read_part(files: dict[tuple[str, str], Path], part: str, transposed: bool, 
         raise DataError(
             f"{images} has {len(x)} images, {labels.name} {len(y)} labels", "the numbers of images and of labels differ"
         )
-    upright_images = (transpose_in_place(x, (0, 2, 1)) if transposed else x)[:, None]
+    upright_images = (transpose_in_place(x, (0, 2, 1)) if transposed else x)[:, None]  # adds a channel axis
     return LabelledRows(
         images,
         upright_images,

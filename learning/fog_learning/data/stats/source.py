@@ -2,7 +2,7 @@
 
 Tables need no label and may have missing values. A column of kind `word` is categorical. Column names are sent to the
 operator, so care is taken that a row of data is never reported as a header. `MAX_ITEMS` is the limit on the number of
-columns in an answer.
+columns in the answer to that command.
 """
 
 from __future__ import annotations
@@ -48,6 +48,7 @@ def read_dataset_columns(name: str, path: Path, label: str, format: TableFormat)
     """
     try:
         root = innermost_folder(path)
+        # "ubyte" is part of the names of idx files, the format of MNIST.
         has_arrays = root.is_dir() and any(
             file.suffix.lower() == ".npz" or "ubyte" in file.name for file in list_visible(root)
         )
@@ -59,8 +60,8 @@ def read_dataset_columns(name: str, path: Path, label: str, format: TableFormat)
 
 
 def _read_table_columns(parts: TrainTestFiles, label: str, format: TableFormat) -> DatasetColumns:
-    # The label is not passed as a hint for finding the header. A query could name a data value as the label, and so
-    # make the row that holds it count as the header.
+    # The label is not passed as a hint for finding the header. An operator could name a data value as the label, and
+    # so make the row that holds it count as the header.
     table_source = open_table(parts.train, format)
     notes = parts.notes
     if parts.test and {*open_table(parts.test, format).names} == {*table_source.names}:
@@ -79,6 +80,7 @@ def _read_table_columns(parts: TrainTestFiles, label: str, format: TableFormat) 
     ]
     label_name = label or (label_candidates[0] if len(label_candidates) == 1 else "")
     kept_names, truncation_notes = _limit_columns(list(positions), label_name)
+    # This maps the position of each column to read to its kind, where None has the kind inferred.
     table = table_source.read(dict.fromkeys(positions[name] for name in kept_names))
     columns = {name: table.columns[positions[name]] for name in kept_names}
     if _header_may_be_data(columns, format):
@@ -92,6 +94,7 @@ def _header_may_be_data(columns: dict[str, Column], format: TableFormat) -> bool
     """Whether the header looks like a data row, which must not leave the node as column names.
 
     With `skip_rows` any row could be taken as the header, and so could the first row of a table of words.
+    `format.header` is true if the user has said that there is a header. A categorical column's `words` are its values.
     """
     typed_names = [name for name, column in columns.items() if column.kind in ("number", "time")]
     has_numeric_name = any(
@@ -109,13 +112,13 @@ def _read_array_columns(name: str, path: Path, label: str) -> DatasetColumns:
         dataset = load_dataset(
             name, {name: str(path)}, {}, with_default_image_size(name, str(path), LoadOptions(label or None))
         )
-    except Unclear:  # the labels may be regression targets instead of classes
+    except Unclear:  # the files are ambiguous, so try the labels as regression targets instead of classes
         dataset = load_dataset(name, {name: str(path)}, {}, LoadOptions(label or None, regression=True))
     x = np.concatenate([dataset.train_x, dataset.test_x])
     y = np.concatenate([dataset.train_y, dataset.test_y])
     columns = {
         f"{'column' if x.ndim == 2 else 'channel'} {index + 1}": Column("number", x[:, index])
-        for index in range(min(x.shape[1], MAX_ITEMS + 1))
+        for index in range(min(x.shape[1], MAX_ITEMS + 1))  # one too many, so that `_limit_columns` adds its note
     }
     label = (label or "label") if y.ndim == 1 else ""
     if label and y.dtype.kind == "f":

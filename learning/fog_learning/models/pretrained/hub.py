@@ -39,6 +39,7 @@ class HubCheckpoint:
         self._source = source
         self._report_progress = report_progress
         self._model_exists = False
+        """Whether config.json has been found. From then on, "not found" is about one file, not the whole model."""
         if Path(source).is_dir():
             self._repository = self._revision = ""
         else:
@@ -64,7 +65,7 @@ class HubCheckpoint:
         import huggingface_hub as hub
 
         cached = hub.try_to_load_from_cache(self._repository, name, revision=self._revision or None)
-        if cached is not None:  # the cache also remembers that a file does not exist
+        if cached is not None:  # a path, or a marker if the cache knows that the file does not exist
             return Path(cached) if isinstance(cached, str) else None
         if (size := self._remote_size(name)) is not None and name.endswith(".safetensors"):
             self._check_size(size)
@@ -198,6 +199,6 @@ def _card_text(value: Any) -> str:
 
 def _read_json_object(file: Path) -> dict[str, Any]:
     try:
-        return {**json.loads(file.read_bytes())}
+        return {**json.loads(file.read_bytes())}  # `**` raises TypeError for any other JSON value
     except (OSError, ValueError, TypeError, RecursionError) as error:
         raise ConfigError(f"{file} cannot be read as a JSON object: {error}") from None

@@ -92,7 +92,7 @@ class RemoteEvaluation(Struct):
     requests: list[EvaluationRequest] = field(default_factory=list)
     """The open requests, oldest first. The evaluator gets one at a time."""
     waiting_since: float = field(default=0.0, name="since")
-    """The job time since which the oldest request has waited for its answer."""
+    """The time, on the job's own clock, since which the oldest request has waited for its answer."""
     status_note: str = field(default="", name="note")
     """Tells the user the last round that was not evaluated, and why."""
 
@@ -126,6 +126,7 @@ class RemoteEvaluation(Struct):
                     failure = printable(reason, 200) or "its metrics are out of range"
                     events.append(self._finish_request(in_flight[0], checked_metrics, failure))
         wait_s = round_log.evaluation.wait_s
+        # If the request in flight is still unanswered at its deadline, all open requests are given up.
         if in_flight and in_flight == self.requests[:1] and now >= self.waiting_since + wait_s:
             for request in list(self.requests):
                 events.append(self._finish_request(request, {}, f"no answer within {wait_s:g} s (evaluation.wait_s)"))
@@ -142,7 +143,7 @@ class RemoteEvaluation(Struct):
                 drop_reason = "the evaluator is offline"
             oldest = min(droppable, key=lambda request: request.round)
             commands += step(self._finish_request(oldest, {}, drop_reason))
-        if in_flight != self.requests[:1]:
+        if in_flight != self.requests[:1]:  # another request is now the oldest
             self.waiting_since = now
             commands += self._send_oldest_request()
         return [*commands, SetTimer(self.waiting_since + wait_s)] if self.waiting(round_log) else commands
@@ -153,7 +154,10 @@ class RemoteEvaluation(Struct):
         self.view = next((peer.since for peer in roster if peer.task == self.root_task), 0)
 
     def waiting(self, round_log: RoundLog) -> Waiting | None:
-        """Describe the wait for evaluations after the last round has closed. Return None before that."""
+        """Describe, for the job's status, the wait for evaluations after the last round has closed.
+
+        Return None before that, and once the job has ended (`over`). `then` says what happens at the deadline.
+        """
         if round_log.over or not self.requests or round_log.record(round_log.rounds) is None:
             return None
         return Waiting(
@@ -172,13 +176,14 @@ class RemoteEvaluation(Struct):
             return False
         self.request_count += 1
         request_id = (self.view, self.request_count)
-        round_number = int(command.tag[1])
+        round_number = int(command.tag[1])  # the tag is ("rated", round)
         self.requests.append(
             EvaluationRequest(request_id, round_number, command.refs["weights"], command.refs.get("own"))
         )
         return True
 
     def _send_oldest_request(self) -> list[Command]:
+        """Send the oldest request. With `latest`, it makes any earlier request that is still on its way obsolete."""
         return [Send(EVALUATOR, self.requests[0], latest=True)] if self.evaluator_is_live and self.requests else []
 
     def _finish_request(self, request: EvaluationRequest, metrics: Metrics, reason: str) -> OpCompleted:

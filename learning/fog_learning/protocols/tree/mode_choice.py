@@ -53,12 +53,12 @@ def apply_known_links(costs: LinkCosts, links: Sequence[NodeLink]) -> LinkCosts:
     link_rates = (link.bandwidth_bytes_s or 0.0 for link in links)
     rates = [rate for rate in link_rates if rate > 0.0]
     max_rtt_s = max((link.rtt_s or 0.0 for link in links), default=0.0)
-    max_byte_j = max((link.byte_j or 0.0 for link in links), default=0.0)
+    max_j_per_byte = max((link.byte_j or 0.0 for link in links), default=0.0)
     overrides: dict[str, float] = {"up_bytes_s": min(rates)} if rates else {}
     if max_rtt_s > 0.0:
         overrides["up_latency_s"] = max_rtt_s / 2
-    if max_byte_j > 0.0:
-        overrides["up_j_per_byte"] = max_byte_j
+    if max_j_per_byte > 0.0:
+        overrides["up_j_per_byte"] = max_j_per_byte
     return replace(costs, **overrides)
 
 

@@ -1,8 +1,8 @@
 """The tensor ops of centralised training: each node exports its samples, and one node trains on all of them.
 
 An op is a function that a node's state machine requests by name. It maps named tensor `inputs` and scalar `params` to
-named output tensors and metrics. `backend` gives it the job's settings, model and data. A slot is one node's numbered
-part of the training data, and a row is one example.
+named output tensors and metrics. `backend` gives it the job's settings, model and data, and `task` names the caller. A
+slot is one node's numbered part of the training data. A row, or sample, is one training example.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from fog_learning.training.optimizers import STEP_COUNT_KEY, optimizer_step, pre
 def samples(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Return the slot's training rows as they are stored. Raise Refused unless the job consents to sharing them.
 
-    The output holds the inputs `x`, the targets `y` (one byte each if the classes fit), and the `shift` and `divide`
-    that normalise the inputs. `target_shift` and `target_divide` do the same for targets that are scaled.
+    The output holds the inputs `x`, the targets `y` (one byte each for up to 256 classes), and the tensors that
+    normalise the inputs as (x - shift) / divide. `target_shift` and `target_divide` do the same for regression targets.
     """
     if backend.job.privacy.share_samples is not True:
         raise Refused("samples stay on this node: the job does not set `privacy: {share_samples: true}`")
@@ -45,7 +45,7 @@ def try_samples(backend: TensorBackend, slot: int) -> None:
     two_rows = Weights({name: tensor[:2] if name in ("x", "y") else tensor for name, tensor in tensors.items()})
     decoded = backend.decode(backend.encode(two_rows))
     received_rows = ReceivedRows({slot: decoded}, backend.device, backend.dtype, backend.models.spec.classes)
-    received_rows.train(slot).take(slice(None))
+    received_rows.train(slot).take(slice(None))  # reads both rows as training would
 
 
 def train_union(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:

@@ -5,8 +5,9 @@ runs a branch, its own copy of the model's first blocks of layers. The junction 
 first segment of the shared blocks. Further segments may run on other nodes. The `plan` is the method's settings, in
 which `wire` is the codec for activations.
 
-A `Phase` is work that one role does before it sends `bytes` to another. A cycle, a sequence of phases, is one training
-step. Each possible position of the junction (a cut) is one option for running the job.
+A `Phase` is work that one role does before it sends `bytes` to another. Its `ops` are the calls of tensor code, each of
+which has a fixed overhead. A cycle, a sequence of phases, is one training step. Each possible position of the junction
+(a cut) is one option for running the job.
 """
 
 from __future__ import annotations
@@ -70,11 +71,11 @@ def joint_sizes(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int) 
     joint = _joint_spec(job, plan, spec, slots)
     features = tuple(map(prod, joint.feature_shapes))
     shared = joint.shared
-    block_parameters = [block.parameters for block in shared.facts()]
+    block_parameters = [block.parameters for block in shared.facts()]  # `facts` gives each block's sizes and FLOPs
     return JointSizes(
         features=features,
         branches=tuple(branch_spec.parameters for branch_spec in joint.branches),
-        junction=(sum(features) + 1) * prod(shared.input_shape) if joint.junction else 0,
+        junction=(sum(features) + 1) * prod(shared.input_shape) if joint.junction else 0,  # weights and biases
         segments=tuple(
             sum(block_parameters[start - joint.first_shared_block : end - joint.first_shared_block])
             for start, end in pairwise(bounds)
@@ -83,13 +84,13 @@ def joint_sizes(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int) 
 
 
 def junction_extra_flops(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int) -> tuple[float, float]:
-    """Return the FLOPs that a branch and the first segment need beyond the plain model (`Segments.extra_flops`)."""
+    """Return the FLOPs per example that a branch and the first segment need beyond the same blocks for one source."""
     joint = _joint_spec(job, plan, spec, slots)
     block_facts = spec.facts()
     joined_block = joint.shared.facts()[0]
     single_source_block = block_facts[joint.first_shared_block]
-    plain_branch_flops = sum(block.flops for block in block_facts[: joint.first_shared_block])
-    extra_branch_flops = fmean(branch.flops for branch in joint.branches) - plain_branch_flops
+    single_source_branch_flops = sum(block.flops for block in block_facts[: joint.first_shared_block])
+    extra_branch_flops = fmean(branch.flops for branch in joint.branches) - single_source_branch_flops
     wider_block_flops = float(joined_block.flops - single_source_block.flops)
     junction_layer_flops = 2.0 * joint_sizes(job, plan, spec, slots).junction
     return extra_branch_flops, wider_block_flops + junction_layer_flops
@@ -102,6 +103,7 @@ def _joint_spec(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int) 
         branch_spec(view, job.model, spec, source_input_shape(job, spec, slot) or spec.input_shape, first_shared_block)
         for slot, view in enumerate(views)
     )
+    # `junction_init` says how the junction layer is initialised, and is empty if there is no such layer.
     return JointSpec(tuple(branches), spec, first_shared_block, junction=bool(plan.junction_init))
 
 
@@ -115,6 +117,7 @@ def requirements(
     names = spec.block_names
     if plan.first_shared_block != AUTO:
         return (_requirements_for_cut(job, plan, spec, slots, test_examples),)
+    # `stages` names the blocks at which the later segments begin. The junction must come before the first of them.
     block_limit = names.index(plan.stages[0]) if plan.stages and plan.stages[0] in names else len(names)
     if block_limit < 2:
         raise ConfigError(
@@ -158,7 +161,7 @@ def _requirements_for_cut(
         ),
     )
     junction_parameters = sizes.junction + sizes.segments[0]
-    # The features of each source add the dispatch overhead of one block.
+    # Each source's features add the overhead of one block. That of an op is measured on BENCHMARK_MODEL_BLOCKS blocks.
     junction_ops = 1 + slots / BENCHMARK_MODEL_BLOCKS
     # The junction computes the gradient of its weights, and takes the optimiser step.
     update_phase = Phase("junction", junction_flops * batch_size + UPDATE_FLOPS * junction_parameters)
@@ -183,10 +186,12 @@ def _requirements_for_cut(
     evaluation_ops = (slots + 1) * (1 + examples // _EVALUATION_BATCH_SIZE)
     # `often` is the fraction of the rounds in which a phase happens, and `rates` marks an evaluation.
     evaluation_phase = Phase("junction", evaluation_flops, evaluation_ops, often=1 / job.evaluation.every, rates=True)
-    # The last update of a round overlaps nothing, because the checkpoints (`saves`) need its result.
+    # The last update of a round overlaps nothing, because the checkpoints need its result. `saves` is their number
+    # in a round.
     checkpoint_phase = Phase(
         "junction", update_phase.flops, ops=0.0, saves=plan.round_steps / (plan.save_every or plan.round_steps)
     )
+    # The state is the weights, plus Adam's two moments or SGD's momentum.
     if job.train.optimizer != "sgd":
         state_copies = 3
     elif job.train.momentum:
@@ -194,6 +199,7 @@ def _requirements_for_cut(
     else:
         state_copies = 1
     parameter_copies = 2 + state_copies
+    # The factors 2 and 3 below are the assumed copies of the activations during a training step.
     source_activations = 2 * batch_size * max(map(activation_count, branches))
     junction_activations = (
         3 * batch_size * (sum(sizes.features) + activation_count(spec, first_shared_block, bounds[1]))
@@ -211,7 +217,8 @@ def _requirements_for_cut(
         blocks=first_shared_block,
         cycle=cycle,
         cycles=plan.round_steps,
-        # The junction's update runs `beside` the sources' next forward pass, and has begun during `head_start`.
+        # The junction's update runs in parallel with (`beside`) the sources' next forward pass. It already begins
+        # during the last phases of the previous cycle (`head_start`).
         beside=(replace(update_phase, often=1.0 - 1.0 / plan.round_steps),),
         head_start=(Phase("junction", 0.0, ops=0.0, to="source", bytes=feature_bytes), cycle[-1]),
         round=(evaluation_phase, checkpoint_phase) if evaluation_flops else (checkpoint_phase,),
@@ -224,8 +231,8 @@ def traffic(
 ) -> TrafficEstimate | None:
     """Estimate the traffic of the recorded rounds.
 
-    It counts features, their gradients, and the parameters sent for averages and evaluations. The second figure is by
-    the formula of Malandrino and Chiasserini 2021, which counts only features and gradients.
+    It counts features, their gradients, and the parameters sent for averages and evaluations. The estimate also has
+    the bytes by the formula of Malandrino and Chiasserini 2021, which counts only features and gradients.
     """
     slots = len(job.data.views) or max((record.updates for record in records), default=1)
     steps = plan.round_steps
@@ -235,6 +242,7 @@ def traffic(
     segment_link_values = [prod(spec.facts()[start - 1].output_shape) for start in bounds[1:]]
     formula_bytes = paper_bytes = 0.0
     for record in records:
+        # `record.slots` is a bitmap of the sources that took part in the round.
         present_slots = [slot for slot in range(slots) if Slots.in_bits(slot, record.slots)]
         paper_bytes += 2 * record.examples * sum(sizes.features[slot] for slot in present_slots) * bytes_per_value
         feature_bytes = sum(row_bytes(sizes.features[slot], plan.wire, bytes_per_value) for slot in present_slots)

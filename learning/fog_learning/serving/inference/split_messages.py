@@ -45,6 +45,7 @@ class PackedRows(Struct, frozen=True, array_like=True, gc=False):
 
     def fits(self, tensor: TensorSpec, activations: CutCodec = "float32") -> bool:
         """Whether the data is the right size for `count` rows of this tensor, given the job's codec for activations."""
+        # "plain" sends values in their own type. The other codings are only for float32.
         decodable = self.coding == "plain" or tensor.datatype == "FP32"
         size_bytes = self.count * row_bytes(tensor, self.coding, activations)
         return (
@@ -60,7 +61,7 @@ class PackedRows(Struct, frozen=True, array_like=True, gc=False):
 
 
 class RowOutcomes(Struct, frozen=True, array_like=True, gc=False):
-    """The status of each row in a batch, and the scores of the rows that have finished.
+    """The status of each row in a batch, and the scores (model outputs) of the rows that have finished.
 
     `statuses` has one byte per row. `scores` concatenates the outputs of all rows that are not ROW_PENDING, with zeros
     for a row that has no output.
@@ -154,7 +155,8 @@ class LinkPing(Struct, frozen=True, tag="LinkPing", gc=False):
 class LinkPong(Struct, frozen=True, tag="LinkPong", gc=False):
     """A segment's reply to the LinkPing with this `number`, or an unasked update with number 0.
 
-    `ready_chains` are the receiver's chains that the segment can compute. The LinkPong with the highest `serial` wins.
+    `ready_chains` are those of the entry's chains in which the segment can compute its part. `serial` rises with each
+    LinkPong that the segment sends, so that the entry can tell which is the newest.
     """
 
     number: NonNegativeInt

@@ -36,7 +36,9 @@ class TensorBackend(Backend, Protocol):
     def dtype(self) -> torch.dtype: ...
 
     @property
-    def models(self) -> Models: ...
+    def models(self) -> Models:
+        """Builds and caches the job's torch modules, and copies weights into and out of them."""
+        ...
 
     @property
     def rows(self) -> NodeRows:
@@ -44,7 +46,9 @@ class TensorBackend(Backend, Protocol):
         ...
 
     @property
-    def batches(self) -> Batches: ...
+    def batches(self) -> Batches:
+        """Gives a slot's training batch for any step."""
+        ...
 
     @property
     def loss(self) -> Loss:
@@ -56,7 +60,8 @@ class TensorBackend(Backend, Protocol):
         ...
 
     def slot_of(self, task: str, params: Arguments) -> int:
-        """Return the slot of a task, such as a trainer, unless the op's `params` name one. Raises OpError without
-        either.
+        """Return the slot that the op's `params` name, or else that of the calling task, such as a trainer.
+
+        Raise OpError if there is neither.
         """
         ...

@@ -122,10 +122,10 @@ class RowQueue(Struct):
       as it did the first time.
     - All rows of a portion are processed in one round, so that one update includes them all.
     - The owner keeps a transfer until the receiver has used it, and for MAX_SPOOLED_PER_TYPE rounds longer. That is
-      also how many recent rounds a trainer can repeat.
-    - A trainer that the server has given up starts a new "generation", which the server announces with the next round
-      (`LostTrainer`). The owners then take back whatever it has not used in an update that counted, and process it
-      themselves. The trainer drops those transfers, and the server drops its older updates.
+      how many messages of one type the runtime keeps for resending, and how many recent rounds a trainer can repeat.
+    - A trainer that the server has given up as lost starts a new "generation", which the server announces with the next
+      round (`LostTrainer`). The owners then take back whatever it has not used in an update that counted, and process
+      it themselves. The trainer drops those transfers, and the server drops its older updates.
     """
 
     slot: int
@@ -140,7 +140,10 @@ class RowQueue(Struct):
     parent: str = ""
     """The aggregator to which this trainer reports. Rows move only between trainers with the same one."""
     training_count: int = field(default=0, name="turn")
-    """The number of trainings begun. It tags their ops, because a new one may begin while an earlier one still runs."""
+    """The number of calls of `train`, each of which begins a "training" of one round.
+
+    It tags their ops, because a new training may begin while an earlier one still runs.
+    """
     final_op_tag: Tag = field(default=(), name="tag")
     """The tag of the training's last op."""
     plan_round: int = field(default=-1, name="planned")
@@ -189,9 +192,9 @@ class RowQueue(Struct):
     unchecked_transfers: dict[str, RowTransfer] = field(default_factory=dict, name="unchecked")
     """The transfers whose rows are being validated, keyed by "owner.round"."""
     nearby: Nearby | UnsetType = UNSET
-    """Which other nodes are in range, if this trainer is mobile."""
+    """If this trainer is mobile, the tasks that were in range at the time `at`, and the `seconds` each will stay."""
     reported_at: float | UnsetType = UNSET
-    """The job time of the last report, if this trainer is mobile."""
+    """The time of the last report on the job's own clock, if this trainer is mobile."""
 
     @property
     def generation(self) -> int:
@@ -231,7 +234,7 @@ class RowQueue(Struct):
                 return self._accept_transfer(self.unchecked_transfers.pop(str(name)))
             case OpFailed(("checked", name)) if name in self.unchecked_transfers:
                 del self.unchecked_transfers[str(name)]
-                return [ReportMetric("updates", 1, "bad")]
+                return [ReportMetric("updates", 1, "bad")]  # counts one message that was refused as invalid
         return []
 
     # -- other tasks and their messages ------------------------------------------------
@@ -400,8 +403,8 @@ class RowQueue(Struct):
                     "slot": self.slot,
                     "first": self.last_routed_interval + 1,
                     "last": round_number * self.intervals,
-                    "known": self.known_rows,
-                    "stay": intervals_to_keep,
+                    "known": self.known_rows,  # the rows beyond this number in the node's files are new
+                    "stay": intervals_to_keep,  # the rows of this many intervals stay here, whatever the plan
                     **reach_params,
                 },
             )
@@ -488,6 +491,7 @@ class RowQueue(Struct):
         is_first_interval = self.interval == (self.round_number - 1) * self.intervals + 1
         is_last_interval = self.interval == self.round_number * self.intervals
         first = self.rows_by_round[self.round_number].first_interval if is_first_interval else self.interval
+        # Received rows are processed one interval after they arrived at their owner.
         due_portions = {
             key: self.next_intervals[key]
             for key, held in self.held_rows.items()
@@ -510,6 +514,7 @@ class RowQueue(Struct):
         }
         for key, first_due in due_portions.items():
             portion, receiver = key
+            # The op takes the rows of the intervals from "since…" on out of "from…", whose last interval is "last…".
             name = f"{portion.owner}.{portion.round}.{portion.part_index}.{receiver}"
             refs[f"from{name}"] = self.held_rows[key].rows
             params[f"since{name}"] = first_due
@@ -533,12 +538,14 @@ class RowQueue(Struct):
             self.cost_metrics.get(MEASURED_COST_PREFIX + component, 0.0) for component in COST_COMPONENTS
         )
         previous_round_end = (self.round_number - 1) * self.intervals
+        # A portion was used in this round if all its intervals are processed, and it was not finished before the round.
         used = sorted(
             portion
             for (portion, receiver), held in self.held_rows.items()
             if portion.owner != self.slot
             and self.next_intervals[portion, receiver] > max(held.last_interval, previous_round_end)
         )
+        # Forget a finished portion once no repeated round can need it, and its owner will not ask about it again.
         expired_interval = (self.round_number - MAX_SPOOLED_PER_TYPE) * self.intervals
         still_open = {
             (portion, receiver)
@@ -594,11 +601,16 @@ class RowQueue(Struct):
             reachable_slots = self._reachable_slots(self.nearby, plan_lifetime_s)
             report = replace(report, reachable_slots=reachable_slots, link=self.nearby.link)
             self.reported_at = self.nearby.at
+        # With `latest`, this report makes any earlier one that is still on its way obsolete.
         return [Send(self.planner, report, latest=True)]
 
 
 def portions_of(transfer: RowTransfer) -> dict[RowPortion, tuple[int, int]]:
-    """Return the portions of a transfer, each with its first and last interval."""
+    """Return the portions of a transfer, each with its first and last interval.
+
+    The receiver processes rows one interval after they arrived at their owner. Those of the last interval therefore
+    fall into the next round, and form a portion of their own.
+    """
     intervals = (
         (transfer.first_interval, transfer.last_interval - 1),
         (transfer.last_interval, transfer.last_interval),

@@ -1,8 +1,9 @@
 """What a training method declares so that its nodes may share some of their rows (`data.shared`).
 
-Each trainer sends a sample of its rows (training examples) to the keeper, which passes them on to the other trainers.
-That helps when the nodes' data differs (Zhao et al. 2018). This module lists the messages, the ops (named tensor
-computations), the keeper's role (its kind of participant in the job), and the checks of the job's settings.
+Each trainer sends a sample of its rows (training examples) to the keeper, an extra participant of the job that passes
+them on to the other trainers. That helps when the nodes' data differs (Zhao et al. 2018). This module lists the
+messages, the ops (named tensor computations), the keeper's role (its kind of participant), and the checks of the job's
+settings.
 """
 
 from __future__ import annotations
