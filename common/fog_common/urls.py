@@ -9,6 +9,8 @@ import re
 from typing import Final
 
 REDACTED: Final = "***"
+# In `scheme://user:PASSWORD@host`, everything up to the last @. The scheme may be missing, but the first lookahead
+# keeps one that is there from being taken for the user.
 _PASSWORD_AFTER_USER: Final = re.compile(r"(?:[\w+.-]+://|(?![\w+.-]+://))(?!/)[^:]*:(.+)@", re.DOTALL)
 _TOKEN_AS_USER: Final = re.compile(r"https?://([^:/]+)@", re.IGNORECASE)
 _SECRET_PARAMETER: Final = re.compile(

@@ -1,6 +1,6 @@
 """The coordinator as a pure state machine: events go in, effects come out, and the time is an argument.
 
-The coordinator tracks a fleet's nodes, jobs and models, and decides where each job runs. The package `shell` runs this
+The coordinator tracks all nodes (the fleet), jobs and models, and decides where jobs run. The package `shell` runs this
 module against a real broker and disk, and the simulator runs it in virtual time. Either one calls a handler, and then
 performs the *effects* (journal writes, messages to send) that `take_effects()` returns, in order. A `JournalRecord`
 must be durable before the messages that follow it are sent. `on_timer(now)` must be called when the time `next_timer()`
@@ -84,10 +84,10 @@ class Core:
     **Phases of a job.**
 
     - WAITING: something is missing, such as enough suitable nodes. QUEUED: its nodes are busy with other jobs or lack
-      memory. Both end when admission has placed all tasks.
+      memory. Both end when the job is *admitted*, with a node for each of its tasks.
     - PREPARING: the nodes start workers, which check their data and code (the preflight). The job then runs or fails.
-    - RUNNING: the tasks train or serve. The coordinator only keeps the table in line with the nodes that come and go.
-      Training ends when the *root* task, such as the FedAvg server, delivers the result.
+    - RUNNING: the tasks train or serve. The coordinator only *reconciles* the job: it keeps the table in line with the
+      nodes that come and go. Training ends when the *root* task, such as the FedAvg server, delivers the result.
     - PAUSED: the job keeps its table and checkpoints, but has no workers. A resumed job returns to the queue.
     - FINISHED, FAILED or CANCELLED: the job has ended. It is remembered until it is removed or pruned.
 
@@ -170,6 +170,7 @@ class Core:
         self.revocations = fleet_state.revocations
         for name in operators or ():
             self.broker_users.add_member(name, "operator")
+        # A device runs no agent, and only sends requests to served models.
         for name, record in self.node_table.records.items():
             self.broker_users.add_member(name, "device" if record.device else "node")
         self.job_keys = fleet_state.desired_state.job_keys
@@ -187,6 +188,7 @@ class Core:
             keep_versions=keep_versions,
             on_export=fleet_state.on_export_changed,
         )
+        # A project is an archive of a user's code that a job or a model needs.
         self.files.claims.append(lambda: project_digests(self.job_table, self.models))
         self.loops = LoopTable(readable_tables, fleet_state.effects)
         """The retraining loops, each of which retrains a served model as labels arrive."""
@@ -254,7 +256,8 @@ class Core:
         known_node = self.node_table.get(announce.node)
         old_payload_limit = known_node.profile.payload_bytes if known_node is not None else 0
         node, profile_changed = self.node_table.on_announce(now, announce)
-        # All nodes of this node's jobs must adapt the size of their chunks.
+        # All nodes of this node's jobs must adapt the size of their chunks. That work visits every node, so it is
+        # delayed by `pace_s` for each, and changes that arrive meanwhile are handled with it.
         if node.profile.payload_bytes != old_payload_limit:
             self._payload_limits_due_at = self._payload_limits_due_at or now + len(self.node_table) * self.rules.pace_s
         # A flood of announcements must not keep the disk busy. A skipped row is written later, with the counters.
@@ -290,6 +293,7 @@ class Core:
             if not self.node_table.is_current_connection(heartbeat):
                 self._request_announcement(now, heartbeat.node, heartbeat.site)
             return
+        # Errors that quote data arrive encrypted. Decrypt and keep their full texts.
         if (keys := self.credentials.keys) is not None:
             for name, worker in node.workers.items():
                 self.callers.error_details.receive(keys, node.node, old_reports.get(name), worker)
@@ -312,6 +316,7 @@ class Core:
     def on_broker_users(self, now: float, payload: bytes | UserListing) -> None:
         """Handle the broker's response to a change or listing of its users. See `BrokerUsers.on_response`."""
         self.broker_users.on_response(now, payload)
+        # A device that the broker blocks may have been revoked in a journal that is lost, so revoke it again.
         self._fleet_state.restore_device_blocks()
 
     def on_unsent(self, now: float, name: str, size_bytes: int, limit_bytes: int) -> str | None:
@@ -402,6 +407,7 @@ class Core:
                 if (node := self.node_table.get(name)) is not None and node.online and job in node.workers
             }
             self.ending_jobs.add(now, job, running_nodes)
+        # `owners` gives the node of each slot and task that the reason may mention.
         self._fleet_state.end_job(
             now,
             finished_job,
@@ -415,12 +421,14 @@ class Core:
     def on_timer(self, now: float) -> None:
         """Do all the work that is due. Call this when `next_timer()` is reached; extra calls are harmless."""
         self.ensure_started(now)
+        # A sweep is the periodic check for timeouts, such as those of silent nodes.
         if self._watchdog.next_sweep_at is not None and now >= self._watchdog.next_sweep_at:
             self._watchdog.sweep(now)
             self.registrar.on_timer(now)
             self.enrolments.sweep(now)
         for job, nodes in self._fleet_state.take_jobs_to_reconcile(now):
             self.adoption.adopt_serving_tables(now, self.job_table[job.id])
+            # Nodes that have newly appeared get the job's free slots (numbered parts of its data).
             self._watchdog.admit_newcomers(now, self.job_table[job.id])
             self._reconciler.reconcile(now, job, nodes)
         if self._payload_limits_due_at is not None and now >= self._payload_limits_due_at:
@@ -446,7 +454,7 @@ class Core:
 
     def take_effects(self) -> list[Effect]:
         """Return the effects to perform now, in order. Each effect is returned once."""
-        self.models.checks.start_next()
+        self.models.checks.start_next()  # the queued exports and validations of models, which run one at a time
         return self._fleet_state.effects.take()
 
     def persist_counters(self) -> None:

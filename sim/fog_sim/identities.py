@@ -41,7 +41,10 @@ class SeededPrimitives:
 
 
 class SimKeys:
-    """A stand-in for fog_common.identity.interfaces.IdentityKeys that uses plain hashes as signatures."""
+    """A stand-in for fog_common.identity.interfaces.IdentityKeys that uses plain hashes as signatures.
+
+    `name` and `kind` say whose keys these are. The kind is, for example, "node" or "coordinator".
+    """
 
     def __init__(self, name: str, kind: HolderKind, seed: int) -> None:
         self.certificate = f"{kind} {name}".encode().ljust(CERTIFICATE_BYTES)

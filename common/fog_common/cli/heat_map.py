@@ -55,7 +55,7 @@ def draw_pairs(axes: Axes, pairs: PairMatrixInfo) -> None:
     cells = [[float("nan") if a == b else value for b, value in enumerate(row)] for a, row in enumerate(ordered.values)]
     image = axes.imshow(cells, aspect="auto")
     ticks = range(len(ordered.nodes))
-    font_size = min(9.0, 360 / len(ordered.nodes))
+    font_size = min(9.0, 360 / len(ordered.nodes))  # the labels of an axis share at most 360 points
     axes.set_xticks(ticks, ordered.nodes, rotation=90, fontsize=font_size)
     axes.set_yticks(ticks, ordered.nodes, fontsize=font_size)
     axes.set_title(f"{pairs.title}, round {pairs.round}")

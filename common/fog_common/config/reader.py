@@ -104,6 +104,7 @@ class Document:
             elif isinstance(section, dict) and section.get(part) is None:
                 section[part] = {}
             section = section[part]
+        # Errors name the option for everything from the outermost section that the file itself lacks.
         enclosing_paths = (path[:length] for length in range(1, len(path)))
         first_added_path = next((enclosing for enclosing in enclosing_paths if enclosing not in self.lines), path)
         number_literals = {
@@ -151,7 +152,7 @@ class Document:
         location = self._location_prefix(path) if path and path[0] in self.root else f"{self.source}: "
         located_error = ConfigError(f"{location}{text}") if self.source else error
         located_error.key = path
-        located_error.others = tuple(map(self.add_location, error.others))
+        located_error.others = tuple(map(self.add_location, error.others))  # further problems of the same check
         return located_error
 
     def _location_prefix(self, path: KeyPath) -> str:
@@ -362,12 +363,14 @@ class _Composer:
         if not text:
             self.blank_keys.append(path)
         if not event.implicit[0]:  # quoted: text, unless the key takes only numbers
+            # Up to 18 digits always fit into 64 bits.
             if len(text) < 19 and (_INT.fullmatch(text) or _FLOAT.fullmatch(text)):
                 self.number_literals[path] = text
             return text
         if text in _KEYWORD_VALUES:
             return _KEYWORD_VALUES[text]
         if _INT.fullmatch(text):
+            # No 64-bit integer has over 20 characters, and `int` raises an error for a very long text.
             if len(text) > 20 or not -(2**63) <= int(text) < 2**63:
                 raise self._error(event.start_mark, f"{format_key_path(path)}: integer of more than 64 bits")
             self.number_literals[path] = text

@@ -105,7 +105,7 @@ OLD_WIFI: Final = Radio(
     connected_w=0.13286,
     tail_w=0.1193,
     tail_s=0.238,
-    promotion_j=0.1244 * 0.079,
+    promotion_j=0.1244 * 0.079,  # watts times seconds
     send_bytes_s=20 * BYTES_PER_MBIT,
     receive_bytes_s=20 * BYTES_PER_MBIT,
 )

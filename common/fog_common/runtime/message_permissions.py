@@ -85,11 +85,13 @@ RULES: Final = (
         "coordinator",
         "",
         "node",
+        # A device runs no agent, and only asks served models for predictions.
         "jobs that run on the node; all others stop; the files of removed jobs are deleted; which devices may ask; "
         "the key of a sealed job, in a table that the coordinator has signed",
     ),
     MessageRule(Identify, "coordinator", "", "node", "the node announces itself again"),
     MessageRule(Probe, "node", "to itself", "node", "its link is measured"),
+    # A node's policy is the part of its configuration that limits what it does for others.
     MessageRule(LogQuery, "coordinator", "", "node", "the node sends a part of a worker's log, if its policy allows"),
     MessageRule(LogChunk, "node", "that was asked", "coordinator", "printable lines for the operator who asked"),
     MessageRule(
@@ -126,6 +128,7 @@ RULES: Final = (
     MessageRule(
         Request,
         "operator",
+        # In a sealed fleet, the coordinator and its nodes encrypt their messages end to end.
         "with the right to that command; in a sealed fleet, with its signature for changes and files",
         "coordinator",
         "what the command does",
@@ -174,6 +177,7 @@ RULES: Final = (
         "host",
         "of a node that the job's table names",
         "host",
+        # The nodes above are those of the root and of the parents of the receiver's tasks. Only they are believed.
         "none; its envelope says which checkpoint of the root is safe, as every message does, "
         "and counts from the nodes above",
     ),

@@ -76,7 +76,9 @@ Text = Annotated[str, Meta(max_length=64_000)]
 MAX_ITEMS: Final = 1000
 """The longest list that one process may report about itself, such as its data sets, counters, jobs or problems."""
 MAX_FLEET_ITEMS: Final = 100_000
-"""The longest list that describes a fleet or a table, such as its nodes, tasks, columns or classes."""
+"""The longest list that describes a fleet (all nodes of a coordinator) or a table, such as its nodes, tasks, columns or
+classes.
+"""
 ShortStrs = Annotated[tuple[ShortStr, ...], Meta(max_length=MAX_ITEMS)]
 Texts = Annotated[tuple[Text, ...], Meta(max_length=MAX_ITEMS)]
 Names = Annotated[tuple[Text, ...], Meta(max_length=MAX_FLEET_ITEMS)]

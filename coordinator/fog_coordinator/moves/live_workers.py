@@ -40,6 +40,8 @@ def _live_incarnation(job: Job, assignment: Assignment, node: Node | None) -> in
     worker = node.workers.get(job.id)
     if worker is None or worker.phase != READY:
         return 0
+    # A stale worker is one that must be restarted. A worker that joined late has a problem if its files, such as its
+    # data or initial weights, do not match those with which the job began.
     if job.is_stale(node.node, worker.incarnation) or late_worker_problem(job, worker):
         return 0
     # A task with data drops out if it has failed, or if its node alone has used up one of the job's budgets.
@@ -69,6 +71,7 @@ def incarnation_with_grace(now: float, job: Job, assignment: Assignment, node: N
     if node is None and job.serves and assignment.slot < 0:
         return assignment.incarnation
     incarnation = _live_incarnation(job, assignment, node)
+    # A flapping node has restarted its tasks so often that a new instance must wait.
     if node is not None and incarnation != assignment.incarnation and node.is_flapping(now):
         incarnation = 0
     if node is not None and node.revoked:
@@ -114,7 +117,10 @@ def not_live_reason(now: float, job: Job, assignment: Assignment, node: Node | N
 
 
 def runs_last_instance(job: Job, assignment: Assignment, node: Node | None) -> bool:
-    """Whether the node's worker still runs the task's last instance, whose incarnation the coordinator has lost."""
+    """Whether the node's worker still runs the task's last instance, whose incarnation the coordinator has lost.
+
+    `last_instance` is a (node, incarnation) pair, whose node is empty in that case.
+    """
     worker = node.workers.get(job.id) if node is not None else None
     last_node, _ = assignment.last_instance
     return (
@@ -131,8 +137,8 @@ def grace_deadline(job: Job, assignment: Assignment, node: Node, gone_since: flo
     """Return the time at which an absent task with data stops counting as live.
 
     The wait is twice the time that the job's last worker took to start on that node, because torch loads more slowly on
-    a machine that is busy restarting. It is at least `return_s` and at most `MAX_RETURN_WAIT_S`, but a node behind a
-    bad link gets longer.
+    a machine that is busy restarting. It is at least `rules.return_s` and at most `MAX_RETURN_WAIT_S`, but a node
+    behind a bad link gets longer.
     """
     start_s = job.worker_start_s.get(assignment.node, 0.0)
     return gone_since + max(rules.return_s, min(2 * start_s, MAX_RETURN_WAIT_S), _outage_wait_s(job, node, rules))
@@ -154,6 +160,7 @@ def _outage_wait_s(job: Job, node: Node, rules: Rules) -> float:
     ):
         return 0.0
     wait_s = MAX_RETURN_WAIT_S if any(transfer.job == job.id for transfer in link.transfers) else 0.0
+    # The node is at fault if the coordinator itself stayed connected throughout the outage.
     if link.recent_outage_s is not None and node.outages.node_at_fault:
         wait_s = max(wait_s, min(1.5 * link.recent_outage_s + rules.offline_after_s, MAX_OUTAGE_WAIT_S))
     return wait_s
@@ -185,6 +192,7 @@ def round_at_drain(job: Job, assignment: Assignment, node: Node | None) -> int |
     state = _draining_task_state(job, assignment, node)
     if node is None or worker is None or state is None:
         return None
+    # Only a report that the worker made after the drain began counts. `age_s` is its age at the last heartbeat.
     if assignment.drain_round is None and node.last_heartbeat_at - worker.age_s >= node.leaving_since:
         return state.round
     return assignment.drain_round

@@ -38,6 +38,7 @@ def load_media_samples(
     Returns None if `path` is not of the kind that the model takes. Raises ConfigError if it cannot be read.
     """
     if image is not None and (path.is_dir() or path.suffix.lower() in IMAGE_SUFFIXES):
+        # Only the names and labels are needed here, so the images are loaded lazily and not cached.
         lazy_options = replace(load_options, image=ImageSection(cache_mb=0), image_input=image, read_mode="lazy")
         samples = load_prediction_inputs(path, lazy_options, image.shape)
         return replace(samples, x=np.array([path / name if path.is_dir() else path for name in samples.names], object))
@@ -55,6 +56,7 @@ def _load_text_lines(file: Path) -> PredictionInputs:
     """Load each non-blank line as a sample, which is named by its line number."""
     content = file.read_bytes()
     try:
+        # The json module tells UTF-8, UTF-16 and UTF-32 apart by their first bytes, which suits plain text too.
         decoded = content.decode(json.detect_encoding(content))
     except UnicodeError:
         decoded = content.decode("cp1252", "replace")

@@ -52,7 +52,10 @@ SUFFIX_BY_MAGIC_BYTES: Final = {
     rb"(\xef\xbb\xbf|\xff\xfe|\xfe\xff)?[\s\0]*[\[{]": ".json",
     rb"": ".csv",
 }
-"""Maps a pattern for the first bytes of standard input to the suffix of that format. The first match wins."""
+"""Maps a pattern for the first bytes of standard input to the suffix of that format. The first match wins.
+
+FLAC, Ogg and MP3 are passed on as .wav, so that they get the error that only WAV can be read.
+"""
 
 
 def parse_table_format(settings: Sequence[str]) -> TableFormat:
@@ -170,7 +173,7 @@ def load_rows_of_shape(
 def read_request_file(file: Path, signature: Signature) -> ParsedRequest | None:
     """Parse a file that holds the body of an HTTP inference request, or return None for any other file.
 
-    Raises ConfigError if the body is malformed.
+    `signature` describes the model's inputs and outputs. Raises ConfigError if the body is malformed.
     """
     try:
         content = file.read_bytes() if file.suffix.lower() == ".json" else b""
@@ -291,7 +294,7 @@ def _regression_answers(samples: PredictionInputs, outputs: Array) -> dict[str, 
     """Return each row's value in the unit of the target, or a list of values if the model has several outputs."""
     values = outputs[:, 0] if outputs.shape[1] == 1 else outputs
     answers = [{"row": row, "answer": value} for row, value in zip(samples.names, values.tolist(), strict=True)]
-    if samples.targets is None or values.dtype == object:
+    if samples.targets is None or values.dtype == object:  # outputs that are not numbers have no RMSE
         return {"answers": answers, "rmse": None, "labelled": 0}
     if samples.targets.size != values.size:
         raise ConfigError(

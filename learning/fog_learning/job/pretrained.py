@@ -62,6 +62,7 @@ class Pretrained(Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def in_registry(self) -> bool:
+        """Whether `source` has the form `NAME:N`, a version in the model registry."""
         return ":" in self.source and "/" not in self.source
 
 

@@ -25,6 +25,7 @@ def pack_rows(backend: TensorBackend, slot: int, index: Tensor) -> Weights:
     if not backend.job.privacy.share_samples:
         raise Refused("rows stay on this node: the job does not set `privacy: {share_samples: true}`")
     rows = backend.rows.train(slot)
+    # Class labels travel in a small integer type, which depends on the number of classes.
     packed = Weights(
         {"x": rows.unscaled_inputs(index), "y": to_wire_targets(rows.y[index], backend.models.spec.classes)}
     )
@@ -36,13 +37,14 @@ def pack_rows(backend: TensorBackend, slot: int, index: Tensor) -> Weights:
 
 def unpack_rows(backend: TensorBackend, packed: Mapping[str, Tensor]) -> Examples:
     """Return the rows that another node has packed."""
+    # ReceivedRows holds rows by slot. There is only one here, so its number does not matter.
     return ReceivedRows({0: packed}, backend.device, backend.dtype, backend.models.spec.classes).train(0)
 
 
 def validate_received_rows(backend: TensorBackend, packed: Mapping[str, Tensor]) -> None:
     """Raise OpError unless the job's model can train on the rows that another node has sent."""
     shape = backend.models.spec.input_shape
-    outputs = backend.models.spec.classes
+    outputs = backend.models.spec.classes  # for a regression, the number of targets
     try:
         x, y, shift, divide = (packed[name] for name in ("x", "y", "shift", "divide"))
         if x.shape[1:] != shape or not {shift.shape, divide.shape} <= _scale_shapes(shape):

@@ -105,7 +105,7 @@ class NodeSampler:
             ]
         current_totals = [
             state.counters.get("cpu_seconds", 0.0),
-            float(state.sent.with_control),
+            float(state.sent.with_control),  # the payload and the control messages
             float(state.received.with_control),
             state.counters.get(DISK_WRITTEN_COUNTER, 0.0),
         ]
@@ -115,7 +115,10 @@ class NodeSampler:
         return previous_preparing_j != state.usage.preparing_j
 
     def sample(self, now: float, rss_by_job: dict[str, int]) -> NodeSample:
-        """Measure the node now. `rss_by_job` holds the resident memory of each worker in bytes."""
+        """Measure the node now. `rss_by_job` holds the resident memory of each worker in bytes.
+
+        Energy is given by source: the sensor that measured it, or the power model that estimated it.
+        """
         workers_cpu_s, sent, received, written = (
             exited_total + sum(totals[i] for _, totals in self._live_worker_totals.values())
             for i, exited_total in enumerate(self._exited_worker_totals)
@@ -137,6 +140,7 @@ class NodeSampler:
         co2_grams = None
         if joules_by_source:
             co2_grams = carbon_g(sum(joules_by_source.values()), self.meter.config.gco2_per_kwh)
+        # A reading of None is left out of the sample, and so is a resident memory of 0.
         readings = {
             "cpu_ratio": hardware_probes.cpu_ratio(previous_cpu_times, self._cpu_times),
             "memory_used_bytes": float(total_memory - free_memory) if total_memory else None,
@@ -155,7 +159,7 @@ class NodeSampler:
                 "cpu_seconds": workers_cpu_s + daemon_cpu_s,
                 **data_counters,
                 **self._counters,
-                **self.meter.joules_by_use,
+                **self.meter.joules_by_use,  # by what they were spent on, such as computing or sending
             },
             energy_j=joules_by_source,
         )

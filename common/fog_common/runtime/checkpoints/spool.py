@@ -81,6 +81,7 @@ class Spool:
         retained = []
         for entry in reversed(self._recent):
             if type(entry.send.message) is type(send.message):
+                # The result is the message itself, a reduced form of it, or None to drop it.
                 message = entry.send.message.expired_form(newer_count, entry.send.keep or 0)
                 newer_count += 1
                 if message is None:

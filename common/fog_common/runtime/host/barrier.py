@@ -87,7 +87,7 @@ class CheckpointBarrier:
         """The earliest time at which the root's next checkpoint is written."""
 
     def perform(self, now: float, task: RunningTask, commands: list[Command]) -> None:
-        """Perform the commands of one step in order."""
+        """Perform in order the commands of one step, which is the machine's reaction to one event."""
         host_state = self._host_state
         for index, command in enumerate(commands):
             match command:
@@ -111,12 +111,12 @@ class CheckpointBarrier:
                     compute = Compute(
                         serial,
                         task.peer.task,
-                        task.epoch,
+                        task.epoch,  # tells this start of the task from earlier ones
                         command.tag,
                         command.op,
                         command.refs,
-                        command.numbers,
-                        command.into,
+                        command.numbers,  # the op's scalar parameters
+                        command.into,  # the handles that receive its outputs
                     )
                     if isinstance(command, RunOpOnMessage):
                         compute = msgspec.structs.replace(
@@ -124,7 +124,7 @@ class CheckpointBarrier:
                         )
                     task.running_ops[serial] = compute
                     host_state.emit(compute)
-                case Respond() | ServedVersions():
+                case Respond() | ServedVersions():  # the commands of a task that serves a model
                     self._serving.perform(command)
                 case Cancel(tag):
                     serials_to_cancel = [
@@ -175,7 +175,8 @@ class CheckpointBarrier:
         reduced_state = task.machine.state_for_checkpoint()
         machine = map_refs(reduced_state or task.machine, to_durable)
         commands: list[Command] = []
-        # A reduced state is stored without the commands and the spool (see `Machine.state_for_checkpoint`).
+        # A reduced state leaves out an update that the task can compute again. It is stored without the commands and
+        # the spool.
         commands_to_store = [] if reduced_state else later_commands
         for command in commands_to_store:
             if isinstance(command, RollBack) and command.label >= label:
@@ -194,9 +195,10 @@ class CheckpointBarrier:
             commands.append(durable_command)
         codec = self._host_state.codec
         role = task.peer.role
-        job_now = task.job_now(now)
+        job_now = task.job_now(now)  # the time on the job's own clock
         rounds = task.closed_rounds.to_checkpoint()
         spool, spool_pages = ([], ()) if reduced_state else task.spool.to_checkpoint()
+        # This is None unless the method is lockstep: all of its tasks must resume from checkpoints with one label.
         root_safe_label = self._host_state.lockstep_safe_label
         record = codec.encode_record(
             name, role, label, job_now, machine, commands, spool, task.wake_at, rounds, spool_pages, root_safe_label
@@ -348,6 +350,7 @@ class CheckpointBarrier:
     def _on_settled(self, now: float, key: Any, node: str, accepted: bool) -> None:
         """Send the next spooled message, now that the node has accepted or finally refused an earlier one."""
         match self._host_state.outbox.on_acked(now, key, node):
+            # A message whose `keep` is a label, and not None, is in the spool of the task `name`.
             case (name, Send(to, keep=int()) as send) if name in self._host_state.tasks:
                 if accepted:
                     self._outbound.record_delivery(name, send, node)

@@ -29,6 +29,7 @@ def page_out(host_state: HostState, record: CheckpointRecord) -> None:
 def collect_garbage(host_state: HostState) -> None:
     """Drop the values and blobs that no task, message or pending checkpoint refers to."""
     handles: set[tuple[str, str]] = set()
+    # The blobs of transfers, of outgoing messages, and of each recent sender's last large message.
     digests: set[str] = {
         *host_state.endpoint.digests(),
         *host_state.outbox.digests(),
@@ -44,8 +45,8 @@ def collect_garbage(host_state: HostState) -> None:
             task.spool.recent,
             task.pending_result,
             task.submitted_result,
-            task.collector,
-            task.model_provider,
+            task.collector,  # in the root task, gathers the nodes' personalised models
+            task.model_provider,  # hands this task's personalised model to that collector
             [command for _, command in task.held_commands],
         ]
         ref_holders.append(host_state.undelivered.sent_by(name))
@@ -73,4 +74,5 @@ def collect_garbage(host_state: HostState) -> None:
         if host_state.table.holds_replicas_of(task)
     }
     digests.update(*host_state.expected_replica_blobs.values())
+    # The number of the job's tasks only affects when the next collection is due.
     host_state.refs.drop_unreachable(handles, digests, len(host_state.table.peers))

@@ -34,7 +34,7 @@ ATTACKS: Final[dict[Attack, str]] = {
     "nan": "every value is NaN",
 }
 RULES: Final[tuple[Rule, ...]] = tuple(rule for rule in get_args(Rule) if rule != "each")
-"""All aggregation rules except "each", which is just the mean unless the job has a custom strategy."""
+"""All aggregation rules except "each", which is the mean, but keeps each update for a user's own strategy code."""
 PARTITIONS: Final = ("iid", "dirichlet")
 MAX_IID_LOSS, MAX_DIRICHLET_LOSS = 0.03, 0.05
 """The largest drops in accuracy that still pass, for each partition of the data."""
@@ -95,6 +95,8 @@ class HostileFleet(Struct, frozen=True, kw_only=True):
                 )
                 values[update] = outputs["weights"]
                 try:
+                    # This op checks the update, and adds it to `total` if the rule keeps a running sum.
+                    # The last argument is a tag for the op's result, which nothing here reads.
                     accumulated = run_op(
                         accept_update_op(job.averaging, (update, metrics["examples"]), model, total, ("added",))
                     )

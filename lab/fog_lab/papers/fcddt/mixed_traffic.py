@@ -40,7 +40,7 @@ HYPERPERIOD_S: Final = lcm(*PERIODS_MS, CLOUD_PERIOD_MS, STEP_MS) / 1000
 STEPS_PER_HYPERPERIOD: Final = round(1000 * HYPERPERIOD_S) // STEP_MS
 """Steps of learning in a hyperperiod."""
 CLOUD: Final = -1
-"""Stands for the cloud where the number of an FN is expected."""
+"""Stands for the cloud where the number of an FN is expected. It is the only negative one."""
 REQUEST_BYTES: Final = 1400
 CLOUD_REPLY_BYTES: Final = 5000
 NEIGHBOUR_REPLY_BYTES: Final = 4000
@@ -167,7 +167,7 @@ class _NetworkModel:
     """The links' queues during one hyperperiod, with the delays and bytes measured so far."""
 
     def __init__(self, nodes: int, network: Network) -> None:
-        self.kernel = Kernel()
+        self.kernel = Kernel()  # the event loop in virtual time
         self.network = network
         self.up = [_LinkQueue(network.access_bits_s) for _ in range(nodes)]
         self.down = [_LinkQueue(network.access_bits_s) for _ in range(nodes)]
@@ -255,7 +255,7 @@ class _NetworkModel:
 
 
 class ExchangePhases:
-    """The periods and phases of the critical exchanges.
+    """The periods and phases of the critical exchanges. A sample is one simulated hyperperiod.
 
     They depend only on (seed, nodes, samples), and so are the same for all methods. All periods and the learning step
     are multiples of BASE_PERIOD_MS, so only a phase's offset within that base period matters. The base period is

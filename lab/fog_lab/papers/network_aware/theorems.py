@@ -48,6 +48,7 @@ def cheapest_loads(links: NDArray[Any], costs: NDArray[Any]) -> tuple[NDArray[An
     `links` has shape [L, 2], and sending is free. `costs` has shape [draws, nodes]. Return the points that each node
     processes, with shape [draws, nodes], and the cost per point of each draw.
     """
+    # All draws are solved as one problem, in which each draw takes two consecutive intervals.
     arrivals = np.zeros((2 * len(costs), costs.shape[1]))
     arrivals[::2] = 1  # what is sent in an even interval is processed in the next one, at the same cost
     plan = cheapest_uncapacitated_plan(
@@ -143,13 +144,14 @@ def _verdict_theorem_3(seeds: range) -> str:
     """Compare Theorem 3, that each point takes its own cheapest option, with the min-cost flow solver."""
     max_deviation = 0.0
     for seed in seeds:
+        # A random problem in the paper's setup, but smaller. `rows` is the size of the data set that points come from.
         problem = OffloadingFleet(rows=6000, nodes=6, intervals=20).draw_problem(seed)
         capacity_bounds = np.stack([np.zeros_like(problem.compute_capacity), problem.compute_capacity], axis=-1)
         network = build_network(problem, capacity_bounds)
         solver_cost = network.plan_from_flows(problem, flow_solver()(network)).cost
         max_deviation = max(max_deviation, abs(cheapest_uncapacitated_plan(problem).cost / solver_cost - 1))
     return format_verdict(
-        f"Theorem 3: the cheapest ways cost what the solver's plan does, {len(seeds)} problems",
+        f"Theorem 3: each point's cheapest option gives the same cost as the solver's plan, {len(seeds)} problems",
         max_deviation < 1e-9,
         f"at most {max_deviation:.1e} apart",
     )
@@ -183,7 +185,7 @@ def _verdict_theorem_4() -> str:
     feasible = sent + discarded < 0.9995
     grid_minimum = cost(sent[feasible], discarded[feasible]).min()
     return format_verdict(
-        "Theorem 4: no shares cost less than the formula's",
+        "Theorem 4: no sent and discarded fractions cost less than the formula's",
         bool(formula_cost <= grid_minimum),
         f"{float(formula_cost):.4f}, on a grid {float(grid_minimum):.4f}",
     )

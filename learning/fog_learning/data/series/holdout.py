@@ -25,7 +25,8 @@ def split_by_time(spans: Array, y: Array, fraction: float) -> tuple[Array, Array
     entirely.
 
     Args:
-        spans: The group, first row and exclusive end row of each window, with shape (windows, 3).
+        spans: The group, first row and exclusive end row of each window, with shape (windows, 3). Rows are numbered
+            across all groups, so windows of different groups never overlap.
         y: The class or the regression targets of each window.
         fraction: The share of the windows to hold out.
 

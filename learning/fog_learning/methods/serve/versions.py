@@ -27,7 +27,7 @@ class RunningVersion(Struct, frozen=True, gc=False):
 
     version: int
     session: Ref | None
-    """The inference session of the full model, or None if the node has only some of its blocks."""
+    """The inference session of the full model, or None if the node has only some of its blocks (groups of layers)."""
     supports_batching: bool = field(name="batches")
     flops: float
     """The FLOPs needed for one row, or 0 if they are unknown."""
@@ -171,7 +171,10 @@ def _row_flops(export: Export) -> float:
 
 
 def is_same_session(one: Release, other: Release) -> bool:
-    """Whether loading either release would give the same inference sessions."""
+    """Whether loading either release would give the same inference sessions.
+
+    `scale` is this node's normalisation of the inputs, and `exits` are the early exits that are enabled.
+    """
     first, second = (
         (release.version, release.export.whole, release.export.signature, release.scale, release.exits)
         for release in (one, other)

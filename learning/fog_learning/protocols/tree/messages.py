@@ -124,7 +124,7 @@ Lineage = NonNegativeInts
 A view is a version number that rises when the job's tasks (its participants) are placed on nodes again. An incarnation
 rises when a task's process restarts. A restarted head therefore has a greater lineage. It may ask again for inputs that
 its earlier instance received, and it ignores answers to that instance. A root may append a third number, which rises
-when it repeats a round with more clients or over a new tree.
+when it repeats a round with more trainers or over a new tree.
 """
 
 
@@ -141,7 +141,8 @@ class Call(Struct, frozen=True, tag="Call"):
     relay_to: Names = field(default=(), name="relay")
     """The members to which the receiver must forward the weights."""
     is_relayed: bool = field(default=False, name="relayed")
-    """Whether a neighbour forwards the weights to the receiver, so that this message waits for them (`Send.defer_s`).
+    """Whether a neighbour forwards the weights to the receiver. The head then holds back its own copy for a while, and
+    this message is delivered once the weights have arrived from either.
     """
     is_full_model: bool = field(default=True, name="whole")
     """Whether `weights` holds all blocks (top-level layers), or lacks those that stay on the trainers in this round."""
@@ -162,6 +163,7 @@ class Call(Struct, frozen=True, tag="Call"):
     It is never sent, but set when a member unpacks a CodedClusterCall.
     """
     evaluate: EvaluationMode | UnsetType = UNSET
+    """Asks the trainers to evaluate `weights`, either before they train (`first`) or instead of training (`only`)."""
     steps: Steps | UnsetType = UNSET
     """With `local_steps: auto`, the number of optimiser steps that the root has chosen."""
 
@@ -231,13 +233,15 @@ class MemberUpdate(ExpiringMessage, frozen=True, tag="Update"):
     slice_index: NonNegativeInt = field(default=0, name="part")
     slice_count: NonNegativeInt = field(default=1, name="of")
     examples_per_slot: NonNegativeInts = field(default=(), name="counts")
-    """The examples of each of `slots`, in order. It is set if heads run sub-rounds, which may cover different slots."""
+    """The examples of each of `slots`, in order. It is set if a head runs several rounds with its own members for one
+    call, because those may cover different slots.
+    """
     generation: NonNegativeInt = field(default=0, name="era")
     """In a job that moves examples, how often the head had declared the sender lost. It exposes an outdated input."""
     borrowed_rows: RowPortions = field(default=(), name="used")
     """In a job that moves examples, the rows of other nodes that the sender has trained on."""
     observations: SlotObservations | UnsetType = field(default=UNSET, name="showings")
-    """The response time and update norm of each slot below the sender, if the job samples its clients by them."""
+    """The response time and update norm of each slot below the sender, if the job samples its trainers by them."""
     update_ids: Annotated[dict[ShortStr, UpdateId], Meta(max_length=MAX_FLEET_ITEMS)] | UnsetType = field(
         default=UNSET, name="stamps"
     )
@@ -266,7 +270,7 @@ class StartConsensus(Struct, frozen=True, tag="Links"):
     """Head -> member: start a new consensus epoch from your input.
 
     `link_weights` maps each neighbour to its mixing weight, and `max_examples` is the largest example count of any
-    member.
+    member. An iteration is what the job file calls a turn: every member averages with its neighbours once.
     """
 
     epoch: Epoch

@@ -61,7 +61,8 @@ def traffic(
     regression_target_bytes = 8 if job.regression else 0
     step_traffic = traffic_per_step(spec, sample_count, steps, stored_value_bytes, regression_target_bytes)
     formula_bytes = steps * step_traffic.total
-    if job.evaluation.where == "federated":  # one broadcast of the model for each evaluation
+    # In a federated evaluation the sources evaluate the model, which is broadcast to them each time.
+    if job.evaluation.where == "federated":
         evaluations = sum(1 for record in records if round_log_of(job).is_evaluated(record.round))
         formula_bytes += spec.parameters * value_bytes(job) * evaluations
     paper_bytes = float(value_bytes(job) * paper_values_per_step(spec, [record.examples for record in records]))
@@ -72,6 +73,8 @@ def requirements(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_exa
     """Return the requirements of the only option for running the job, with `slots` sources."""
     batch = job.train.batch_size * slots
     parameters = spec.parameters
+    # The memory is estimated as twice the activations that a batch keeps for its backward pass, and five copies of the
+    # parameters.
     activation_values = activation_count(spec) * batch * 2
     # A cycle does not count the samples, which are uploaded only once.
     return (

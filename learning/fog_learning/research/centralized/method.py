@@ -16,7 +16,8 @@ the messages, and the ops, which are the tensor computations that those machines
 | evaluate | center | weights | round | | metrics, loss, examples |
 
 `?` marks an optional input, `opt` is the optimiser state, and "metrics" are those of the job's loss, such as accuracy.
-With federated evaluation, the sources keep their held-out rows and run `evaluate_local` on them.
+An empty `layers` asks for the whole model. With federated evaluation, the sources keep their held-out rows and run
+`evaluate_local` on them.
 
 The sources are trusted: false rows or non-finite values from one of them spoil the model or end the job. Each source
 can send only for its own slot.
@@ -57,6 +58,7 @@ def check(job: JobFile, plan: Struct) -> None:
         )
 
 
+# The second argument is the group under which telemetry counts the op. `dry_run` tries it before the job starts.
 SAMPLES_OP = op_from_function("research.centralized.ops:samples", "other", dry_run="try_samples")
 TRAIN_OP = op_from_function(
     "research.centralized.ops:train_union",
@@ -68,6 +70,7 @@ TRAIN_OP = op_from_function(
 METHOD = Method(
     name="centralized",
     title="Centralised training on all nodes' samples, as a baseline",
+    # The paper that this method comes from. CC is its name for this baseline.
     source="Qian and Barzegaran 2021 (the paper of decomposed training), section 5: CC",
     plan=Plan,
     roles=(
@@ -96,4 +99,4 @@ METHOD = Method(
         **dict.fromkeys(("sampling", "asynchrony"), "collects the samples once, and no node takes part in its rounds"),
         "compression": "sends samples, which are no change of a common model that a codec could encode",
     },
-).with_inferred_support()
+).with_inferred_support()  # derives from the fields above which optional features the method supports

@@ -107,7 +107,7 @@ class UavSettings(EnvironmentKind, tag="uav", frozen=True, kw_only=True):
         """Return the environment's sizes.
 
         An agent observes x, y, its charge if it has a battery, the requests that it has just served, the time, and
-        which agent it is (one-hot). The state is the x, y and charge of each UAV, and the time.
+        which agent it is (one-hot). The global state is the x, y and charge of each UAV, and the time.
         """
         values_per_uav = 2 if self.battery is None else 3
         return Spaces(
@@ -192,7 +192,7 @@ class ImportedSettings(EnvironmentKind, frozen=True, kw_only=True):
         Meta(pattern=rf"^{_MODULE_PATTERN}:[A-Za-z_]\w*\Z", max_length=256, description="a name like pkg.mod:Factory"),
     ] = field(name="import")
     """The class or function that creates the environment, as `"package.module:Factory"`. It must be installed on the
-    nodes, and their agents must allow it.
+    nodes, and the configuration of `fog-agent` on each must allow it.
     """
     arguments: Builtins = field(default_factory=dict)
     """Keyword arguments for that class or function."""
@@ -220,7 +220,7 @@ EnvironmentSettings = UavSettings | BlocksSettings | GymnasiumSettings | Petting
 def joint_spaces(spaces: Spaces) -> Spaces:
     """Return the spaces of one agent that sees the concatenated observations and acts for all.
 
-    Raise ConfigError if that makes more than MAX_JOINT_ACTIONS actions.
+    This is for `method.mix: single`. Raise ConfigError if that makes more than MAX_JOINT_ACTIONS actions.
     """
     if spaces.actions**spaces.agents > MAX_JOINT_ACTIONS:
         raise ConfigError(

@@ -26,7 +26,7 @@ class StepSchedule(Struct, frozen=True):
 
     @property
     def holdout(self) -> float:
-        """The fraction of the sources' examples that is held out, or 0 if the junction's test set is used."""
+        """The fraction of the sources' examples held out for evaluation, or 0 if the junction's test set is used."""
         return self.evaluation.holdout if self.evaluation.where == "federated" else 0.0
 
     @property
@@ -53,7 +53,10 @@ class StepSchedule(Struct, frozen=True):
         )
 
     def measures_contributions(self, round_number: int) -> bool:
-        """Whether this round's evaluation measures each source's contribution. The last round's always does."""
+        """Whether this round's evaluation measures each source's contribution. The last round's always does.
+
+        A contribution is, for example, how much worse the model does without that source.
+        """
         evaluation_number = round_number // self.evaluation.every
         return round_number == self.rounds or evaluation_number % self.contributions_every == 0
 
@@ -66,5 +69,5 @@ class StepSchedule(Struct, frozen=True):
         return step // self.round_steps
 
     def step_of_label(self, label: int) -> int:
-        """Return the last step before the checkpoint with this label."""
+        """Return the last step before the checkpoint with this label, or 0 for the label -1 (no checkpoint)."""
         return max(0, label) * self.round_steps

@@ -244,23 +244,23 @@ def _declare_sound(raw_keys: Any, spec: TensorSpec) -> tuple[SoundInput, tuple[i
     row_shape = spec.shape[1:]
     if spec.datatype != "INT16" and not spec.datatype.startswith("FP"):
         raise ConfigError(f"sound: {_describe_input(spec)}, and samples need floats or INT16")
-    long_axes = [length for length in row_shape if length != 1]
-    if len(long_axes) != 1:
+    lengths_other_than_1 = [length for length in row_shape if length != 1]
+    if len(lengths_other_than_1) != 1:
         raise ConfigError(
             f"sound: {_describe_input(spec)}, which is not one channel of samples; "
             "compute features such as a spectrogram in the model"
         )
-    if keys.length is None and long_axes[0] < 0:
+    if keys.length is None and lengths_other_than_1[0] < 0:
         raise ConfigError(
             f"sound.length is missing: {_describe_input(spec)}, which does not tell it; give the number of samples"
         )
-    if keys.length is not None and long_axes[0] not in (-1, keys.length):
+    if keys.length is not None and lengths_other_than_1[0] not in (-1, keys.length):
         raise ConfigError(f"sound.length: {_describe_input(spec)}, not {keys.length} samples; leave the key out")
     scale = keys.scale or (INT16_RANGE if spec.datatype == "INT16" else (-1, 1))
     is_unit_range_of_floats = scale == (-1, 1) and spec.datatype != "INT16"
     if scale != INT16_RANGE and not is_unit_range_of_floats:
         raise ConfigError("sound.scale: expected [-32768, 32767], or for an input of floats also [-1, 1]")
-    length = keys.length or long_axes[0]
+    length = keys.length or lengths_other_than_1[0]
     return SoundInput(keys.rate, length, scale), tuple(1 if size == 1 else length for size in row_shape)
 
 

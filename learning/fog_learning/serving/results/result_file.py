@@ -53,6 +53,7 @@ class SuppliedDetails(Struct, frozen=True):
 class _DataSection(Struct):
     name: str = "digits"
     local: bool = False
+    """Whether each node had data files of its own."""
 
 
 class _JobSpec(Struct):
@@ -87,6 +88,7 @@ def read_result_card(path: Path, content: tensors.Buffer, supplied: SuppliedDeta
     """
     card = stored_card(str(path), content) or _card_from_sidecar(path, content)
     has_supplied_details = supplied != SuppliedDetails()
+    # A card with inputs is complete. Only one of format version 1 may still be corrected by the user.
     if card is not None and card.inputs is not None and (card.version1 is msgspec.UNSET or not has_supplied_details):
         if has_supplied_details:
             raise ConfigError(
@@ -122,6 +124,8 @@ def read_learner_card(path: Path, supplied: SuppliedDetails = SuppliedDetails())
 
 def assumptions(card: ModelCard) -> list[str]:
     """Return warnings about what had to be assumed because a result of format version 1 did not store it."""
+    # `card.scale` says where the scale comes from. "shared" means here that the data set's usual one was assumed, and
+    # "given" that the user has supplied it.
     if not card.version1 or card.scale != "shared" or card.version1.name == "digits":
         return []
     return [

@@ -91,7 +91,8 @@ def solve_row_plan(
         params: `how` is the planning method, where "theorem3" is the paper's closed form that ignores capacities.
             `discard` is the cost of discarding a row, as a multiple of the mean cost of processing one, and `error`
             says how it prices lost accuracy. `load` is a node's capacity, as a multiple of its share of the rows by
-            speed. `intervals` is the number of intervals to plan.
+            speed. `intervals` is the number of intervals to plan. `prices` says, in JSON, what a second, a joule and a
+            megabyte cost.
         may_move: Says whether rows may move from a sender's slot to a receiver's slot.
 
     Returns:
@@ -113,6 +114,7 @@ def solve_row_plan(
     rows = np.array([round(node.report.rows_per_interval) for node in nodes])
     seconds_per_row = [max(node.report.row_s * IDLE_TIME_DECAY**node.report.rounds_since_timed, 1e-9) for node in nodes]
     speed = 1.0 / np.array(seconds_per_row)
+    # `node.link` describes one node's own connection, whereas `links` are the pairs between which rows may move.
     compute_cost = np.array(
         [processing_price(seconds, node.link, prices) for seconds, node in zip(seconds_per_row, nodes, strict=True)]
     )
@@ -132,18 +134,21 @@ def solve_row_plan(
         links,
         compute_cost=compute_cost,
         transfer_cost=np.array(transfer_cost),
+        # With the planning method "none", every node has room for at least its own rows.
         compute_capacity=np.maximum(capacity, rows if params["how"] == "none" else 0),
         error_cost=float(params["discard"]) * mean_compute_cost,
         error="sqrt" if params["error"] == "sqrt" else "linear",
     )
     no_movement_plan = build_plan(problem, np.zeros_like(problem.transfer_capacity), np.zeros_like(problem.arrivals))
+    # Make sending dearer by the saving that it must bring. `compute_cost` has an extra last interval, in which the rows
+    # sent last are processed and nothing is sent.
     penalised_problem = replace(
         problem, transfer_cost=problem.transfer_cost + MIN_SAVING_FRACTION * problem.compute_cost[:-1, problem.senders]
     )
     if params["how"] == "theorem3":
         plan = cheapest_uncapacitated_plan(penalised_problem)
     else:
-        plan = cheapest_plan(penalised_problem, within=1e-4)
+        plan = cheapest_plan(penalised_problem, within=1e-4)  # at most this fraction dearer than the optimum
     plan = build_plan(problem, plan.moved, plan.discarded)  # price it without the penalty
     total_arrivals = np.maximum(problem.arrivals.sum(axis=0), 1)
     sent_fractions = []
