@@ -29,7 +29,8 @@ def page_out(host_state: HostState, record: CheckpointRecord) -> None:
 def collect_garbage(host_state: HostState) -> None:
     """Drop the values and blobs that no task, message or pending checkpoint refers to."""
     handles: set[tuple[str, str]] = set()
-    # The blobs of transfers, of outgoing messages, and of each recent sender's last large message.
+    # The blobs of unfinished transfers, of refused messages that will be retried, and of each recent sender's last
+    # large message.
     digests: set[str] = {
         *host_state.endpoint.digests(),
         *host_state.outbox.digests(),
