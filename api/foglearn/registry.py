@@ -87,7 +87,7 @@ def read_source(path: Path, factory: str) -> bytes:
 
 
 class Registry:
-    """The versions of a fleet's models, as `Fleet.models`.
+    """The model versions of a fleet (a coordinator and its nodes), available as `Fleet.models`.
 
     A version is named NAME:N, NAME:TAG, or NAME for the newest.
     """
@@ -140,6 +140,8 @@ class Registry:
             ConfigError: The file cannot be read, is too large, or fails the check.
         """
         path = Path(file).expanduser()
+        # What the user declares about an ONNX model's inputs and classes is written into the upload. A coordinator that
+        # is too old ignores `image` and `sound`, and the user is then warned.
         declaration = Declaration(image, sound, classes)
         declaration.check_file(path)
         if weights or is_plain_weights(path):
@@ -166,7 +168,7 @@ class Registry:
             file: The source.
             factory: Its class or function that makes the model.
             name: The module's name in the registry; by default that of the file.
-            key: The private key; by default that of the settings.
+            key: The private key; by default the `signing_key` in the client's settings.
             unsigned: Do not sign it. It then runs only on nodes that are configured to trust its hash.
 
         Returns:
@@ -286,7 +288,7 @@ def model_source(
     """
     if file.suffix not in (".onnx", ".safetensors"):
         raise ConfigError(f"{file}: expected a .onnx or .safetensors file")
-    check_upload(file, is_served=True)
+    check_upload(file, is_served=True)  # applies the size limit of models that can be served
     if file.suffix == ".onnx":
         return _self_contained_onnx(file, log)
     from fog_learning.core.model_card import stored_card
@@ -395,6 +397,7 @@ def signed_module(file: Path, name: str, factory: str, key: Path | None, unsigne
     if key and unsigned:
         raise ConfigError("--unsigned and --key exclude each other")
     source = read_source(file, factory)
+    # The description identifies the source by its digest and size. Nodes fetch the source itself separately.
     module = ShippedModule(name=name, factory=factory, file=stored_file(source))
     if not unsigned:
         module = sign_code(module, read_key(key))
@@ -434,6 +437,7 @@ def pull_project(client: Client, model: str, out: Path) -> Path:
     """
     version = client.ask(ReadModel(model)).version
     section = version.card.learner if version.card is not None else None
+    # The card's `learner` section names the exact archive of the project, unless the code was installed on the nodes.
     if not section or (project := pinned_project(section)) is None:
         raise ConfigError(f"{version.ref} has no project: it is not the result of a Learner whose folder was shipped")
     folder = out / f"{version.name}.v{version.number}.project"

@@ -46,10 +46,10 @@ class JobFileCleanup:
         return min((since + UNASSIGNED_RETENTION_S for since in self._unassigned_since.values()), default=None)
 
     def on_desired(self, now: float, assigned_jobs: Collection[str], removed: Mapping[str, float]) -> None:
-        """Record which jobs the coordinator wants here.
+        """Record which jobs the coordinator wants here, from the desired state that it has sent.
 
         `assigned_jobs` are those that run here, are paused, or may still be taken over by a restarted coordinator.
-        `removed` maps the names of removed jobs to their submission times.
+        `removed` maps the names of the jobs that the coordinator has deleted to their submission times.
         """
         self._unassigned_since = {
             name: self._unassigned_since.get(name, now) for name in self.incarnations if name not in assigned_jobs
@@ -63,7 +63,7 @@ class JobFileCleanup:
     def prepare_worker_start(self, job: DesiredJob, incarnation: int, required: bool) -> None:
         """Store a new worker's incarnation, after deleting the files of any earlier job of the same name.
 
-        `required` says whether the write must succeed for the worker to start.
+        With `required`, the worker starts only if the incarnation could be written to disk.
         """
         stored_time = self._submission_times.get(job.job, UNKNOWN_TIME)
         if stored_time not in (UNKNOWN_TIME, job.submitted_at):
@@ -79,7 +79,7 @@ class JobFileCleanup:
                 self._delete(name, "it was removed")
 
     def delete_unassigned(self, now: float, supervised_jobs: Collection[str]) -> None:
-        """Delete the files of jobs whose retention has run out, except for `supervised_jobs`.
+        """Delete the files of jobs whose retention has run out, except for `supervised_jobs`, which the agent manages.
 
         When a job is moved off this node, it stays assigned here until the new node has the checkpoints, so none is
         deleted too early.

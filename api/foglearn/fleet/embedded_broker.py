@@ -44,6 +44,7 @@ _read_payload = ConnectPayload.from_stream.__func__
 async def _read_connect_payload(cls: Any, reader: Any, fixed_header: Any, variable_header: Any) -> Any:
     """Refuse an MQTT 5 CONNECT at once; amqtt reads it as 3.1.1 and waits for bytes that never come."""
     if variable_header is not None and variable_header.proto_level != MQTT_311:
+        # Return a dummy payload, so that amqtt goes on to its check of the protocol version, which refuses the client.
         return cls(client_id="refused")
     return await _read_payload(cls, reader, fixed_header, variable_header)
 
@@ -62,7 +63,7 @@ async def serve(port: int) -> None:
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(signal_number, done.set)
     await broker.start()
-    gc.freeze()
+    gc.freeze()  # later garbage collections skip the objects that were created at start-up
     await done.wait()
     await broker.shutdown()
 
@@ -71,7 +72,7 @@ def main() -> None:
     if len(sys.argv) != 2 or not sys.argv[1].isdigit():
         sys.exit("usage: python -m foglearn.fleet.embedded_broker PORT")
     logging.basicConfig(level=logging.ERROR, stream=sys.stderr, format="%(asctime)s %(name)s %(levelname)s %(message)s")
-    for name in ("transitions", "amqtt"):
+    for name in ("transitions", "amqtt"):  # transitions is a library that amqtt uses
         logging.getLogger(name).setLevel(logging.CRITICAL)
     asyncio.run(serve(int(sys.argv[1])))
 

@@ -53,12 +53,12 @@ REQUEST_BUCKET_BOUNDS: Final = (
 REQUESTS_COUNTER: Final = "requests"
 ERROR_COUNTERS: Final = {reason: f"errors/{reason}" for reason in (*ERROR_REASONS, "other")}
 ALWAYS_REPORTED_COUNTERS: Final = frozenset((REQUESTS_COUNTER, *ERROR_COUNTERS.values()))
-"""A worker reports these even with `metrics: false`, because the job's status would otherwise show 0 requests."""
+"""A worker reports these even if its node's config turns metrics off, or the job's status would show 0 requests."""
 ROW_COUNTERS: Final = {end: f"rows/{end}" for end in ("exit", "last", "fallback")}
 """The counters of answered rows (the single examples in requests), by where in the model their computation ended.
 
-`exit` is an early-exit classifier, and `last` is the model's last block of layers. `fallback` is the last block too, in
-a model that is split across nodes. There the other nodes failed, so the node that took the request computed the rest.
+`exit` is an early-exit classifier, and `last` is the model's last block of layers. `fallback` counts the rows that the
+node which took the request had to finish itself, because the model is split across nodes and the others failed.
 """
 BUCKET_COUNTERS: Final = {
     stage: tuple(f"{stage}_le_{bound:g}" for bound in (*REQUEST_BUCKET_BOUNDS, math.inf)) for stage in STAGES

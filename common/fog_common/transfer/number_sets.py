@@ -23,6 +23,7 @@ def encode_bitmap(first: int, indexes: Collection[int], max_bytes: int) -> tuple
     Bit 0 stands for the index `first`, and no index may be lower than that.
     """
     end = first + 8 * max_bytes
+    # Both branches find the same offsets. Each loops over whichever is smaller, the indexes or the bitmap's range.
     if len(indexes) <= 8 * max_bytes:
         offsets = [index - first for index in indexes if index < end]
     else:

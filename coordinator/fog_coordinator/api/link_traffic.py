@@ -22,7 +22,10 @@ MAX_LISTED_TRANSFERS: Final = 20
 
 
 def link_bytes(core: Core, job: Job) -> LinkBytes | UnsetType:
-    """Return the job's bytes on the links, or UNSET until a node has reported a count."""
+    """Return the job's bytes on the links, or UNSET until a node has reported a count.
+
+    `downloaded` counts the job's files that the nodes have fetched.
+    """
     worker_counters = core.job_table[job.id].worker_counters
     if LINK_SENT_COUNTER not in worker_counters.sums and DOWNLOADED_COUNTER not in worker_counters.sums:
         return UNSET
@@ -31,6 +34,7 @@ def link_bytes(core: Core, job: Job) -> LinkBytes | UnsetType:
         for name in (LINK_SENT_COUNTER, LINK_RECEIVED_COUNTER, DOWNLOADED_COUNTER)
         if name in worker_counters.sums
     }
+    # Count the nodes that have sent payload for the job (`job.traffic`), but report no count for their link.
     unreported = sum(
         sent_bytes > 0 and worker_counters.node_total(node, LINK_SENT_COUNTER) is None
         for node, sent_bytes in job.traffic.by_node.items()
@@ -47,6 +51,7 @@ def transfers(core: Core, job: Job) -> tuple[TransferInfo, ...]:
     """Return the transfers with the most bytes left. If both ends report one, the newer report counts."""
     if job.state not in PLACED_STATES:
         return ()
+    # `node.link` is the node's latest report on its network link.
     nodes = [
         node
         for node in map(core.node_table.get, sorted(job.participants()))

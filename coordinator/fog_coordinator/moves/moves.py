@@ -53,11 +53,15 @@ def move_tasks(
     busy: Mapping[str, str],
     assignments: Iterable[Assignment],
 ) -> list[str]:
-    """Give new nodes to those of the assignments that need them, and return lines for the job's log."""
+    """Give new nodes to those of the assignments that need them, and return lines for the job's log.
+
+    This also updates each assignment's `away_since`, the time since which its node has been gone.
+    """
     log_lines: list[str] = []
     for assignment in assignments:
         node = node_table.get(assignment.node)
         if node is not None and node.revoked:
+            # An operator has revoked the node's access. Its `lost_since` is backdated, so that nothing waits for it.
             assignment.away_since = node.lost_since
         elif node is None or node.state == OFFLINE:
             if assignment.away_since is None:
@@ -69,6 +73,7 @@ def move_tasks(
                 assignment.site, assignment.tier = node.profile.site, node.profile.tier
                 if site_changed and assignment.slot >= 0:
                     log_lines += _reassign_parent(job, assignment)
+                    # The node has reconnected and not reported yet, or no worker is known to run the task.
                     if node.awaits_heartbeat or assignment.gone_since is not None:
                         assignment.incarnation = 0  # the task must restart at its new site
         # A serving task does not move. Requests are routed through other tasks instead.
@@ -80,6 +85,7 @@ def move_tasks(
             if assignment.inheritable and assignment.checkpoint_source and not assignment.checkpoint_fetched:
                 log_lines += _switch_checkpoint_source(now, job, assignment, node_table, rules)
             continue
+        # If a node's worker reports that it cannot take part in the job, remember that beyond the worker's exit.
         for candidate in (node, node_table.get(assignment.successor)):
             if candidate is not None and job.state == RUNNING:
                 record_refusal(candidate, job)
@@ -119,6 +125,7 @@ def place_root_elsewhere(job: Job, node_table: NodeTable, busy: Mapping[str, str
         return ""
     task_nodes = {other.node for other in job.assignments if other is not assignment}
     peers = (other for other in node_table if other.profile.tier == node.profile.tier and other.node not in task_nodes)
+    # Prefer the task's current site. The empty arguments name no nodes with data and no holder of a replica.
     target = best_node(eligible_nodes(peers, needs_of_task(job, assignment), job, busy), (), "", assignment.site)
     if target is None or node.node in task_nodes:
         return ""
@@ -214,6 +221,7 @@ def _choose_target(
         return min(candidates, key=lambda node: _load_sort_key(job, assignment, node), default=None)
     if _is_cluster_head(assignment):
         return tree.choose_successor(job, assignment, candidates, replica_holder)
+    # `job.roster` lists the node of each slot.
     return best_node(candidates, job.roster, replica_holder, assignment.site)
 
 
@@ -258,6 +266,7 @@ def _drain(job: Job, assignment: Assignment, node_table: NodeTable, busy: Mappin
     node = node_table.get(assignment.node)
     refusal = None
     if node is not None and not node.leaving:
+        # Whether the node is excluded, or lacks a certificate or a permission that this kind of task needs.
         refusal = rights_refusal(node, assignment.role, assignment.binding, job)
     if refusal is not None:
         reason = f"{assignment.node} {refusal.text}"
@@ -285,6 +294,7 @@ def _drain(job: Job, assignment: Assignment, node_table: NodeTable, busy: Mappin
     if (
         worker is not None
         and worker.phase == READY
+        # A worker that joins late may have files that do not match the job's.
         and not late_worker_problem(job, worker)
         and not successor.awaits_heartbeat
     ):

@@ -83,8 +83,8 @@ class Adoption:
     2. Waiting. `on_tables` verifies the table, and waits until every node with a live task has reported, so that no
        task seems lost. Absent nodes delay this for at most `Rules.offline_after_s` after the coordinator's start, the
        *grace period*.
-    3. Adopted. The job is created or updated from the table and written to the journal. From then on it is reconciled
-       like any other.
+    3. Adopted. The job is created or updated from the table and written to the journal. From then on the coordinator
+       *reconciles* it like any other job: it keeps checking that the nodes run what the table says.
 
     A job that cannot be adopted stays untouched, and `unadoptable` says why. An operator can end it with `discard_job`.
 
@@ -128,8 +128,8 @@ class Adoption:
         jobs = []
         reported_jobs = self._fleet_state.desired_state.reported_jobs(node)
         for job in self._fleet_state.desired_state.jobs_to_adopt(node):
-            serves = job in self._pending_tables or (job in job_table and job_table[job].job.serves)
-            request_key = (f"{job}/{node.node}" if serves else job, reported_jobs[job].partial_table)
+            is_serving_job = job in self._pending_tables or (job in job_table and job_table[job].job.serves)
+            request_key = (f"{job}/{node.node}" if is_serving_job else job, reported_jobs[job].partial_table)
             if now - self._last_asked_at.get(request_key, float("-inf")) < rules.resend_s:
                 continue
             jobs.append(job)
@@ -213,6 +213,7 @@ class Adoption:
             elif entry is None and fleet_state.job_table.would_be_pruned(
                 table.submitted_at, fleet_state.rules.keep_jobs
             ):
+                # The job is so old that its record would have been removed by now. Its workers are told to end.
                 fleet_state.job_table.forgotten.add(table.job)
                 fleet_state.desired_state.mark_changed(node.node)
             elif entry is not None and entry.job.submitted_at != table.submitted_at:
@@ -350,6 +351,7 @@ class Adoption:
         if received_tables and entry.job.state == RUNNING:
             for table in sorted(received_tables.values(), key=_authority_sort_key):
                 _adopt_serving_row(now, entry.job, table, entry.file, entry.method)
+            # The tables lack the other nodes' input normalisation (scales) and the tasks' memory capacities.
             restore_scales(entry.job.serving, self._fleet_state.models)
             restore_capacities(entry.job, self._fleet_state.node_table)
             self._fleet_state.log(now, entry.job, f"taken over from {format_list(sorted(received_tables))}")
@@ -406,6 +408,7 @@ class Adoption:
         should_pause = self._should_pause(table)
         if entry is None:
             entry = fleet_state.job_table.add(_job_from_table(now, table, file, method))
+            # The privacy budget that was spent on the models from which this job starts.
             entry.job.inherited_privacy = inherited_account(table.spec, fleet_state.models)
             fleet_state.log(now, entry.job, f"taken over from {node}: this coordinator did not know it")
         else:
@@ -430,7 +433,7 @@ class Adoption:
         fleet_state.reindex_job(now, job)
         fleet_state.write_job(job)
         fleet_state.schedule_reconcile(now, job)
-        if stop_reason and job.under_way:
+        if stop_reason and job.under_way:  # it has begun and not ended
             fleet_state.stop_job(now, job, stop_reason)
             if job.state == PAUSED:
                 resume(now, job, fleet_state, "resumed to deliver its model")
@@ -511,12 +514,15 @@ def _merge_tables(old: Placement, partial_table: Placement) -> Placement | None:
 
 
 def _job_from_table(now: float, table: DesiredJob, file: JobFile, method: Method) -> Job:
-    """Create a job that is known only from its table. Its plan and the records of its first rounds are lost."""
+    """Create a job that is known only from its table.
+
+    Its plan (the costed choice of where it runs) and the records of its first rounds are lost.
+    """
     token = f"{table.job}/{table.submitted_at}"
     job = new_job(
         file, method, table.spec, id=table.job, user=table.user, token=token, submitted_at=table.submitted_at or now
     )
-    job.replanned = True
+    job.replanned = True  # so that no new plan is made from the workers' measurements
     if table.pause is UNSET:
         job.sealed = table.grant is not None  # the grant carries the job's key
     else:
@@ -536,6 +542,7 @@ def adopt_assignments(now: float, job: Job, table: DesiredJob, file: JobFile, me
         job.started_at = now - table.age_s if has_begun else None
         job.paused_at = now if has_begun and not is_live else None
         job.paused_s = 0.0
+    # A free task is one that may run on any node. Its index is its number among the tasks of its role.
     task_indices = {task.task: task.index for task in free_tasks(file, method)}
     job.spec = table.spec
     job.planned_settings = {}
@@ -549,12 +556,14 @@ def adopt_assignments(now: float, job: Job, table: DesiredJob, file: JobFile, me
         job.max_incarnations = {}
         _adopt_serving_row(now, job, table, file, method)
         return
+    # `placement.fetch` maps each task that has moved to the node from which it fetches its checkpoint.
     job.assignments = [
         _assignment_from_peer(now, peer, method, placement.fetch, task_indices) for peer in placement.tasks
     ]
+    # Mark the tasks that another node may take over, because they need no data or can read it anywhere.
     mark_inheritable_tasks(job.assignments, file, method)
     nodes_by_slot = {peer.slot: peer.node for peer in placement.tasks if peer.slot >= 0}
-    job.roster = [nodes_by_slot[slot] for slot in sorted(nodes_by_slot)]
+    job.roster = [nodes_by_slot[slot] for slot in sorted(nodes_by_slot)]  # the node of each data slot
     job.view = placement.view
     job.replica_holders = dict(placement.buddies)
     job.row_terms = dict(placement.terms)  # each node's restrictions on moving training data
@@ -563,7 +572,7 @@ def adopt_assignments(now: float, job: Job, table: DesiredJob, file: JobFile, me
     if placement.tree is not UNSET:
         # The aggregation tree may change while the job runs, so its inner tasks get no checkpoint replicas.
         for assignment in job.assignments:
-            if assignment.binding == "tree":
+            if assignment.binding == "tree":  # an inner task
                 assignment.stateful = False
     job.ingress = dict(placement.ingress)  # the clients that may send requests to the job
     job.published_ingress = dict(placement.ingress)
@@ -599,6 +608,7 @@ def _adopt_serving_row(now: float, job: Job, table: DesiredJob, file: JobFile, m
     job.max_incarnations[peer.node] = max(job.max_incarnations.get(peer.node, 0), peer.incarnation)
     if split_state is not None and split_state.plan.is_cut and not deployment.is_helper:
         for helper in table.placement.tasks:
+            # `links` lists the helpers to which this entry node may send.
             if helper.task in deployment.links and not job.assignment_index.on_node(helper.node):
                 add_assignment(job, _assignment_from_peer(now, helper, method, {}, {}))
         adopt_cuts(now, job, split_state, deployment)
@@ -610,7 +620,8 @@ def _assignment_from_peer(
     """Rebuild an assignment from a row of a table.
 
     The `home` of an inner task of the aggregation tree becomes its current site and tier. A task that is no longer live
-    counts as one that has run, until its node reports more (see `live_workers.runs_last_instance`).
+    counts as one that has run, until its node reports more (see `live_workers.runs_last_instance`). `last_instance` is
+    the (node, incarnation) of the worker that last ran the task, and ("", 1) stands for an unknown one.
     """
     role = method.role(peer.role)
     if peer.live:
@@ -634,7 +645,7 @@ def _assignment_from_peer(
         live_since_view=peer.since,
         last_instance=last_instance,
         checkpoint_source=checkpoint_sources.get(peer.task, ""),
-        live_link=peer.link,
+        live_link=peer.link,  # the quality of the node's network link when the task went live
         examples=peer.examples,
         model=peer.model,
         live_at=now,

@@ -46,10 +46,12 @@ def start_loop(core: Core, now: float, user: str, request: StartLoop) -> LoopSta
             "serve the model under another --name"
         )
     check_owner(core, user, serving_job.id, serving_job.user)
+    # The serving nodes must be able to compare the accuracy of two versions.
     check_label_gate(serving_job.serving)
     # Validate the training job that a cycle would submit, so that the user sees errors now.
     job, method = core.check_job(file.cycle_job(f"{file.model}:{serving_job.serving.active.version}"))
     check_can_train_on_captured(job)
+    # Resolve the job's model names to exact versions, then check that its code and weights have been uploaded.
     pinned_file, _ = pin_versions(job, method, core.models)
     check_files(job_spec(pinned_file), core.files)
     loop = core.loops.by_model.get(file.model) or Loop(file, user, now)
@@ -97,14 +99,14 @@ def _require_loop(core: Core, model: str) -> Loop:
 def _loop_status(core: Core, now: float, loop: Loop) -> LoopStatus:
     model = loop.file.model
     serving_job = serving_job_of(core, loop.file.model)
-    labels = FleetLabels.from_reports(serving_job, core.node_table) if serving_job else FleetLabels()
+    node_label_reports = FleetLabels.from_reports(serving_job, core.node_table) if serving_job else FleetLabels()
     state: Any
     if loop.stopped:
         state = "stopped"
-        line = "`fogctl loop start FILE` lets it go on"
+        activity_text = "`fogctl loop start FILE` lets it go on"
     else:
         state = loop.current_cycle.phase if loop.current_cycle else "watching"
-        line = core.loops.wait_reasons.get(model, "the coordinator has just started")
+        activity_text = core.loops.wait_reasons.get(model, "the coordinator has just started")
     version = None
     if serving_job and serving_job.serving:
         version = core.models.get(model, serving_job.serving.active.version)
@@ -113,12 +115,13 @@ def _loop_status(core: Core, now: float, loop: Loop) -> LoopStatus:
         model=model,
         user=loop.user,
         state=state,
-        line=line,
-        new_labels=labels.count_new_since(loop.used_label_counts | loop.pending_label_counts),
-        accuracy=labels.accuracy,
-        drifting=labels.drifting,
+        line=activity_text,
+        # Labels are new if they arrived after those that the current cycle, or else earlier ones, have trained on.
+        new_labels=node_label_reports.count_new_since(loop.used_label_counts | loop.pending_label_counts),
+        accuracy=node_label_reports.accuracy,
+        drifting=node_label_reports.drifting,  # the nodes that report drift in their requests
         trigger=loop.file.trigger,
         gate=loop.file.gate,
         cycles=tuple(loop.cycles),
-        privacy=version_privacy(version, core.models) if version else UNSET,
+        privacy=version_privacy(version, core.models) if version else UNSET,  # the privacy budget spent
     )

@@ -120,11 +120,13 @@ def demo(
     require_utf8_path(tempfile.gettempdir(), "TMPDIR")
     folder = Path(tempfile.mkdtemp(prefix="foglearn-demo-"))
     try:
+        # Permit the plug-in learning methods that the user's settings name.
         session.allow_methods()
         default_job = DEFAULT_SITES_JOB_FILE if sites else DEFAULT_JOB_FILE
         spec = read_job_spec(job or default_job, name=name, overrides=sets, seed=seed)
         spec = without_labels(spec)  # the demo's nodes have no labels by which a job could select them
         refuse_registry_models(spec)
+        # A job with a `learner`, the user's own training code, does not need torch.
         require_extra("demo", "sqlalchemy", "numpy" if spec.get("learner") else "torch", purpose="the demo")
         agent_count = agents or spec["nodes"]["count"] or 4
         with (
@@ -282,6 +284,7 @@ def _with_withheld_details(error: FogError, fleet: LocalFleet) -> FogError:
 
 @contextlib.contextmanager
 def _serve_web_page(session: Session, fleet: LocalFleet, user: str, write: bool) -> Iterator[WebServer]:
+    """Serve the web page of the fleet, whose name is `fleet.fleet`. With `write`, the page may also make changes."""
     from fogctl.web.gateway import ClientPool
     from fogctl.web.operations import About
 
@@ -347,8 +350,11 @@ def summary_json(status: JobStatus, broker: str, nodes: int) -> dict[str, Any]:
 
     `status.headline` lists the job's primary metrics, and a round's `numbers` are its metrics. `counted` says how
     complete the round's costs are. Bytes go `up` and `down` between tiers, and `ideal` counts the tensors alone.
-    `own_models` are the nodes' personalised models, and `pairs` is a value for each pair of nodes, such as similarity.
+    `byte_parts` divides the bytes by purpose, and `step_bytes` are those of one training step. `sources` are the
+    contributions of nodes that hold different features of the same examples. `own_models` are the nodes' personalised
+    models, and `pairs` is a value for each pair of nodes, such as similarity.
     """
+    # If the job reports an error bar, that is listed like one more metric.
     reported_metrics = names_with_error_bar((metric.name for metric in status.headline), status.metrics)
     cost_fields = ("wall_s", "bytes", "joules", "round_bytes", "round_joules", "counted")
     history = [

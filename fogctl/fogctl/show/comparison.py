@@ -171,6 +171,7 @@ def comparison_lines(comparison: JobComparison) -> list[str]:
                 "not reached",
             ),
             until_target_row("time until then", lambda entry: format_duration(entry.wall_s)),
+            # A cost is marked as inexact if some nodes' reports of it were lost or have not arrived yet.
             until_target_row("bytes until then", lambda entry: mark_if_inexact(entry, format_bytes(entry.bytes))),
             until_target_row("energy until then", lambda entry: mark_if_inexact(entry, joules_text(entry.joules))),
         ]
@@ -184,4 +185,5 @@ def comparison_lines(comparison: JobComparison) -> list[str]:
 
 
 def _energy_text(energy: Energy) -> str:
+    """Format the joules with how they were obtained, such as "measured" or "modelled"."""
     return "-" if energy.value is None else f"{joules_text(energy.value)} ({energy.source})"

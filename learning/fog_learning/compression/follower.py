@@ -20,7 +20,7 @@ from fog_learning.compression.messages import ModelDelivery
 class ModelFollower(Struct):
     """Tracks a sender's reference model by applying its compressed changes.
 
-    A change is added only to the model whose digest it names, and the digest of the result is checked.
+    A change is added only to the model whose digest (hash) it names, and the digest of the result is checked.
     """
 
     keeps_last_change: bool = field(default=False, name="remembers")
@@ -32,6 +32,7 @@ class ModelFollower(Struct):
     full_model: HeldModel | None = field(default=None, name="whole")
     """The last model that arrived in full. It is kept until the next `on_followed`."""
     log: ChangeLog = field(default_factory=ChangeLog)
+    """The recorded changes, by the digest of the model that each produces."""
 
     @property
     def digest(self) -> int:
@@ -41,7 +42,7 @@ class ModelFollower(Struct):
         return self.models[0].digest if self.models else 0
 
     def on_first_model(self, refs: Mapping[str, Ref], metrics: Metrics) -> None:
-        """Take the outputs of the op that draws the job's initial model."""
+        """Take the outputs of the op that creates the job's initial model."""
         self.models = [HeldModel.from_op_outputs(refs, metrics)]
         self.log.model_bytes = int(metrics["bytes"])
 
@@ -49,7 +50,8 @@ class ModelFollower(Struct):
         """Store a delivery without applying it. Deliveries may be recorded in any order."""
         if delivery.full_model is not None:
             self.full_model = HeldModel(delivery.digest, delivery.full_model, delivery.last_change)
-        self.log.trim(limit_factor=2)
+        self.log.trim(limit_factor=2)  # drops the oldest changes, at twice the log's usual limits on count and bytes
+        # Each change produces the model to which the next is added, and the last produces the delivered model.
         result_digests = [*(base_digest for base_digest, _ in delivery.changes[1:]), delivery.digest]
         for (base_digest, coded), result_digest in zip(delivery.changes, result_digests, strict=False):
             self.log.add(result_digest, CodedChange(base_digest, coded, coded.size if isinstance(coded, Blob) else 0))

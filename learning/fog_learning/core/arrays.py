@@ -18,6 +18,7 @@ Array = np.ndarray[Any, Any]
 BFLOAT16: Final = np.dtype([("bfloat16", "<u2")])
 """numpy cannot compute with this type; its bits are only carried."""
 ARRAY_TYPES: Final[dict[str, np.dtype[Any]]] = {
+    # For example, F32 has 4 bytes and becomes "<f4", a little-endian float.
     **{name: np.dtype(f"<{name[0].lower()}{size}") for name, size in tensors.ITEM_BYTES.items() if name[0] in "FIU"},
     "BF16": BFLOAT16,
     "BOOL": np.dtype(bool),
@@ -30,7 +31,7 @@ TRACKING_PREFIX = "z/"
 model, and named after its parameters.
 """
 PAYLOAD_TENSOR: Final = "#"
-"""The name of the tensor that holds the bytes of a compressed value."""
+"""The name of the tensor that holds the bytes of a compressed model, update or other set of arrays."""
 BARE_PAYLOAD_MAGIC: Final = b"code"
 """Replaces the safetensors header, of about 70 bytes, before a compressed payload that has no other tensors.
 
@@ -66,9 +67,9 @@ class Arrays(dict[str, Array]):
         creates the arrays may write to them.
         """
         content = tensors.zeros(((name, TYPE_NAMES[dtype], shape) for name, (dtype, shape) in forms.items()), allocator)
-        value = cls.decode(content)
-        value.content = content
-        return value
+        arrays = cls.decode(content)
+        arrays.content = content
+        return arrays
 
     @property
     def size_bytes(self) -> int:

@@ -51,7 +51,7 @@ class LoadOptions:
     """The column or array that holds the row ids. If None, one called `id` is used."""
     use_all_columns: bool = False
     """Whether every column but the label is a feature, in file order. If several columns have a conventional label
-    name, the first such name wins.
+    name, the label is the one whose name comes first in the loader's list of such names.
     """
     labelled: bool = field(default=True, kw_only=True)
     """Whether the rows need labels. If not, every row gets class 0."""
@@ -66,12 +66,13 @@ class LoadOptions:
     image: ImageSection = field(default=ImageSection(), kw_only=True)
     """The job's `data.image`, which says how image files are resized, augmented and cached."""
     image_input: ImageInput | None = field(default=None, kw_only=True)
-    """The image format that the model requires. It overrides the size and the fit in `image`."""
+    """The image format that the model requires. It overrides the size and the fit (crop, pad or stretch) in `image`."""
     input_shape: tuple[int, ...] = field(default=(), kw_only=True)
     """The job's `model.input_shape`, to which images are resized."""
     read_mode: Literal["whole", "lazy", "headers"] = field(default="whole", kw_only=True)
     """How much is read at once. `whole` loads everything into memory. With `lazy`, images and large arrays may come as
-    `LazyRows`. With `headers` their content is not even checked, and only their shape is usable.
+    `LazyRows`, which are read on demand. With `headers` their content is not even checked, and only their shape is
+    usable.
     """
     hold_out_test: bool = field(default=True, kw_only=True)
     """Whether to hold out test rows if the files have no test part. If not, the test part is empty."""
@@ -130,9 +131,9 @@ class Dataset:
     train_spans: Array | None = None
     """The table rows that each training window covers, as int64 (training examples, 3).
 
-    Each entry holds the window's group index, its first row and its exclusive end row, including the rows of a
-    forecast. Rows are numbered by group, then by time. Windows overlap, so use `fog_learning.data.series.holdout` to
-    hold some out.
+    Each entry holds the index of the window's series (a table may hold several), its first row and its exclusive end
+    row, including the future rows to predict. Rows are numbered by series, then by time. Windows overlap, so use
+    `fog_learning.data.series.holdout` to hold some out.
     """
     image: ImageInput | None = None
     """How the image files were resized and cropped, or None for other data."""
@@ -206,6 +207,7 @@ class Dataset:
         """
         dataset = self
         if train_limit is not None and train_limit < len(self.train_y):
+            # `stream` returns a random generator that is seeded by its arguments.
             rows = stream("train_limit", seed).permutation(len(self.train_y))[:train_limit]
             dataset = self.select_training_rows(rows)
         if test_limit is not None and test_limit < len(self.test_y):

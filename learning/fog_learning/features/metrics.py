@@ -1,8 +1,7 @@
 """Validates the metrics that a job file names, and checks that a Learner (a user's own training code) returns them.
 
 A job with the built-in training loop names them in `evaluation.metrics`, and one with a Learner in `learner.metrics`.
-There a metric can be a formula over counts that are summed over the nodes, such as `tp / (tp + fn)`. A `Conflict` gives
-a setting that cannot be combined with `evaluation.metrics`, and the reason that the user is shown.
+There a metric can be a formula over counts that are summed over the nodes, such as `tp / (tp + fn)`.
 """
 
 from __future__ import annotations
@@ -49,7 +48,7 @@ def check_learner_metrics(job: JobFile) -> None:
 def _check_learner_metric(job: JobFile, name: str, configured: dict[str, Metric]) -> None:
     key = f"learner.metrics.{name}"
     formula = configured[name].formula
-    if name in RESERVED_METRIC_NAMES or name in RESERVED:
+    if name in RESERVED_METRIC_NAMES or name in RESERVED:  # built-in names, such as `round` and `bytes`
         raise ConfigError(f"{key}: this name means something else in a job's status; rename the metric")
     if name.startswith(TRAIN_PREFIX):
         if formula:
@@ -87,7 +86,7 @@ def _check_evaluation_metrics(job: JobFile) -> None:
     out_of_range_names = [
         name for name in names if (name_match := PER_CLASS_METRIC.fullmatch(name)) and int(name_match[2]) >= classes
     ]
-    # In a method with `branches`, each source of data feeds its own branch of one joint model.
+    # In a method with `branches`, each source (a node with data) feeds its own branch of one joint model.
     checks = (
         (
             method.branches and names[0] != "accuracy",
@@ -101,10 +100,12 @@ def _check_evaluation_metrics(job: JobFile) -> None:
         raise ConfigError(f"evaluation.metrics: {reason}")
 
 
+# The rules for a job that sets `evaluation.metrics`. Each `Conflict` gives a setting that cannot be combined with it,
+# and the reason that the user is shown.
 FEATURE: Final = Feature(
     "evaluation.metrics",
     "Classification metrics",
-    error_template=BLAME_FEATURE,
+    error_template=BLAME_FEATURE,  # errors start with "evaluation.metrics:"
     rules=(
         Conflict(
             "learner", "a Learner's job names its metrics under learner.metrics, such as `metrics: {macro_f1: max}`"
@@ -144,6 +145,8 @@ def missing_metrics(job: JobFile, evaluation: Metrics) -> list[str]:
         return []
     values = job_metrics.formula_inputs(evaluation_metrics(evaluation))
     has_class_counts = any(map(is_class_count, extract_counts(evaluation)))
+    # The prefix marks a value that is summed over the nodes. Names that still have a "/" are internal, such as those of
+    # the counts by class.
     all_names = (key.removeprefix(COUNT_PREFIX) for key in evaluation)
     returned_names = [name for name in all_names if name != EXAMPLES and "/" not in name]
     shown_names = returned_names[:10]
@@ -154,6 +157,7 @@ def missing_metrics(job: JobFile, evaluation: Metrics) -> list[str]:
     returned_text = ", ".join(shown_names) or "no metric"
     problems = []
     for name, metric in configured_metrics(job).items():
+        # `recorded_name` changes only "loss", which is stored under another name for an evaluation.
         variables = formula_variables(metric.formula) - {EXAMPLES} if metric.formula else {recorded_name(name)}
         if (
             name.startswith(TRAIN_PREFIX)

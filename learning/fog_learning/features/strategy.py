@@ -1,8 +1,9 @@
 """Validates how a job's server makes the next model from a round's updates.
 
 The job file can name a Strategy, which is the user's own code, in the section `strategy`, or a built-in optimiser in
-`method.server_optimizer`. A `Conflict` gives a setting that cannot be combined with these, and the reason that the user
-is shown. `plan` is the job's parsed `method` section.
+`method.server_optimizer`. A `Feature` holds the rules for a job that has one of these keys. A `Conflict` is a rule
+that forbids another setting, with the reason that the user is shown. The error starts with the feature's key
+(BLAME_FEATURE) or with the forbidden one (BLAME_SETTING).
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from fog_learning.job.sections import JobFile
 
 def _check_code_and_method(job: JobFile) -> None:
     assert job.strategy is not UNSET
+    # `factory` holds the key `import`. When the job is submitted, `shipped` (the archive) replaces `project`.
     if bool(job.strategy.factory) == bool(job.strategy.name):
         raise ConfigError('strategy: give exactly one of `import: "module:Strategy"` and `name: ENTRY_POINT`')
     if job.strategy.name and (job.strategy.project or job.strategy.shipped):
@@ -92,7 +94,10 @@ SERVER_OPTIMIZER: Final = Feature(
 
 
 def check_server_step(job: JobFile, plan: OptimizerSettings) -> None:
-    """Validate the strategy or server optimiser. Each method that supports them calls this from its own check."""
+    """Validate the strategy or server optimiser. Each method that supports them calls this from its own check.
+
+    `plan` is the job's parsed `method` section.
+    """
     if job.averaging.rule == "each" and job.strategy is UNSET:
         raise ConfigError(
             "aggregation: each keeps every update for the job's `strategy`, and this job has none; "
@@ -103,5 +108,6 @@ def check_server_step(job: JobFile, plan: OptimizerSettings) -> None:
         replace(job, method=job.method | {"server_optimizer": plan.server_optimizer}),
         (WITH_COMPRESSION, SERVER_OPTIMIZER),
     )
+    # Refuse the optimiser's settings that have no effect with the chosen optimiser.
     for ineffective in plan.idle_optimizer_keys():
         refuse_ineffective_keys(plan, "method", ineffective.keys, ineffective.why)

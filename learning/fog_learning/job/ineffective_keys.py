@@ -1,7 +1,7 @@
 """Handles keys of a job file that its other settings leave without effect, so that its author is not misled.
 
 `refuse_ineffective_keys` rejects the job, whereas yielding an `IneffectiveKeys` only gives a warning. A learning method
-does the latter in the function that it sets as `Method.idle`, which gets the job and its parsed `method` section:
+yields them from the function that it sets as `Method.idle`, whose `plan` is the job's parsed `method` section:
 
     def ineffective_keys(job, plan):
         if not plan.u_shaped:
@@ -61,4 +61,4 @@ def ineffective_key_warnings(ineffective_keys: Iterable[IneffectiveKeys], raw_jo
     return warnings
 
 
-keep_old_names(__name__)
+keep_old_names(__name__)  # names that were renamed or moved out of this module can still be imported

@@ -23,8 +23,8 @@ DEFAULT_OP_S: Final = 1e-3
 DEFAULT_MESSAGE_S: Final = 0.8e-3
 DEFAULT_RTT_S: Final = 2e-3
 DEFAULT_BYTES_S: Final = 10e6
-DEFAULT_CORE_W: Final = resolve_board(None, "edge").core_w
-DEFAULT_BYTE_J: Final = ETHERNET.end_to_end_j_per_byte / 2
+DEFAULT_CORE_W: Final = resolve_board(None, "edge").core_w  # None selects the tier's default board (computer model)
+DEFAULT_BYTE_J: Final = ETHERNET.end_to_end_j_per_byte / 2  # half each for the sender and the receiver
 DEFAULT_LINK: Final = NodeLink(rtt_s=DEFAULT_RTT_S, bandwidth_bytes_s=DEFAULT_BYTES_S, byte_j=DEFAULT_BYTE_J)
 UNKNOWN_NODE_FACTS: Final = NodeFacts(tier="edge", site="home")
 DEFAULT_ENERGY_VALUES: Final[dict[str, set[float | None]]] = {
@@ -71,12 +71,15 @@ class NodeProfile(Struct, frozen=True, dict=True):
 
     @cached_property
     def message_end_s(self) -> float:
-        """The CPU seconds to send one message, or to receive one, whatever its size."""
+        """The CPU seconds to send one message, or to receive one, whatever its size. `message_s` covers both."""
         return (self.effective_facts.message_s if self.effective_facts.message_s is not None else DEFAULT_MESSAGE_S) / 2
 
     @cached_property
     def checkpoint_s(self) -> float:
-        """The fixed time of a checkpoint: that of the disk, plus handling as for a message. It is 0 until measured."""
+        """The seconds that a checkpoint takes whatever its size, or 0 if the disk has not been measured.
+
+        That is the time of a durable write, plus the CPU time of sending and receiving one message.
+        """
         disk_write_s = self.effective_facts.save_s
         return disk_write_s + 2 * self.message_end_s if disk_write_s else 0.0
 

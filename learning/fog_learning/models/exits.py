@@ -72,10 +72,11 @@ def with_exits(spec: ModelSpec, keys: ExitKeys) -> ModelSpec:
     loss_weights = keys.exit_weights or [DEFAULT_EXIT_WEIGHT] * len(keys.exits)
     weight_by_block = dict(zip(keys.exits, loss_weights, strict=True))
     heads = []
-    for block_facts in spec.facts():
+    for block_facts in spec.facts():  # the name, shapes and costs of each block
         if block_facts.name not in weight_by_block:
             continue
         sides = block_facts.output_shape[1:]  # the spatial dimensions
+        # Pool enough to bring the longest side down to MAX_POOLED_SIDE, but never by more than the shortest side.
         kernel = min(ceil(max(sides) / MAX_POOLED_SIDE), *sides) if sides else 1
         layers: tuple[Layer, ...] = (Flatten(), Linear("linear", spec.classes))
         if kernel > 1:

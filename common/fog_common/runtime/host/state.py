@@ -207,6 +207,7 @@ class HostState:
         consent_gate: RowConsentGate,
     ) -> None:
         self.me = me
+        """The address of this host."""
         self.job = job
         self.incarnation = incarnation
         """The number of this worker process among the job's successive workers on this node."""
@@ -221,6 +222,7 @@ class HostState:
         self.codec = MethodCodec(program)
         self.outbox = HostOutbox(endpoint, self.codec)
         self.sessions = IngressSessions(endpoint, self.outbox)
+        """The sessions of clients that run no task, but may send requests to the job."""
         self.replication = Replication(self.outbox, refs.blobs, checkpoint_index)
         self.fetches = CheckpointFetcher(self.outbox)
         self.undelivered = UndeliveredMessages()
@@ -294,8 +296,9 @@ class HostState:
     def acknowledge_rounds(self, acked_round: int) -> None:
         """Record that the coordinator has stored the root's rounds up to `acked_round`.
 
-        The number applies only to the root instance in the current table, and is taken as 0 if the root is elsewhere.
-        After the root has gone back, an outdated number would drop rounds that it closes again.
+        The root keeps the record of each closed (completed) round until then. The number applies only to the root
+        instance in the current table, and is taken as 0 if the root is elsewhere. After a rollback the number is
+        ignored until it changes, because it would discard the records of rounds that the root has closed again.
         """
         self.acked_round = acked_round if self.table.is_local(self.table.root) else 0
         if self.acked_round == self.acked_round_at_rollback:
@@ -349,7 +352,10 @@ class HostState:
         return len(self.undone_writes) < count_before
 
     def update_endpoint_header(self, now: float) -> None:
-        """Put the current view and the root's safe label into the headers of outgoing messages."""
+        """Put the current view and the root's safe label into the headers of outgoing messages.
+
+        `lag_of` tells the endpoint by how many views each receiver's table may be older than this host's.
+        """
         self.endpoint.set_header(now, self.table.view, self.root_safe_label, self.rollbacks, self.table.lag_of)
 
     def next_epoch(self) -> int:
@@ -404,7 +410,7 @@ class HostState:
         self.endpoint.refuse(message, explanation or reason, keep_blobs=reason in RETRYABLE_REFUSALS)
 
     def awaits_replica(self, name: str) -> bool:
-        """Whether the task's messages must wait for the replica of its checkpoint.
+        """Whether the task's messages must wait until another node, the holder, has a replica of its checkpoint.
 
         The wait ends even if the holder does not take the replica, because the coordinator then replaces the holder.
         """
@@ -424,6 +430,7 @@ class HostState:
             pending_count = task.writes_begun - task.writes_done
             if name != task.peer.task:
                 violations.append(f"{name}: its peer is {task.peer.task}")
+            # A silent task still runs here, although the table lists it as not live.
             if not self.table.is_local(name) and not self.table.is_silent(task.peer):
                 violations.append(f"{name}: runs here, the table has it elsewhere")
             if len(task.pending_writes) != pending_count:
@@ -440,6 +447,7 @@ class HostState:
                 violations.append(f"{name}: a cancelled op is not among its ops")
             if name in self.early_events:
                 violations.append(f"{name}: is open, and events for it wait as if it were not")
+            # `send.keep` is the label of the root's checkpoint that covers the message.
             held = [command for _, command in task.held_commands]
             if any(
                 send.keep is None or (send.keep <= self.root_safe_label and send not in held) for send in task.spool

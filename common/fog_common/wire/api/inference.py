@@ -1,4 +1,4 @@
-"""The coordinator's reply that tells an operator's client where to send inference requests for a served model.
+"""The coordinator's reply that tells a user's client where to send inference requests for a served model.
 
 The client then sends them through the broker, straight to the nodes that serve the model.
 """
@@ -12,8 +12,8 @@ from fog_common.wire.types import CipherName
 
 
 class InferenceTarget(Struct, frozen=True, kw_only=True):
-    """A serving task that takes the operator's requests now, with its node, the node's local network (`site`) and its
-    kind (`tier`).
+    """A task (one node's part of a serving job) that takes the user's requests now, with its node, the node's local
+    network (`site`) and its kind (`tier`).
     """
 
     job: str
@@ -26,7 +26,7 @@ class InferenceTarget(Struct, frozen=True, kw_only=True):
     payload_bytes: int = 0
     """The longest message that the node's broker passes on, or 0 if no limit is known."""
     key: str = ""
-    """The name of the job's key in hex digits. It is empty if the job is not encrypted end to end."""
+    """The id, in hex digits, of the job's encryption key. It is empty if the job is not encrypted end to end."""
 
 
 class IngressKey(Struct, frozen=True):
@@ -44,8 +44,8 @@ class InferenceRoute(Struct, frozen=True, kw_only=True):
     signatures: dict[int, Signature]
     """The inputs and outputs of each version that may answer."""
     targets: tuple[InferenceTarget, ...]
-    """The tasks that take requests. While no node is ready or knows the operator, it is empty, and the client should
-    ask again.
+    """The tasks that take requests. It is empty until a node has loaded the version and has been told to accept this
+    user's requests. While it is empty, the client should ask again.
     """
     jobs: tuple[str, ...]
     """The jobs that serve the model."""

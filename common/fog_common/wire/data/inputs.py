@@ -70,7 +70,7 @@ class Moments(Struct, frozen=True):
 
     rows: NonNegativeInt
     value_count: NonNegativeInt = field(name="values")
-    """The number of values in each mean, which is the rows times the positions in a channel."""
+    """The number of values in each mean, which is `rows` times the values per channel, such as an image's pixels."""
     mean: Means = ()
     """The means of the inputs. It is empty if their scale need not be measured."""
     m2: Vector = ()
@@ -141,22 +141,22 @@ class NodeColumn(Struct, frozen=True, omit_defaults=True):
 class ExampleSummary(Struct, frozen=True):
     """The shape and statistics of a worker's examples, from which the job's `Inputs` are derived.
 
-    The worker reports it until the job runs there.
+    The worker, the job's process on a node, includes it in its reports until it starts running the job.
     """
 
     shape: Dims
     """The shape of one example."""
     features: Names = ()
-    """As Inputs.features."""
+    """The names of the columns. It is empty for arrays and images."""
     classes: Names = ()
-    """As Inputs.classes."""
+    """The names of the classes. It is empty if they are only numbered."""
     shift: Vector = ()
     """Together with `divide`, the fixed scale of a well-known data set. It is empty if the scale is measured."""
     divide: Vector = ()
     moments: Moments | None = None
     """It is None if nothing needs to be measured, or if the rows are too few to report."""
     rows: Annotated[dict[SlotNumber, NonNegativeInt], Meta(max_length=MAX_FLEET_ITEMS)] = {}
-    """The training rows of each of this worker's slots. No update of a slot may claim more examples."""
+    """The number of training rows in each of this worker's slots. No update of a slot may claim more examples."""
     data: IdOrNone = ""
     """The name of the data set, if this worker's sources use another one than the job's `data.name`."""
     other_datasets: Annotated[tuple[ExampleSummary, ...], Meta(max_length=MAX_ITEMS)] = field(default=(), name="others")
@@ -164,7 +164,7 @@ class ExampleSummary(Struct, frozen=True):
     class_counts: Annotated[dict[SlotNumber, ClassCounts], Meta(max_length=MAX_FLEET_ITEMS)] = field(
         default={}, name="counts"
     )
-    """The training rows of each slot by label, as far as the node discloses them."""
+    """The number of training rows in each slot by label, as far as the node discloses them."""
     shared: SharedWeights | UnsetType = UNSET
     """The shared arrays of a job with a Learner. `shape` is then empty."""
     costs: LearnerCosts | UnsetType = UNSET
@@ -175,10 +175,10 @@ class ExampleSummary(Struct, frozen=True):
     vocabulary: SealedEnvelope | UnsetType = UNSET
     """The words of `columns`, encrypted for the coordinator (see `fog_common.sealing.vocabulary`)."""
     windows: Windowing | UnsetType = UNSET
-    """As Inputs.windows."""
+    """How the rows of a table become examples, for a job with `data.windows`."""
     image: ImageInput | UnsetType = UNSET
     text: TextInput | UnsetType = UNSET
-    """Both as in Inputs."""
+    """`image` and `text` say how an image file or a text becomes an example."""
     flower: FlowerStrategy | UnsetType = UNSET
     """The strategy of a job with a Flower app."""
     declarations: Annotated[dict[NonNegativeInt, ShortStr], Meta(max_length=MAX_FLEET_ITEMS)] | UnsetType = UNSET

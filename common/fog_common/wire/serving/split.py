@@ -42,7 +42,7 @@ class SegmentChain(Struct, frozen=True, dict=True):
 
     @cached_property
     def key(self) -> int:
-        """The chain's id in messages. It is a hash of the content, so no coordinator has to remember it."""
+        """The chain's id in messages. It is a hash of the chain, so a restarted coordinator computes the same id."""
         return int.from_bytes(blake3(msgspec.msgpack.encode(self)).digest(6))
 
     @property
@@ -64,7 +64,7 @@ class NodeSplit(Struct, frozen=True):
     blocks: BlockNumbers = ()
     """The blocks that the node fetches and times. They include all that it computes."""
     stored_blocks: BlockNumbers = field(default=(), name="present")
-    """The blocks whose files are in the node's store. The agent sets this."""
+    """The blocks whose files the node has downloaded. The node's agent (its daemon) sets this."""
     reason: Text = field(default="", name="why")
     """Why the entry has no chain that splits the model where the job asks for it."""
 
@@ -95,7 +95,7 @@ class SplitState(Struct, frozen=True, omit_defaults=True):
     before the first request.
     """
     rows: NonNegativeInt = 0
-    """Rows that an entry has answered since its worker began."""
+    """Rows that an entry has answered since its process started."""
     early_exit_rows: NonNegativeInt = field(default=0, name="early_rows")
     """How many of those rows have ended at an early exit, a classifier after a block that was already confident."""
     error: Text = field(default="", name="trouble")

@@ -141,13 +141,15 @@ class RoundUsage:
     def update(self, node: str, worker: WorkerState, closed_rounds: int) -> None:
         """Count the new snapshots in a worker's report. One that is repeated or late changes nothing.
 
-        `closed_rounds` is the number of rounds in the job's history, which limits the number of spans.
+        `closed_rounds` is the number of the job's completed rounds, which limits the number of spans.
         """
         usage = worker.usage
         cursor = self._cursors.get(node)
         if not usage.snapshots or (cursor is not None and worker.incarnation < cursor.incarnation):
             return
         if cursor is None or worker.incarnation > cursor.incarnation:
+            # `first_index` counts the snapshots that the worker took before those in this report. Its first round is
+            # estimated as if it had taken one in each round.
             first_round = max(1, usage.snapshots[0].round - usage.first_index)
             cursor = self._cursors[node] = UsageCursor(worker.incarnation, 0, UsageSnapshot(first_round, 0, 0.0))
         for snapshot_number, snapshot in enumerate(usage.snapshots, usage.first_index):

@@ -29,6 +29,7 @@ MAX_BOUND_RATIO: Final = 2.0**10
 
 
 def _global_mask(last_change: Array | None, count: int) -> Array:
+    """Return the mask's positions. Of the `count` values to send, it takes all but the local share."""
     if last_change is None:
         return np.arange(0)
     return largest_positions(last_change, count - kept_value_count(TCS_LOCAL_SHARE, count))
@@ -54,7 +55,8 @@ def write_tcs(values: Array, count: int, last_change: Array | None) -> bytes:
     return (
         _mask_checksum(mask)
         + write_positions(local_positions, len(values))
-        + write_scales(round_to_bfloat16(means))
+        + write_scales(round_to_bfloat16(means))  # two bytes for each mean
+        # Each value's code is the number of its interval, followed by a sign bit.
         + write_bit_fields(2 * intervals + (sent < 0), TCS_BITS)
     )
 
@@ -67,6 +69,7 @@ def read_tcs(reader: FieldReader, size: int, count: int, last_change: Array | No
     if np.isin(local_positions, mask, assume_unique=True).any():
         raise WireError("compressed values: a local position of tcs lies in the global mask")
     means = reader.read_scales(INTERVALS)
+    # Indexed by code: the mean of interval 0, its negative, the mean of interval 1, and so on.
     levels = np.stack([means, -means], 1).reshape(-1)
     codes = reader.read_bit_fields(len(mask) + len(local_positions), TCS_BITS)
     return scatter(np.concatenate([mask, local_positions]), levels[codes], size)

@@ -74,6 +74,7 @@ def measure_dataset(
             moments = _moments(values)
             bin_runs = _histogram(values, *limits[name]) if name in limits else ()
             columns[name] = replace(summary, moments=moments, bin_runs=bin_runs)
+    # The notes are the loader's remarks for the user on the files.
     return DatasetSummary(source.rows, source.shape, source.label, columns, source.notes[:20])
 
 
@@ -110,6 +111,7 @@ def _may_be_classes(column: Column, values: Array) -> bool:
     if column.kind != "number" or values.ndim > 1:
         return column.kind in ("word", "boolean")
     distinct = np.unique(values)
+    # A long column may have more classes, as long as they average at least MIN_REPORTED_COUNT rows each.
     max_classes = max(MAX_LIKELY_CLASSES, min(MAX_ITEMS, len(values) // MIN_REPORTED_COUNT))
     return bool((distinct % 1 == 0).all()) and len(distinct) <= max_classes
 
@@ -135,9 +137,12 @@ def _count_words(column: Column, values: Array, is_label: bool) -> dict[str, int
 
 
 def _chunks(values: Array) -> Iterator[Array]:
-    """Yield the values as float64 in small chunks, since a copy of all images would be large."""
-    step = max(1, BLOCK_VALUES // values[0].size)
-    return (values[first : first + step].astype(np.float64).ravel() for first in range(0, len(values), step))
+    """Yield the values as float64 in chunks of about BLOCK_VALUES, since a copy of all images would be large."""
+    rows_per_chunk = max(1, BLOCK_VALUES // values[0].size)
+    return (
+        values[first : first + rows_per_chunk].astype(np.float64).ravel()
+        for first in range(0, len(values), rows_per_chunk)
+    )
 
 
 def _moments(values: Array) -> tuple[float, float]:

@@ -44,7 +44,7 @@ class Caller(Struct, frozen=True, gc=False):
 class AdmittedRequest(Struct, gc=False):
     """A request that has passed validation against its version's signature (the model's inputs and outputs).
 
-    Its times are in seconds on the job's clock.
+    Its times are in seconds, on the clock that the runtime keeps for the serving job.
     """
 
     caller: Caller
@@ -92,6 +92,7 @@ class RequestQueue(Struct):
 
     def take(self, indices: list[int]) -> list[AdmittedRequest]:
         """Remove and return the requests at these indices, which must be in ascending order."""
+        # Each removal shifts the later requests down by one index.
         taken = [self.waiting.pop(index - removed_count) for removed_count, index in enumerate(indices)]
         self.size_bytes -= sum(admitted.size_bytes for admitted in taken)
         return taken

@@ -28,6 +28,7 @@ def trained_spec(section: Pretrained, input_shape: Shape, classes: int) -> Model
 
 
 def full_network_spec(section: Pretrained, classes: int) -> ModelSpec:
+    """Return the spec of base and head together. It lists no blocks, but names the `factory` that builds it."""
     return ModelSpec(
         PRETRAINED, section.raw_shape, classes, factory=PRETRAINED, arguments={"section": section, "files": {}}
     )
@@ -42,5 +43,5 @@ def is_full_pretrained_network(spec: ModelSpec) -> bool:
 
 
 def with_weight_files(spec: ModelSpec, files: Mapping[str, str]) -> ModelSpec:
-    """Give a full network the named weight files among which it looks for its base. Other specs are unchanged."""
+    """Return the spec of a full network with the weight `files` in which to look for its base, or any other as is."""
     return replace(spec, arguments=spec.arguments | {"files": files}) if is_full_pretrained_network(spec) else spec

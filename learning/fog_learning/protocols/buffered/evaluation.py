@@ -46,7 +46,10 @@ from fog_learning.protocols.rounds.adapted_metrics import adaptation_metrics, ad
 from fog_learning.protocols.star.trainer import FEDAVG_OPS, TrainerOps
 
 MAX_OPEN_EVALUATIONS: Final = 8
-"""How many evaluations may wait for answers. Each keeps a model in memory and in the server's checkpoint."""
+"""How many evaluations may wait for answers. Each keeps a model in memory and in the server's checkpoint.
+
+Passed to `Send` as `newest`, it also limits the unacknowledged messages of one type to a receiver.
+"""
 
 
 class OpenEvaluation(Struct, omit_defaults=True):
@@ -61,7 +64,7 @@ class OpenEvaluation(Struct, omit_defaults=True):
     """The slots that were sent the full model in place of the changes."""
     last_error: str = field(default="", name="why")
     held_out: int = 0
-    """Slots below this number take no part."""
+    """Slots below this number are held out from training, and take no part in this evaluation."""
 
     def participating_slots(self, slots: Iterable[int]) -> list[int]:
         return [slot for slot in slots if slot >= self.held_out]
@@ -139,13 +142,13 @@ class ServerEvaluations(Struct):
                 slot in oldest.metrics_by_slot for slot in oldest.participating_slots(live)
             ):
                 reason = oldest.last_error
-            elif now >= oldest.started_at + wait_s - 1e-9:
+            elif now >= oldest.started_at + wait_s - 1e-9:  # tolerates rounding in the timer's time
                 reason = f"no answer within {wait_s:g} s (evaluation.wait_s)"
             elif len(self.pending) > MAX_OPEN_EVALUATIONS:
                 reason = "the slowest nodes cannot keep up; raise evaluation.every"
             else:
                 break
-            round_number = self.pending.pop(0).call.base.version
+            round_number = self.pending.pop(0).call.base.version  # `base` identifies the evaluated model
             metrics_by_slot = {slot: metrics for slot, metrics in sorted(oldest.metrics_by_slot.items()) if metrics}
             if reason:
                 self.status_note = (
@@ -164,7 +167,8 @@ class ServerEvaluations(Struct):
     def waiting(self, round_log: RoundLog, tasks: Mapping[int, str]) -> Waiting | None:
         """Describe the wait for answers after the last round has closed. Return None before that.
 
-        `tasks` holds the live trainers, by slot.
+        `tasks` holds the live trainers, by slot. `round_log` is the server's record of the rounds, and is `over` once
+        the job has finished or failed.
         """
         if round_log.over or not self.pending or round_log.record(round_log.rounds) is None:
             return None
@@ -218,7 +222,8 @@ class TrainerEvaluations(Struct, omit_defaults=True):
         """Handle any event of the trainer.
 
         `state` is its personalised state, or whatever a user's training code keeps between rounds. The ops get it as
-        their input "own". The tag of each op is its kind, followed by the `_call_key`.
+        their input "own". The tag of each op is its kind, followed by the `_call_key`. An "evaluation model" op
+        reconstructs the model, an "adapted" op scores it after fine-tuning, and an "evaluation" op gives the answer.
         """
         match event:
             case Restored():  # after a restart, the server repeats its calls
@@ -261,6 +266,7 @@ class TrainerEvaluations(Struct, omit_defaults=True):
             for evicted in evicted_calls
             for op_kind in ("evaluation model", "evaluation")
         ]
+        # Without compression, the call has the full model and the digest 0.
         if not call.model.digest and call.model.full_model is not None:
             return [*cancelled, *self._evaluation_ops(call, call.model.full_model, state)]
         self.follower.record_delivery(call.model)
@@ -277,7 +283,7 @@ class TrainerEvaluations(Struct, omit_defaults=True):
         final_params = {}
         if call.base.version == self.last_round:
             adaptation_commands = adaptation_ops(self.adaptation, refs, ("adapted", *_call_key(call)), params)
-            final_params = {FINAL_PARAM: 1}
+            final_params = {FINAL_PARAM: 1}  # differential privacy reserves part of its budget for this evaluation
         return [
             *adaptation_commands,
             RunOp(ops.rate, refs, ("evaluation", *_call_key(call)), {**params, **final_params}),

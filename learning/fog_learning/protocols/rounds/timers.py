@@ -14,7 +14,7 @@ class MultiTimerMachine(Machine, kw_only=True):
     """Keeps the timer set to the earliest wake-up time. A subclass defines `wake_times` and `handle_event`."""
 
     timer_at: float | None = field(default=None, name="alarm")
-    """The time for which the timer is set, in seconds on the job's clock, or None if it is not set."""
+    """The time for which the timer is set, in seconds on the same clock as `now`, or None if it is not set."""
 
     def step(self, event: Event, now: float) -> list[Command]:
         if isinstance(event, TimerFired):

@@ -40,10 +40,10 @@ PERSONALISED_STAR: Final = Method(
     plan=StarSettings,
     # The kinds of participant. There is one trainer for each slot, that is, for each node's part of the data.
     roles=(replace(star.SERVER, talks_to=("trainer",)), Role("trainer", Trainer, bound="slot", talks_to=("server",))),
-    messages=(*star.MESSAGES, *star.CODED_MESSAGES),
+    messages=(*star.MESSAGES, *star.CODED_MESSAGES),  # the coded ones are for jobs with compression
     ops=(*star.OPS, *compression.OPS),  # the tensor computations that the participants request by name
     root="server",  # the role that closes rounds
-    build=star.build,
+    build=star.build,  # creates each participant's initial state
     # The sections that a job file may have.
     sections=(
         "data",
@@ -60,6 +60,6 @@ PERSONALISED_STAR: Final = Method(
     check=check,
     idle=star.idle,  # finds job keys that have no effect
     demands=requirements,  # estimates computation, traffic and memory
-    traffic=traffic,
+    traffic=traffic,  # estimates the bytes that the completed rounds have sent
     summed="train",  # the computation whose outputs the server needs only as a weighted mean
 )

@@ -53,7 +53,10 @@ class HeadChannel(Struct):
     def send_calls(
         self, calls: Mapping[str, Call], children: Mapping[str, Child], subtrees: SubtreeIndex, latest: bool = True
     ) -> list[Command]:
-        """Return the messages that carry `calls`, by member. With `latest`, each replaces an undelivered one."""
+        """Return the messages that carry `calls`, by member. With `latest`, each replaces an undelivered one.
+
+        `children` are the live members, and `subtrees` says which slots lie below each member.
+        """
         return [Send(name, call, latest=latest) for name, call in calls.items()]
 
     def add_update_op(
@@ -69,8 +72,9 @@ class HeadChannel(Struct):
     ) -> tuple[RunOp, Ref | None]:
         """Return the op that checks a member's update, and the member's model.
 
-        The model is None if the op adds the update to `running_sum`, so that the head need not keep it. The update must
-        have the tensors of the weights `template`, except for the layers in `excluded_blocks`.
+        The model is None if the op adds the update to `running_sum` (a reference to a value in this process), so that
+        the head need not keep it. The update must have the same tensor names and shapes as the model `template`, except
+        for the top-level layers named in `excluded_blocks`.
         """
         accept_op = accept_update_op(
             aggregation, (update.weights, update.examples), template, running_sum, tag, excluded_blocks
@@ -173,6 +177,7 @@ class MemberChannel(Struct):
     def receive(self, event: Event, member: ClusterMember, now: float) -> ReceiveResult:
         """Inspect an event before the member handles it."""
         match event:
+            # Take only calls from the member's own head. Only calls with compression have `model` set.
             case Delivered(sender, Call(model=UnsetType()) as call) if member.accepts_from(sender, call):
                 return call
         return None

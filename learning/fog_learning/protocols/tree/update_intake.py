@@ -1,8 +1,8 @@
 """How the head (leader) of a cluster checks its members' updates, and sums or keeps them until the round closes.
 
 In hierarchical federated learning, a member is a trainer or the head of a cluster further down the tree. Its *input* to
-a round is a MemberUpdate, which brings weights, or a Ready, which says that they wait on its node. Either lists the
-slots (the trainers' numbered parts of the data) behind it, and no slot may count twice.
+a round is a MemberUpdate, which brings weights, or a Ready, which says that the member keeps them until asked.
+Either lists the slots (the trainers' numbered parts of the data) that contributed to it, and no slot may count twice.
 
 This code holds only refs (references) to tensors, and returns requests to run ops (named tensor computations) on them.
 """
@@ -57,7 +57,7 @@ class UpdateIntake(Struct):
     last_dispute: str = field(default="", name="dispute")
     """A description of the last dispute about slots, for the user."""
     lost_trainers: LostTrainers | None = field(default=None, name="eras")
-    """In a job that moves examples between nodes, the record of the trainers that were lost."""
+    """In a job that moves examples between nodes, the trainers that the head has declared lost (gone)."""
     observations: dict[int, SlotObservation] | UnsetType = field(default=UNSET, name="showings")
     """The latest response time and update norm of each slot, if the job samples its clients by them."""
     compressed: CompressedHeadChannel | UnsetType = field(default=UNSET, name="coding")
@@ -87,7 +87,7 @@ class UpdateIntake(Struct):
         """
         child = children.get(name)
         if child is not None and not child.is_head:
-            if message.slots.members != (child.slot,):
+            if message.slots.members != (child.slot,):  # `Slots.members` are slot numbers
                 return "it includes slots of other nodes"
             if reason := self.strikes.example_count_error(name, message.examples):
                 return reason
@@ -107,8 +107,9 @@ class UpdateIntake(Struct):
     def record_input(self, message: Ready | MemberUpdate, seconds: float) -> None:
         """Record an input that counts, which arrived `seconds` after the round opened.
 
-        The times that a cluster head reports are shifted so that its slowest slot took `seconds`. In a job that moves
-        examples, it is also recorded which of other nodes' examples (`borrowed_rows`) a trainer has used.
+        A lower cluster's head reports a response time for each of its slots. The same delay is added to all of them, so
+        that the slowest equals `seconds`. In a job that moves examples between nodes, this also records which of other
+        nodes' examples (`borrowed_rows`) a trainer has used.
         """
         if self.observations is not UNSET:
             subtree_observations = {} if message.observations is UNSET else message.observations
@@ -145,7 +146,7 @@ class UpdateIntake(Struct):
         """
         if self.lost_trainers is None:
             return {}
-        if child.slot >= 0:
+        if child.slot >= 0:  # a trainer; a head has the slot -1
             self.lost_trainers.mark_lost(child.slot, round_number, input_counts)
         return dict(self.lost_trainers.lost_by_slot)
 

@@ -42,7 +42,10 @@ AGENT_MODEL_COPIES: Final = 9
 
 
 def state_values(job: JobFile, plan: TeamPlan) -> int:
-    """Return the size of the global state, or that of all observations if only the world's node knows the former."""
+    """Return the number of values in the environment's global state.
+
+    If that is unknown until a node opens the environment, count the values in all agents' observations instead.
+    """
     if spaces := plan.spaces():
         return spaces.state
     return plan.agents * int(prod(job.model["input_shape"]))
@@ -50,6 +53,8 @@ def state_values(job: JobFile, plan: TeamPlan) -> int:
 
 def mixer_flops(job: JobFile, plan: TeamPlan) -> int:
     """Return the FLOPs of one transition's forward pass through the hypernetworks of QMIX."""
+    # The state feeds one layer with `agents` x `mixer_width` outputs and three with `mixer_width` outputs. Each weight
+    # costs 2 FLOPs.
     return 2 * state_values(job, plan) * plan.mixer_width * (plan.agents + 3)
 
 
@@ -76,7 +81,10 @@ def requirements(
     weight_bytes = spec.parameters * value_bytes(job)
     up_bytes, down_bytes = update_bytes(job, plan)
     observation_bytes, action_bytes = _step_bytes(spec)
+    # An update costs as much as UPDATE_PASSES forward passes, plus the optimiser's UPDATE_FLOPS for each parameter.
     flops = UPDATE_PASSES * spec.flops * batch_size + UPDATE_FLOPS * spec.parameters
+    # A phase's `steps` is its fixed overhead, in training steps of the model that nodes are benchmarked with. It grows
+    # with the number of blocks (groups of layers), and `spec.facts()` has one item for each block.
     overhead_steps = (len(spec.facts()) + 1) / BENCHMARK_MODEL_BLOCKS
     cycle: tuple[Phase, ...] = (Phase(AGENT, flops, ops=0, steps=overhead_steps),)
     if plan.updates_via_mixer:
@@ -94,7 +102,8 @@ def requirements(
         averaging_flops = UPDATE_FLOPS * spec.parameters * slots
         averaging_phases.append(Phase(MIXER, averaging_flops, ops=2, to=AGENT, bytes=weight_bytes, cast=True))
     # In a phase, `ops` counts the computations, and `often` its repetitions. `cast` marks a broadcast, and
-    # `saves` counts the checkpoints for which it waits.
+    # `saves` counts the checkpoints for which it waits. The first two phases are the two exchanges of each round
+    # between the mixer and the agents. Shared weights travel in only one of them, so each is charged half.
     round_phases = (
         Phase(MIXER, 0.0, ops=0, to=AGENT, cast=True, often=2),
         Phase(AGENT, 0.0, to=MIXER, bytes=shared_weight_bytes / 2, often=2),
@@ -119,7 +128,7 @@ def requirements(
     state_bytes = OBSERVATION_VALUE_BYTES * state_values(job, plan)
     agent_copies = AGENT_MODEL_COPIES + 1 if plan.meta else AGENT_MODEL_COPIES
     agent_replay_bytes = plan.replay * (2 * observation_bytes + TRANSITION_BYTES)
-    mixer_copies = slots + 3 if plan.share else 0
+    mixer_copies = slots + 3 if plan.share else 0  # one network from each agent, plus a fixed allowance
     mixer_replay_bytes = plan.replay * (2 * state_bytes + TRANSITION_BYTES) if is_qmix else 0
     world_episode_bytes = episode_steps * plan.parallel_episodes * (slots * observation_bytes + state_bytes)
     memory = {
@@ -141,7 +150,7 @@ def traffic(
 
     Return None before the first update, or if episode lengths are unknown.
     """
-    spaces = plan.spaces()
+    spaces = plan.spaces()  # the sizes of the environment's observations, actions, state and episodes
     updates = sum(record.updates for record in records)
     if spaces is None or spaces.ends_early or not updates:
         return None
@@ -150,6 +159,7 @@ def traffic(
     slots = plan.slots
     steps = spaces.steps
     learning_rounds = sum(record.updates > 0 for record in records)
+    # `plan.episodes` counts a round's exploring episodes. `plan.parallel_episodes` also counts those that evaluate.
     reward_and_end_bytes = OBSERVATION_VALUE_BYTES * steps + EPISODE_END_BYTES
     state_bytes = 0
     if plan.mix == "qmix":
@@ -174,7 +184,7 @@ def traffic(
     return TrafficEstimate(
         updates,
         learning_bytes + episode_bytes,
-        None,
+        None,  # there is no formula from a paper to compare with
         "update",
         {title: float(count) for title, count in comparison_bytes.items()},
     )

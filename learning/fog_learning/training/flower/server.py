@@ -79,6 +79,7 @@ class FlowerProject:
             if self._server_app_reference:
                 self._server_start = _run_until_started(
                     _import_reference(self._server_app_reference),
+                    # The run id and node id are placeholders, and the node config and state are empty.
                     Context(1, 1, {}, RecordDict(), dict(self.run_config)),
                 )
         except (Exception, SystemExit) as error:
@@ -102,6 +103,7 @@ class FlowerProject:
         else:
             config = dict(self._server_start.arguments.get(f"{kind}_config") or {})
         if kind == "train":
+            # FedProx also sends the weight of its proximal term.
             config |= proximal_config(self._settings_strategy)
         return config
 
@@ -117,9 +119,11 @@ class FlowerProject:
         if started.strategy is None:
             return {
                 "custom": self._unreadable_server_text(files),
+                # With no strategy to inspect, assume that each component named in the source is used.
                 "private": find_privacy_parts_in_source(files, Path(self._folder), used=True),
             }
         description = describe_strategy(started.strategy, node_count)
+        # Whether the server evaluates the model itself.
         description["evaluates"] |= started.arguments.get("evaluate_fn") is not None
         description["ignored"] += [
             title
@@ -165,6 +169,7 @@ class FlowerProject:
 
 def _run_until_started(server: Any, context: Any) -> _ServerStarted:
     """Run the ServerApp as far as it takes to build its strategy. Flower has no public way to do so."""
+    # An app in the older API has no `@app.main` function. It holds its strategy, or a function that returns it.
     if getattr(server, "_main", None) is None:
         components = server._server_fn(context) if server._server_fn else None
         if components:

@@ -1,12 +1,13 @@
 """Compute the dual prices of the min-cost flow that decides which node processes which training data.
 
 The problem is that of network-aware learning (Tu et al. 2020), and `problem.py` defines it. The prices say what more
-capacity would be worth, and bound how much cheaper than a given plan any other can be.
+capacity would be worth, and bound how much cheaper than a given plan (a choice of where each example goes) any other
+can be.
 
-There are n nodes, L links and T intervals, plus one for points that were sent in the last. A "point" is one training
-example. It is processed where it arrives, sent over a link and processed one interval later, or discarded. A node's
-load G is the number of points that it processes in an interval. Points "carried over" were sent before interval 0. The
-"error cost" prices lost accuracy, and in its `sqrt` form is f (G+1)^(-1/2) for each node and interval.
+There are n nodes, L links and T time intervals. A "point" is one training example. It is processed where it arrives,
+sent over a link and processed one interval later, or discarded. So processing needs one extra interval, T+1 in all. A
+node's load G is the number of points that it processes in an interval. Points "carried over" were sent before interval
+0. The "error cost" prices lost accuracy, and in its `sqrt` form is f (G+1)^(-1/2) for each node and interval.
 
 The flow network's vertices are one source for each interval and node, then one processing vertex for each, and last the
 sink. An arc runs from its tail to its head.
@@ -42,8 +43,11 @@ class CapacityPrices:
 def capacity_prices(problem: MovementProblem, plan: MovementPlan) -> CapacityPrices:
     """Return the shadow prices at an optimal plan. They are 0 wherever capacity is left."""
     load = plan.processed - problem.carried_over()
+    # The network approximates each node's cost piecewise linearly. These breakpoints make it exact within one point of
+    # the plan's load.
     network = build_network(problem, breakpoints_around(problem.free_capacity(), load, 1))
     flows = network.flows_from_plan(problem, plan)
+    # What is saved by taking one point away from each source. The extra last interval has no sources.
     source_savings = -residual_distances(network, flows)[: load.size - problem.nodes].reshape(problem.arrivals.shape)
     processing_vertices = slice(problem.arrivals.size, -1)
     marginal_node_cost = residual_distances(network, flows, to_sink=True)[processing_vertices].reshape(load.shape)
@@ -94,6 +98,7 @@ def relax_distances(
         tails, heads = heads, tails
     order = np.argsort(heads, kind="stable")
     tails, heads, costs = tails[order], heads[order], costs[order]
+    # The arcs are sorted by head, so that `reduceat` can take the minimum over all arcs into each vertex.
     starts = np.flatnonzero(np.diff(heads, prepend=-1))
     reached = heads[starts]
     if not len(starts):
@@ -119,6 +124,8 @@ def lagrangian_relaxation(
     prices = -residual_distances(network, flows)
     node_prices = prices[problem.arrivals.size : -1].reshape(max_loads.shape)
     is_usable = (max_loads > 0) & np.isfinite(node_prices)
+    # `excess` is the cost of processing a point, less its dual price. The load minimises excess * load + f (load +
+    # carried + 1)^(-1/2), and `ideal` is where the derivative of that is 0.
     excess = np.where(is_usable, problem.compute_cost - node_prices, np.inf)
     with np.errstate(divide="ignore", invalid="ignore"):
         ideal = np.where(excess > 0, (problem.error_cost / (2 * excess)) ** (2 / 3) - 1 - carried, max_loads)
@@ -129,10 +136,12 @@ def lagrangian_relaxation(
     best_loads = np.where(node_costs[0] <= node_costs[1], loads[0], loads[1]).astype(np.int64)
     tails, heads = network.tails[: network.first_process_arc], network.heads[: network.first_process_arc]
     costs = np.zeros(len(tails))
-    # Take the problem's transfer costs, because the network's are rounded.
+    # Take the problem's transfer costs, because the network's are rounded. `moves` indexes them by (interval, link).
     costs[network.first_move_arc : network.first_discard_arc] = problem.transfer_cost[network.moves]
+    # Each arc that keeps, moves or discards points is filled if its reduced cost is negative, and is otherwise empty.
     route_costs = network.capacities[: len(tails)] * np.minimum(0, costs - prices[tails] + prices[heads])
     sources = network.supplies > 0
+    # `problem.carried` holds the points carried over by node, and `carried` the same as an array [T+1, n].
     has_carried = problem.carried > 0
     carried_cost = (problem.compute_cost[0, has_carried] * problem.carried[has_carried]).sum()
     supply_cost = (network.supplies[sources] * prices[sources]).sum()

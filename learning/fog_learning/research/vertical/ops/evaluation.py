@@ -1,8 +1,8 @@
 """Evaluates a model of vertical federated learning, and measures each source's contribution to it.
 
-Each source is a node that sees some features (its view) of the same examples, and is known by its number, its slot. It
-runs a branch, its own copy of the model's first layers. Segments run the shared layers after them, and segment 0 may
-begin with a junction layer, a linear layer with one group of columns for each source.
+Each source is a node that sees one part (its view) of the same examples, and is known by its number, its slot. It runs
+a branch, its own copy of the model's first layers, whose outputs are its features `z`. Segments run the shared layers
+after them, and segment 0 may begin with a junction layer, a linear layer with one group of columns for each source.
 
 `joint_rate` is an op, a computation that a `task` (a participant of the job) requests by name. It maps named `inputs`
 and scalar `params` to named outputs and metrics. The `backend` holds this node's model and data.
@@ -39,14 +39,16 @@ from fog_learning.training.local_loop import compute_metrics
 
 
 def joint_rate(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Evaluate the model with the sources whose `branch{slot}` is among the inputs.
+    """Evaluate the model with the sources whose weights, `branch{slot}`, are among the inputs.
 
-    It uses the test set in their views or, if `rows` is given, those labelled examples and their features `held{slot}`.
+    By default it computes each source's features from this node's test set. If the input `rows` is given, that holds
+    the labels of held-out examples, and `held{slot}` holds the features that each source has computed for them.
+
     It reports the metrics, the mean loss and the number of examples. With `worth` = 1 it also reports two measures of
     each source's contribution: how much worse the primary metric is without the source (its added value), and its share
     of the norms of the junction layer's columns.
     """
-    slots = suffix_numbers(inputs, "branch")
+    slots = suffix_numbers(inputs, "branch")  # such as 2 for "branch2"
     segments = [
         (segment_of(backend, segment_number, training=False), inputs[f"segment{segment_number}"])
         for segment_number in suffix_numbers(inputs, "segment")
@@ -97,6 +99,7 @@ def _batches_from_test_set(backend: TensorBackend, inputs: dict[str, Any], slots
     first_slot_rows = rows[slots[0]]
     batch_size = evaluation_batch_size(backend)
     batches = [slice(start, start + batch_size) for start in range(0, len(first_slot_rows), batch_size)]
+    # `take` returns a batch as (inputs, targets).
     features = [
         {
             slot: forward_in_eval_mode(branches[slot], inputs[f"branch{slot}"], rows[slot].take(batch)[0])
@@ -114,6 +117,7 @@ def _batches_from_test_set(backend: TensorBackend, inputs: dict[str, Any], slots
 def _batches_from_sources(backend: TensorBackend, inputs: dict[str, Any], slots: list[int]) -> _EvaluationBatches:
     """Batch the features that the sources sent. Raise OpError unless they match the labels in number."""
     labels = inputs["rows"]["labels"].to(backend.device, backend.dtype if backend.job.regression else torch.int64)
+    # `wire` is the codec with which the sources encoded their features.
     held_out_features = {
         slot: unpack_activations("z", inputs[f"held{slot}"], backend, vertical_model_of(backend).wire) for slot in slots
     }
