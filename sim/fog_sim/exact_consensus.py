@@ -17,7 +17,7 @@ from fog_learning.core.backend import OpResult
 from fog_learning.training.backends.torch import TorchBackend
 
 MEASURED_BYTES: Final = 1 << 28
-"""The memory limit for values that are kept after measuring, since a server that restarts measures them again."""
+"""The memory for full values whose error is already measured. They are kept, as a restarted server measures again."""
 
 
 class ExactBackend(TorchBackend):
@@ -34,6 +34,7 @@ class ExactBackend(TorchBackend):
         """The values whose error has been measured, with the oldest first."""
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
+        # The param and the metric `exact` are 1 if a sketch is the full value, as it is for a very small model.
         match op:
             case "spread" if not int(params.get("exact", 0)):
                 digests = [self._sketch_digest(inputs[f"sketch{i}"]) for i in range(len(inputs))]
@@ -51,7 +52,7 @@ class ExactBackend(TorchBackend):
     def _full_value(self, digest: bytes) -> Any:
         """Return the value behind a sketch.
 
-        Raises OpError if it has been evicted, because falling back to a bound would pass that off as an exact error.
+        Raises OpError if it has been evicted, because an estimate from the sketches would be mistaken for exact.
         """
         full_value = self._unmeasured.pop(digest, None) or self._measured.pop(digest, None)
         if full_value is None:

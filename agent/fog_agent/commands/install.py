@@ -58,6 +58,7 @@ def plan_files(config: AgentConfig, config_path: Path, prefix: Path = Path("/"))
     if config.http.enabled and 0 < config.http.port < 1024:
         raise ConfigError(f"{config_path}: http.port: the service may not open ports below 1024; choose a higher one")
     files = UNIT.plan_files(config_path, CREDENTIAL_KEYS, prefix)
+    # The unit hides folders such as /home and /tmp, so data sets and weight files in them must be mounted explicitly.
     paths = sorted({Path(name).expanduser() for name in (*config.datasets.values(), *config.weights.values())})
     files |= UNIT.plan_drop_in(
         "paths", (f'BindReadOnlyPaths="{path}"' for path in paths if is_hidden_from_services(path))
@@ -66,7 +67,7 @@ def plan_files(config: AgentConfig, config_path: Path, prefix: Path = Path("/"))
     stop_timeout_s = config.drain_s + config.stop_s + STOP_MARGIN_S
     if stop_timeout_s > UNIT_STOP_TIMEOUT_S:
         files |= UNIT.plan_drop_in("stop", [f"TimeoutStopSec={stop_timeout_s:.0f}"])
-    # A sensor's drop-in grants more access, so it is added only if the configuration names that sensor.
+    # `energy.reader` may name a power sensor. That sensor's drop-in grants more access, so it is added only then.
     for name in (*_board_drop_ins(prefix), config.energy.reader):
         template = unit_templates().get(f"boards/{name}.conf", "")
         _, _, service_section = template.partition("[Service]\n")

@@ -114,7 +114,10 @@ LOG_TAIL_LINES: Final = 3
 
 
 class WorkerReported(Struct, frozen=True):
-    """A worker has sent a report. If it is `urgent`, the coordinator should get it at once."""
+    """A worker has sent a report. If it is `urgent`, the coordinator should get it at once.
+
+    `link` holds the worker's measurements of its connection to the broker.
+    """
 
     job: str
     state: WorkerState
@@ -179,7 +182,7 @@ class WorkerProcesses:
         `http` holds the settings of its HTTP server, if the job takes requests here.
         """
         config = self._config
-        setup = WorkerSetup(
+        setup = WorkerSetup(  # the first frame that the worker gets
             node=config.node,
             site=config.site,
             tier=config.tier,
@@ -197,19 +200,19 @@ class WorkerProcesses:
             chunk_bytes=config.chunk_bytes,
             memory_bytes=config.memory_mb * 1_000_000 or memory_bytes()[0],  # with no limit, the machine's total
             sd_card=on_sd_card(config, self._state_dir),
-            rows=config.policy.rows,
+            rows=config.policy.rows,  # the nodes with which this one may exchange data samples
             privacy_budgets=config.policy.privacy_budgets,
-            max_row_share=config.policy.max_row_share,
-            withhold=config.policy.withhold,
+            max_row_share=config.policy.max_row_share,  # of the examples in a secure aggregate
+            withhold=config.policy.withhold,  # the statistics that must not leave the node
             backend=config.backend,
-            duty=config.duty,
+            duty=config.duty,  # the fraction of the time in which the worker may compute
             shares_machine=config.shares_machine,
             metrics=config.metrics,
             power=config.energy.power_model(config.tier),
             log_level=config.log_level,
             http=http,
-            providers=config.providers,
-            capture=config.policy.capture,
+            providers=config.providers,  # of ONNX Runtime
+            capture=config.policy.capture,  # which inference requests may be stored for labelling
         )
         try:
             (self._state_dir / "logs").mkdir(parents=True, exist_ok=True)
@@ -235,7 +238,7 @@ class WorkerProcesses:
                 worker.throttle(throttle)
 
     def set_link_limits(self, limits: LinkLimits) -> None:
-        """Apply link limits to all workers, including those that start later."""
+        """Limit the use of the node's network connection for all workers, including those that start later."""
         self._link_limits = limits
         for worker in self._running.values():
             worker.set_link_limits(limits)
@@ -371,6 +374,7 @@ class _WorkerProcess:
         is_foglearn_output = exit_code == EXIT_NEEDS_FULL_WORKER or not self._runs_user_code
         quotes_log = bool(hint) and exit_code != -signal.SIGKILL
         if not quotes_log or (is_foglearn_output and not self._log.private):
+            # After a signal, quoted strings and numbers in the hint are masked.
             return hint if exit_code >= 0 else without_values(hint)
         withheld_errors.record(
             Path(self._setup.state_dir), self._setup.job, f"its worker ended: {exit_reason(exit_code, hint)}"

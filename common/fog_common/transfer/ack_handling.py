@@ -31,10 +31,10 @@ def apply_ack(outbox: Outbox, now: float, connection: PeerConnection, ack: Ack) 
     is_newest_ack = ack.number > connection.last_ack
     if is_newest_ack:
         connection.last_ack = ack.number
-        connection.granted_window = max(1, ack.granted_window)
+        connection.granted_window = max(1, ack.granted_window)  # how many frames may be in flight
         connection.peer_info.down_bytes_per_s = ack.down_bytes_per_s
     connection.probing = False
-    outbox.ready_connections[connection.peer] = connection
+    outbox.ready_connections[connection.peer] = connection  # it may have something to send now
     answers_latest_probe = is_newest_ack and connection.last_probe > 0 and ack.last_probe == connection.last_probe
     # Every frame before the probe that the Ack answers has arrived or is lost. Later frames may still be in flight,
     # so it means nothing if the peer does not know them.
@@ -50,11 +50,12 @@ def apply_ack(outbox: Outbox, now: float, connection: PeerConnection, ack: Ack) 
         answered = is_newest_ack and flow.ask_first and _answers_offer(ack, flow)
         probe_position = connection.probe_positions.get(blob_state.number, 0) if answers_latest_probe else 0
         newest_serial = _apply_blob_state(now, connection, flow, mask, is_newest_ack, answered, probe_position)
-        # If the blob reached the peer by another path, our chunks and all frames before them may still be in flight.
+        # DONE without `contiguous_chunks` (those received before the first gap) means that the blob reached the peer
+        # by another path. Our chunks and all frames before them may then still be in flight.
         if blob_state.status != frames.DONE or blob_state.contiguous_chunks:
             acked_serial = max(acked_serial, newest_serial)
     for state in ack.messages:
-        message = connection.messages.get((state.stream, state.seq))
+        message = connection.messages.get((state.stream, state.seq))  # this pair is the message's id
         if message is not None:
             # If the message was offered more than once, this may answer an earlier offer (Karn's rule).
             if state.status != frames.UNKNOWN and message.offer_count == 1:
@@ -166,6 +167,9 @@ def _apply_message_state(
 
     An offer carries the sender's *view*, the version number of the job's placement of tasks. A message that is refused
     for a stale view is kept, and is offered again once the sender has a newer view.
+
+    `pending_offers` have yet to be sent, whereas `unanswered_offers` are sent but not acknowledged. `stall_s` is the
+    length of the silence after which the sender probes.
     """
     connection = message.connection
     match state.status:
@@ -199,8 +203,9 @@ def _apply_message_state(
             message.backoff_s = min(outbox.limits.stall_max_s, max(outbox.limits.stall_s, 2 * message.backoff_s))
             outbox.set_deadline(connection, message, now + message.backoff_s)
             for flow in message.flows:
-                if flow.ref_count == 1 and flow.broadcast_pass is None:
+                if flow.ref_count == 1 and flow.broadcast_pass is None:  # no other message or peer shares it
                     flow.restart(ask_first=True)
+        # The peer does not know the message (UNKNOWN), or has dropped it because it did not know the sender (LOST).
         case frames.UNKNOWN | frames.LOST if is_newest_ack and message.id not in connection.pending_offers:
             outbox.requeue(message)
             for flow in message.flows:

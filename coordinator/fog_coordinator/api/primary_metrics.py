@@ -29,7 +29,8 @@ def primary_metrics_of(entry: JobEntry) -> tuple[PrimaryMetric, ...]:
     """Return the job's primary metrics, the most important first.
 
     There are none for an ended job whose file this version cannot read. A Learner need not return a metric that its job
-    does not name, so such a metric is included only once a round has it.
+    does not name, so such a metric is included only once a round has it. If that leaves none, the method's last metric
+    is returned.
     """
     try:
         file = entry.file
@@ -54,13 +55,15 @@ def missing_metric_problems(entry: JobEntry) -> list[str]:
         learner.resolved_metrics.items(), primary_metrics_of(entry), strict=False
     ):
         is_training_metric = name.startswith(TRAIN_PREFIX)
+        # Every round has training metrics. The others are due after the first evaluation, and at the latest when the
+        # last round has closed.
         due_after_round = 0 if is_training_metric else min(first_evaluated_round, entry.job.rounds - 1)
         if primary_metric.name not in entry.history.metric_names and entry.history.newest_round > due_after_round:
             if metric.formula:
                 reason = "its formula divides by zero, or reads a name that no node returns"
             else:
                 reason = "no node has returned it"
-            if entry.file.privacy.secure:
+            if entry.file.privacy.secure:  # secure aggregation hides a metric that too few nodes contribute to
                 reason += f", or too few have ({METRIC_RULE})"
             lines.append(
                 f"learner.metrics: {name} has no value in any round: {reason}; "

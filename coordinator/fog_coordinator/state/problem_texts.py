@@ -16,7 +16,7 @@ from fog_common.wire.text import format_list, mask_paths_and_numbers
 MAX_TEXT_CHARS: Final = 10_000
 """The longest text for a user, who could otherwise be shown every node of a large fleet.
 
-A row of the coordinator's database with a longer text could not be read back.
+These texts are also stored in the coordinator's database, whose rows cannot be decoded if a text is far too long.
 """
 MAX_NAMED_NODES: Final = 3
 """Up to this many nodes with the same problem are all named. Of more nodes, only the first two are."""
@@ -52,7 +52,7 @@ class SimilarProblems:
     """Nodes whose error texts differ at most in paths and numbers. The text of the first node stands for all."""
 
     def __init__(self, node: str, text: str) -> None:
-        self.nodes = {node: None}
+        self.nodes = {node: None}  # used as an ordered set
         self._first_text = text
         self._texts_differ = False
 

@@ -274,7 +274,7 @@ def _check_message_size(client: Client) -> Check:
     return Check(
         "message size",
         "failed",
-        f"the broker drops messages of {size * 2} B",
+        f"the broker drops messages of {size * 2} B",  # the last size that was tried
         "raise its limit (message_size_limit in mosquitto.conf)",
     )
 

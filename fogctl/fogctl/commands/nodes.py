@@ -55,7 +55,7 @@ def list_(session: Session) -> None:
             _format_date(node.certificate_ends_at),
             _labels_text(node.labels) or "-",
             ", ".join(node.jobs) or "-",
-            format_duration(reply.now - node.since),
+            format_duration(reply.now - node.since),  # how long it has been in this state
             re.sub(r"^\w+ for [^:]+: ", "", node.note),  # drops the prefix 'STATE for DURATION: '
         )
         for node in reply.nodes
@@ -76,7 +76,7 @@ def list_(session: Session) -> None:
         "since",
         "note",
     )
-    optional_columns = (
+    optional_columns = (  # a narrow terminal drops these, in this order
         "torch",
         "cores",
         "memory",
@@ -185,6 +185,7 @@ def revoke(session: Session, node: NodeArgument) -> None:
         reply = client.ask(RevokeNode(validate_id(node, "node")))
         deadline = time.monotonic() + BROKER_BLOCK_TIMEOUT_S
         # `barred` says whether the broker blocks the node yet. It is None if the coordinator cannot manage the broker.
+        # The request can be repeated, which is how we poll for that.
         while reply.barred is False and time.monotonic() < deadline:
             client.process_next_event(time.monotonic() + 0.1)
             reply = replace(reply, barred=client.ask(RevokeNode(node)).barred)
@@ -281,7 +282,7 @@ def node_detail_lines(reply: NodeDetails) -> list[str]:
             f"  job {worker.job}: {worker.phase}, {tasks or 'no tasks'}, "
             f"memory {format_bytes(worker.gauges.get('rss_bytes'))}"
         )
-        if worker.provider:
+        if worker.provider:  # the ONNX Runtime execution provider of a served model
             lines.append(f"    {provider_text(worker.provider, worker.provider_note)}")
         lines += [f"    {problem}" for problem in worker.problems]
     for source, joules in sorted(reply.energy_j.items()):

@@ -1,4 +1,4 @@
-"""`fogctl plan` shows where a job's tasks would run and what a step would cost, without submitting the job.
+"""`fogctl plan` shows where a job's tasks would run and what a training step would cost, without submitting it.
 
 A task is one instance of a role, such as server or trainer, on one node. Nodes have a tier (thing, edge, fog or cloud)
 and a site (their local network). The coordinator compares the possible placements with a cost model, and this module
@@ -56,20 +56,25 @@ def plan(
 
 
 def _plan_lines(reply: DryRun) -> Iterator[str]:
+    """Yield the lines to print.
+
+    `reply.choice` is the best placement with its predicted costs. `reply.automatic` says that the job lets the
+    coordinator choose by cost.
+    """
     criterion = f"by {reply.objective}" if reply.automatic else "by tier (no `placement` section)"
     if reply.choice:
         yield f"{reply.name} ({reply.method}), placed {criterion}"
     else:
         yield f"{reply.name} ({reply.method}): {reply.note}"
     yield from format_table(("task", "nodes", "tier", "site"), _task_rows(reply.tasks), indent="  ")
-    if reply.waits_for:
+    if reply.waits_for:  # other jobs
         yield f"  it would wait for {', '.join(reply.waits_for)}"
-    if reply.unknown:
+    if reply.unknown:  # nodes that the job needs
         yield (
             f"  it would wait for {', '.join(reply.unknown)}, which the coordinator does not know: "
             "see `fogctl node list`"
         )
-    yield from (f"  {line}" for line in reply.tree)
+    yield from (f"  {line}" for line in reply.tree)  # sentences on an automatically chosen aggregation tree
     if reply.heads_with_data:  # a sentence on aggregating nodes that also train
         yield f"  {reply.heads_with_data}"
     for refusal in reply.rows_stay:  # the job would move samples between nodes, but these moves are not allowed
@@ -84,6 +89,7 @@ def _plan_lines(reply: DryRun) -> Iterator[str]:
             if reply.waiting_bytes
             else ""
         )
+        # The replica holder is the node that keeps a copy of the server's checkpoints.
         yield (
             "  disk: "
             f"{reply.checkpoint_bytes / 1e6:.0f} MB each on the server and its replica holder{pending_updates_text}"
@@ -116,7 +122,7 @@ def _plan_lines(reply: DryRun) -> Iterator[str]:
             f"  dominated by messaging: a step takes {format_step_time(reply.choice.messaging_s)} even with empty "
             "messages, so its time is a rough figure"
         )
-    if (faster := reply.with_placement) is not None:
+    if (faster := reply.with_placement) is not None:  # a plan that a `placement` section would allow
         saved_percent = 100 * (1 - faster.step_s / reply.choice.step_s)
         if saved_percent >= 1:
             yield (
@@ -125,7 +131,7 @@ def _plan_lines(reply: DryRun) -> Iterator[str]:
             )
     if reply.choice.guessed:
         yield f"  not measured yet, guessed by tier: {_guessed_values_text(reply.choice.guessed)}"
-    if reply.choice.assumed:
+    if reply.choice.assumed:  # power figures that are not configured
         yield "  energy is based on assumed figures (set your own under `energy:` in the agent's configuration):"
         yield from (f"    {assumption}" for assumption in reply.choice.assumed)
 

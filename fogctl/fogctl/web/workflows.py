@@ -100,13 +100,17 @@ def submit_job(context: OperationContext, arguments: JobText) -> JobSubmitted:
 
 
 def _parse_job(text: str) -> tuple[dict[str, Any], tuple[str, ...]]:
-    """Parse the text of a job file, and return the job as a dictionary with the warnings about it."""
-    document = config.compose(text, DOCUMENT_NAME)
+    """Parse the text of a job file, and return the job as a dictionary with the warnings about it.
+
+    Raises ConfigError if the job is invalid, or could never start (`require_startable`).
+    """
+    document = config.compose(text, DOCUMENT_NAME)  # parsed YAML that remembers the line of each key
     _reject_local_references(document, document.root)
     job = job_from_document(document, require_startable=True)
     spec = job_spec(job)
     # Check again, because parsing may have filled in a project folder that it found in the working directory.
     _reject_local_references(document, spec)
+    # The nodes are not known here, so do not assume a flat fleet, in which all have the same tier and site.
     warnings = collect_warnings(document, job, is_flat_fleet=False)
     return spec, tuple(warning.replace(f"{DOCUMENT_NAME}:", "line ", 1) for warning in warnings)
 
@@ -172,6 +176,7 @@ def infer(context: OperationContext, arguments: Samples) -> dict[str, Any]:
     folder = f"{context.folder}/"  # removed from errors and notes, so that they show only the name of the user's file
     with context.gateway.client() as client:
         try:
+            # The empty string is the request's id, which is optional.
             predictions = query_served_model(client, arguments.model, [str(file)], arguments.node, "", client.timeout_s)
         except ConfigError as error:
             raise ConfigError(str(error).replace(folder, "")) from None

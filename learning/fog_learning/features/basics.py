@@ -30,7 +30,8 @@ MAX_KEPT_MODELS: Final = 10
 DATASET_ONLY_KEYS: Final = ("loss", "privacy")
 """The keys of the job file that only methods with a data set read."""
 
-# These features have no rules of their own. They exist so that a method can refuse them by name.
+# A Feature is something that a job can ask for, given by its key in the job file and its title in the reference. These
+# have no validation rules of their own. They exist so that a method can refuse them by name.
 CUSTOM_MODULE: Final = Feature(
     "model", "Custom module", when=lambda job: is_custom_model(job.model), name="custom_module"
 )
@@ -67,7 +68,7 @@ def check_sections(job: JobFile) -> None:
     if (
         job.placement is not None
         and not OBJECTIVES[job.placement.objective].uses_weights
-        and job.placement.weights != Prices()
+        and job.placement.weights != Prices()  # the default weights
     ):
         weighted_objectives = " or ".join(name for name, objective in OBJECTIVES.items() if objective.uses_weights)
         raise ConfigError(
@@ -122,6 +123,7 @@ def unread_keys(job: JobFile) -> Iterator[IneffectiveKeys]:
         yield IneffectiveKeys("evaluation", ("holdout",), f"only where: federated reads it, this is {evaluation.where}")
     if evaluation.where != "central":
         yield IneffectiveKeys("evaluation", ("by",), f"only where: central reads it, this is {evaluation.where}")
+    # `job.rounds` is the section for asynchronous rounds, and is None if they are synchronous.
     if evaluation.by == "root" and (evaluation.where != "federated" or job.rounds is None):
         yield IneffectiveKeys(
             "evaluation", ("wait_s",), "only by: data_node reads it, and where: federated in asynchronous rounds"
@@ -154,8 +156,9 @@ def check_unread_keys(job: JobFile) -> None:
 
 def check_limits(job: JobFile) -> None:
     _check_keep_every(job.evaluation, job.train.rounds)
-    slots = job.stated_slots
+    slots = job.stated_slots  # 0 if the job takes all matching nodes
     limit = job.data.train_limit
+    # With `data.views`, each node sees its own view of all examples, so they are not divided.
     if not (job.data.local or job.data.views) and limit is not None and slots > limit:
         raise ConfigError(
             f"data.train_limit: {limit} examples cannot be divided over {slots} nodes; raise it or lower nodes.count"
@@ -172,6 +175,7 @@ def _check_keep_every(evaluation: Evaluation, rounds: int) -> None:
             f"expected a multiple of evaluation.every ({evaluation.every}), got {keep_every}"
         )
     if (rounds - 1) // keep_every > MAX_KEPT_MODELS:
+        # The smallest value that keeps at most MAX_KEPT_MODELS models.
         min_keep_every = (rounds - 1) // (MAX_KEPT_MODELS + 1) + 1
         min_keep_every += -min_keep_every % evaluation.every  # round up to a multiple
         raise ConfigError(

@@ -45,13 +45,13 @@ class Metric(Struct, frozen=True, forbid_unknown_fields=True):
 class LearnerSection(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     factory: Reference = field(default="", name="import")
     """Your Learner, as `"module:Name"`. It is a subclass of `foglearn.Learner`, or a function that returns one, and is
-    called with the context and `arguments`.
+    called with the context (facts about the node and the job) and `arguments`.
     """
     flower: Reference = ""
     """A Flower `ClientApp`, `NumPyClient` or `client_fn` to run instead of `import`, as `"module:name"`."""
     arguments: dict[str, Any] = {}
-    """Keyword arguments for the Learner. For `flower` they are `run_config`, `node_config`, `initial`, and for serving
-    `module`, `example_input`, `classes`, `features`, `image` and `sound`.
+    """Keyword arguments for the Learner. For `flower` they are `run_config`, `node_config`, `initial` (a function that
+    returns the initial weights), and for serving `module`, `example_input`, `classes`, `features`, `image` and `sound`.
     """
     config: dict[str, Any] = {}
     """Values that the Learner receives in every round as `round.config`."""
@@ -66,9 +66,10 @@ class LearnerSection(Struct, frozen=True, forbid_unknown_fields=True, omit_defau
     """The folder with your code, relative to the job file. It is sent to the nodes. If it is left out, the job file's
     folder is used if the module is there, and otherwise the module must be installed on the nodes.
     """
-    # `str` is checked below: msgspec 0.22 corrupts memory when it frees the union of a text with a pattern and a list.
+    # A single name is typed as a plain `str`, and `__post_init__` checks its pattern. msgspec 0.22 corrupts memory
+    # when it frees a union of a list and a `str` that has a pattern.
     weights: str | Annotated[tuple[models.ModelReference, ...], Meta(max_length=MAX_WEIGHT_FILES)] = ()
-    """Pretrained weights from the registry, as `NAME:N` or `NAME:TAG`, or a list of these. On a node,
+    """Pretrained weights from the model registry, as `NAME:N` or `NAME:TAG`, or a list of these. On a node,
     `context.weights(NAME)` returns the path of the file.
     """
     shipped: ShippedProject | None = None
@@ -89,7 +90,7 @@ class LearnerSection(Struct, frozen=True, forbid_unknown_fields=True, omit_defau
         force_setattr(self, "metrics", normalised_metrics)
         if isinstance(self.weights, str):
             for _, problem in find_problems(self.weights, models.ModelReference, ()):
-                raise ValueError(f"weights: {problem}")
+                raise ValueError(f"weights: {problem}")  # only the first problem is reported
         names = [reference.partition(":")[0] for reference in self.weight_references]
         if duplicate_name := next((name for name in names if names.count(name) > 1), ""):
             raise ValueError(

@@ -91,9 +91,9 @@ def outline_blocks(module: nn.Module, input_shape: Shape) -> tuple[BlockFacts, .
 def extract_segment(
     module: nn.Module, input_shape: Shape, first: int, last: int | None, training: bool = True
 ) -> nn.Module:
-    """Return a copy of blocks `first` to `last - 1`, or to the end if `last` is None.
+    """Return one stage: a copy of blocks `first` to `last - 1`, or to the end if `last` is None.
 
-    A part that is cut out stays permanently in the mode that `training` selects.
+    A stage that is cut out stays permanently in the mode that `training` selects.
 
     Raises:
         ConfigError: The module cannot be cut there.
@@ -112,7 +112,7 @@ def extract_segment(
 def split_module(
     module: nn.Module, input_shape: Shape, cut_before: list[str], training: bool = True
 ) -> list[nn.Module]:
-    """Split the module before each block in `cut_before`, and verify the parts. Raise `ConfigError` on failure."""
+    """Split the module before each block in `cut_before`, and verify the stages. Raise `ConfigError` on failure."""
     make_pipeline, split_point = _import_splitter()
     _check_batch_independence(module, input_shape)
     full_module = copy.deepcopy(module).train(training)
@@ -283,6 +283,7 @@ def _check_weights(full_module: nn.Module, stages: list[nn.Module], cut_descript
         shared_names = sorted(name for name in all_names if sum(name in names for names in names_by_stage) > 1)
     if shared_names:
         raise ConfigError(f"the module cannot be cut before {cut_description}: {shared_names[0]} is used on both sides")
+    # By default `named_parameters` lists a tensor only once, so the names that it omits are those of tied weights.
     tied = {name for name, _ in full_module.named_parameters()} ^ all_names
     if tied:
         raise ConfigError(f"the module cannot be cut: {min(tied)} is another name of a weight (tied weights)")

@@ -24,7 +24,7 @@ def gpu_problem(torch: Any, requested: str) -> str | None:
     if not torch.cuda.is_available():
         if requested == "cuda":
             return "nodes.device is cuda, but torch finds no CUDA device on this node; use auto or cpu"
-        return unused_gpu_warning(torch.version.cuda is not None)
+        return unused_gpu_warning(torch.version.cuda is not None)  # the argument: was torch built with CUDA?
     outcome = "cuda, but" if requested == "cuda" else "auto and this job computes on the CPU:"
     return (
         f"nodes.device is {outcome} torch {torch.__version__} finds a GPU "
@@ -42,7 +42,7 @@ def uses_gpu(torch: Any, requested: str) -> bool:
 def _probe_gpu_error(torch: Any) -> str | None:
     """Try the GPU. A torch without kernels for it reports it as available, and then fails in every operation."""
     try:
-        # Avoid a matrix product, which would fix the settings of cuBLAS too early.
+        # A matrix product would initialise cuBLAS before CUBLAS_WORKSPACE_CONFIG is set for deterministic results.
         torch.ones(2, device="cuda").add(1).sum().item()
     except Exception as error:
         return str(error).strip().partition("\n")[0][:MAX_CAUSE_CHARS] or type(error).__name__

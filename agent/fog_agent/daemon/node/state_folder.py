@@ -51,7 +51,7 @@ def assign_port(
     used_ports = {
         job_port.port for name, job_port in ports.items() if name in serving_jobs and job_port.configured == base_port
     }
-    candidates = count(base_port) if base_port else iter(free_port, 0)
+    candidates = count(base_port) if base_port else iter(free_port, 0)  # the latter calls free_port() endlessly
     port = next(port for port in candidates if port not in used_ports)
     other_ports = {name: job_port for name, job_port in ports.items() if job_port.port != port}
     return other_ports | {job: JobPort(port, base_port)}
@@ -80,7 +80,7 @@ class StateDir:
             self.submission_times = read_state(folder / SUBMISSION_TIMES_FILE, dict[str, float]) or {}
             """For each job name, the submission time of the job whose files are here."""
             self._ports = read_state(folder / PORTS_FILE, dict[str, JobPort]) or {}
-            self.read_incarnations()
+            self.read_incarnations()  # only to raise FormatError now if a newer version wrote that file
         except FormatError:
             self.close()
             raise
@@ -152,7 +152,7 @@ class StateDir:
         self.submission_times[job] = submitted_at
 
     def port_for(self, job: str, base_port: int, serving_jobs: Collection[str]) -> int:
-        """Return the HTTP port of a serving job, and store it for the next start unless the disk is full."""
+        """Return the HTTP port of a job that serves a model. Store it for the next start unless the disk is full."""
         known_ports = {name: job_port for name, job_port in self._ports.items() if name in self.submission_times}
         self._ports = assign_port(known_ports, job, base_port, serving_jobs)
         with contextlib.suppress(OSError):

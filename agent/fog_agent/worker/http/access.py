@@ -65,6 +65,7 @@ def server_tls_context(config: HttpConfig) -> ssl.SSLContext | None:
         return None
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     try:
+        # With an empty password, an encrypted key fails instead of making OpenSSL prompt for one.
         context.load_cert_chain(credential_path(config.tls_cert), credential_path(config.tls_key), password="")
     except OSError as error:
         raise ConfigError(

@@ -63,7 +63,7 @@ def next_example(store: CaptureStore, body: bytes) -> bytes:
         keys = [row.key for row in store.rows("unlabelled", len(skipped) + 1) if row.key not in skipped]
         inputs_by_key = store.inputs(keys[:1])
         signature = store.signature()
-        state = store.state(0)
+        state = store.state(0)  # only its row counts are needed, so the model version does not matter
     except (msgspec.MsgspecError, ValueError):
         raise HttpError("bad_input", "expected a JSON list of the keys to skip") from None
     except FogError as error:
@@ -72,7 +72,7 @@ def next_example(store: CaptureStore, body: bytes) -> bytes:
     if inputs_by_key and signature is not None:
         columns = {spec.name: served_columns for spec, served_columns in column_inputs(signature)}
         row_by_input = {tensor.name: tensor_array(tensor)[0, ...] for tensor in inputs_by_key[keys[0]]}
-        if signature.declared_input:
+        if signature.declared_input:  # the model's author has declared how an image or a sound is scaled
             inputs = [_render_declared_media(row, signature.declared_input) for row in row_by_input.values()]
         else:
             inputs = [_render_input(row, columns.get(name, ())) for name, row in row_by_input.items()]
@@ -90,7 +90,7 @@ def _render_declared_media(row: np.ndarray[Any, Any], declared: DeclaredImage | 
     file = BytesIO()
     with wave.open(file, "wb") as writer:
         writer.setparams((1, 2, declared.rate, 0, "NONE", ""))  # one channel of uncompressed 16-bit samples
-        lowest_value, _ = declared.scale
+        lowest_value, _ = declared.scale  # -1 or -32768
         samples = row.astype(float) * (32768 / -lowest_value)
         writer.writeframes(samples.round().clip(-32768, 32767).astype("<i2").tobytes())
     return {"wav": file.getvalue()}

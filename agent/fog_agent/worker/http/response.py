@@ -32,10 +32,10 @@ def model_metadata(served_versions: ServedVersions, signature: Signature) -> dic
         class_outputs.append({"name": CLASS_OUTPUT, "datatype": "BYTES", "shape": signature.outputs[0].shape[:1]})
     parameters = {
         "classes": signature.classes,
-        "features": signature.features,
-        "columns": signature.columns,
+        "features": signature.features,  # the names of the input's columns
+        "columns": signature.columns,  # their types, unless all are plain numbers
         "windows": signature.windows,  # how a client cuts a time series into samples
-        "image": signature.any_image,
+        "image": signature.any_image,  # this and the next two are set if the node itself decodes such inputs
         "sound": signature.sound,
         "text": signature.text,
     }
@@ -80,6 +80,7 @@ def encode_answer(
     `signature` belongs to the model version that answered. A caller that has numpy can pass a faster `argmax`.
     """
     tensors = {tensor.name: tensor for tensor in answer.outputs}
+    # Maps each output's name to whether it is wanted as binary data. If the request names none, all are returned.
     requested_outputs = request.outputs or dict.fromkeys(
         [*tensors, CLASS_OUTPUT] if _has_class_output(signature) else tensors, request.binary
     )
@@ -92,6 +93,7 @@ def encode_answer(
             data = tensor.data if binary else to_json(tensor)
         else:  # the extra output CLASS_OUTPUT
             if label := signature.label:
+                # `to_json` gives JSON text in a msgspec.Raw. Encoding and decoding that turns it into a list.
                 label_values = msgspec.json.decode(msgspec.json.encode(to_json(tensors[label.output])))
                 class_names = label.class_names(label_values, signature.classes)
             else:

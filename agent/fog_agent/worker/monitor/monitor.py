@@ -54,7 +54,8 @@ FetchSample = Callable[[int], tuple[RequestSample | None, ServedVersions, Deploy
 """A function that returns a random sample of the requests answered since its last call, and what is served now.
 
 Its argument limits the size of the next sample. ServedVersions are the loaded model versions, and the Deployment is
-what the coordinator wants served: an `active` version and, during a rollout, a `standby` one.
+what the coordinator wants served: an `active` version and, during a rollout, a `standby` one. The version that
+answers requests is `default_version` in ServedVersions, and `active_version` in a ServingState.
 """
 
 
@@ -129,7 +130,7 @@ class Monitor:
             raise HttpError("queue_full", "too many labels wait; send them again, several in one list")
         feedback = parse_feedback(body)
         future = Future[tuple[int, bytes]]()
-        future.set_running_or_notify_cancel()
+        future.set_running_or_notify_cancel()  # now it cannot be cancelled, which would make `set_result` raise
         self._work_queue.put(lambda: future.set_result(self._store_labels(store, feedback, sender)))
         return future
 
@@ -227,9 +228,10 @@ class Monitor:
     def _capture_rows(
         self, store: CaptureStore, now: float, rows: AnsweredRows, used_ids: Iterable[tuple[str, str]]
     ) -> None:
+        """Store some of the rows. `used_ids` are the (client, request id) of recent requests, sampled or not."""
         ids: dict[str, list[str]] = {}
-        for device, request_id in used_ids:
-            ids.setdefault(device, []).append(request_id)
+        for client, request_id in used_ids:
+            ids.setdefault(client, []).append(request_id)
         try:
             if ids:  # new requests have reused these ids, so a label with one of them no longer means an older row
                 store.release_ids(ids)

@@ -102,7 +102,7 @@ class ReadJob(ApiRequest[JobStatus], frozen=True):
 
 
 class StopJob(ApiRequest[JobStateReply], frozen=True):
-    """Finish a job with its current model, as if a budget had run out. Refused for a job that has not begun."""
+    """Finish a job with its current model, as if it had reached one of its limits. Refused if it has not begun."""
 
     command, reply_type, required_role = "job.stop", JobStateReply, "submit"
     job: str
@@ -114,8 +114,8 @@ class CancelJob(ApiRequest[JobStateReply], frozen=True):
     command, reply_type, required_role = "job.cancel", JobStateReply, "submit"
     job: str
     keep: bool = False
-    """Keep the newest model. A job that has begun then ends once its top aggregator has delivered the model (see
-    `Rules.cancel_s`). Otherwise it ends at once.
+    """Keep the newest model. A job that has begun then ends once its top aggregator has delivered the model, or
+    has failed to stop in time. Otherwise it ends at once.
     """
 
 
@@ -142,7 +142,7 @@ class RemoveJob(ApiRequest[JobRemoved], frozen=True):
     command, reply_type, required_role = "job.rm", JobRemoved, "submit"
     job: str
     discard: str = ""
-    """The digest of the model that may be lost. The request is refused if the job has a different one."""
+    """If the job has a trained model, this must be its digest, to confirm that the model may be deleted."""
 
 
 class ReadLog(ApiRequest[JobLog], frozen=True):
@@ -328,7 +328,7 @@ class StartLoop(ApiRequest[LoopStatus], frozen=True):
     command, reply_type, required_role = "loop.start", LoopStatus, "submit"
     model: str
     spec: dict[str, Any]
-    """The other keys of the loop file."""
+    """The contents of the YAML file that configures the loop, without its key `model`."""
 
 
 class ReadLoops(ApiRequest[LoopList], frozen=True):
@@ -349,7 +349,7 @@ class ListNodes(ApiRequest[NodeList], frozen=True):
 
 
 class ReadTop(ApiRequest[FleetOverview], frozen=True):
-    command, reply_type = "top", FleetOverview
+    command, reply_type = "top", FleetOverview  # for the live overview `fogctl top`
 
 
 class ReadNode(ApiRequest[NodeDetails], frozen=True):
@@ -365,7 +365,7 @@ class DrainNode(ApiRequest[NodeDrained], frozen=True):
 
 
 class SetNode(ApiRequest[NodeUpdated], frozen=True):
-    """Change the record of a node, even before it has connected. Whatever is not given stays as it is."""
+    """Change the settings of a node, even before it has connected. Whatever is not given stays as it is."""
 
     command, reply_type, required_role = "node.set", NodeUpdated, "admin"
     node: str
@@ -388,7 +388,7 @@ class SetNode(ApiRequest[NodeUpdated], frozen=True):
 
 
 class RemoveNode(ApiRequest[NodeRemoved], frozen=True):
-    """Forget a node and its record. Refused unless it is offline, and no job needs it."""
+    """Forget a node and its settings. Refused unless it is offline, and no job needs it."""
 
     command, reply_type, required_role = "node.rm", NodeRemoved, "admin"
     node: str
@@ -446,7 +446,7 @@ class ReadAudit(ApiRequest[AuditLog], frozen=True):
 
 
 class ReadTree(ApiRequest[TreeReply], frozen=True):
-    """Read the tree of a job, of a job file (`spec`), or of the fleet."""
+    """Read the aggregation tree of a job, of a job file (`spec`), or of the fleet."""
 
     command, reply_type = "topology", TreeReply
     job: str = ""

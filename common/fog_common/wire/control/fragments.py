@@ -166,7 +166,7 @@ class ControlCodec:
         if (size := partial.size + len(part.data)) > MAX_MESSAGE_BYTES:
             self._remove_message(sender, kind)
             raise TooLarge(size, MAX_MESSAGE_BYTES, "control message in parts")
-        self._remove_message(sender, kind)
+        self._remove_message(sender, kind)  # it is put back below, as the newest and with its new size
         partial.parts[part.index] = part.data
         partial.size = size
         encoded = None

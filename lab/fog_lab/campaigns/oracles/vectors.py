@@ -29,7 +29,11 @@ TOLERANCE: Final = 1e-6
 
 
 class VectorOracle(SharesOracle):
-    """A backend whose training moves part of the way to the slot's optimum, with noise seeded by slot and round."""
+    """A backend whose training moves part of the way to the slot's optimum, with noise seeded by slot and round.
+
+    The base class runs fake ops on plain lists of numbers. Only its `evaluate` is used here, and its set `trainings`,
+    which records each (slot, round) that was trained. `roster_size` is the number of nodes with data.
+    """
 
     untrained_tensors = frozenset({BUFFER_NAME})
 
@@ -50,6 +54,7 @@ class VectorOracle(SharesOracle):
         return self.dtype
 
     def count_rows(self, slot: int) -> int:
+        """Return the slot's made-up number of training examples."""
         return examples(slot)
 
     def optimum(self, slot: int) -> Array:

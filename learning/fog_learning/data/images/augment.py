@@ -40,6 +40,7 @@ def augment_image(pixels: Array, kinds: Collection[str], seed: int) -> Array:
     if "color" in kinds:
         brightness, contrast, saturation = (1 + COLOUR_JITTER * (2 * uniform() - 1) for _ in range(3))
         grey, mean = x.mean(0), x.mean()
+        # Saturation scales a pixel's distance from its grey value, and contrast its distance from the image's mean.
         x = brightness * (mean + contrast * (grey + saturation * (x - grey) - mean))
     if pixels.dtype == np.uint8:
         x = x.round().clip(0, 255)

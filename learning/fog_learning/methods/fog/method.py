@@ -113,7 +113,10 @@ from fog_learning.strategies.commands import ServerStrategy
 
 
 def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
-    """Build the state machine for one task of the job."""
+    """Build the state machine for one task of the job.
+
+    `plan.nominal_steps` is the number of local steps in a round, or in the first round if that is chosen automatically.
+    """
     if peer.role == "planner" and plan.movement_settings is not None:
         return plan.movement_settings.build_planner(plan.nominal_steps)
     if peer.role == sharing.ROLE.name:
@@ -158,16 +161,18 @@ def _build_aggregator(job: JobFile, plan: Plan, block_schedule: BlockSchedule, p
     )
     # A head has no slot, so a hash of its task id seeds its codec.
     if client_channel := CompressedClientChannel.from_job(job, zlib.crc32(peer.task.encode())):
+        # The `follower` applies the root's encoded changes. It must keep them if this head passes them on to members.
         client_channel.follower.relays_changes = bool(head.intake.compressed)
+        # The user's own training code (`learner`) does not run on a head, which therefore cannot build the first model.
         client_channel.first_model_done = job.learner is not UNSET
         aggregator.compressed = CompressedMemberChannel(client_channel)
-        aggregator.residual = HeadResidual(job.learner is not UNSET)
+        aggregator.residual = HeadResidual(job.learner is not UNSET)  # the state of its error feedback
     return aggregator
 
 
 def _build_root(job: JobFile, plan: Plan, block_schedule: BlockSchedule, peer: Peer) -> Machine:
     head = _build_head(job, plan, peer)
-    if job.contributions:
+    if job.contributions:  # to compute each node's share of a round's gain, the root must keep the single updates
         head.intake.aggregation = job.root_averaging
         head.mode_chooser.mode = "vertical"
     if job.participation is not None or job.topology == "auto":
@@ -208,11 +213,11 @@ def _build_head(job: JobFile, plan: Plan, peer: Peer) -> ClusterHead:
         call_state=CallState(peer.task, plan.downlink),
         mode_chooser=ModeChooser(_effective_mode(job, plan), plan.costs, plan.objective),
         consensus=ConsensusLeader(peer.task, job.seed, plan.uplink, plan.consensus),
-        awaited_heads=AwaitedHeads(plan.absent_s),
+        awaited_heads=AwaitedHeads(plan.absent_s),  # a round waits this long for a lost head to be replaced
         closing_policy=RoundClosingPolicy(job.stragglers),
         intake=UpdateIntake(
             job.averaging,
-            StrikeCounter(job.averaging.strikes),
+            StrikeCounter(job.averaging.strikes),  # excludes a node after this many refused updates
             SubtreeIndex(peer.task, has_subclusters=peer.layer != 1),
         ),
         job_metrics=JobMetrics.from_job(job) if job.evaluation.where == "federated" else UNSET,
@@ -221,16 +226,17 @@ def _build_head(job: JobFile, plan: Plan, peer: Peer) -> ClusterHead:
         head.intake.lost_trainers = LostTrainers()
         head.intake.strikes.example_limit = example_limit(job)
     if job.participation is not None and job.participation.rule.needs_measurements:
-        head.intake.observations = {}
+        head.intake.observations = {}  # turns on the recording of response times and update norms
     if job.compression is not None and (peer.role == "server" or max(1, peer.layer) > plan.uncompressed_layers):
         chooser = SchemeChooser.from_job(job)
+        # A scheme is a codec with its settings. With `up: auto`, members may use any that the root can choose.
         allowed_schemes = chooser.level_schemes if chooser else [job.compression.up_scheme or Scheme()]
         head.intake.compressed = CompressedHeadChannel(allowed_schemes)
         head.mode_chooser.mode = "vertical"
         head.call_state.downlink = "direct"
     if secure_sum := SecureServerChannel.from_job(job):
         head.secure_sum = secure_sum
-        head.checkpoint_label = 0
+        head.checkpoint_label = 0  # turns on the tracking of which checkpoint will hold the masked sum
     return head
 
 
@@ -380,6 +386,7 @@ def _check_compression(job: JobFile, plan: Plan) -> None:
             "method.compressed: all leaves no cluster for mode: d2d, whose exchanges are not compressed; "
             "set compressed: upper or root"
         )
+    # A single number applies to all layers. Two of them are enough to check: the lowest, and one for all above it.
     periods = [plan.period] * 2 if isinstance(plan.period, int) else plan.period
     conflicting_layers = [
         layer for layer, period in enumerate(periods, 1) if period > 1 and layer > plan.uncompressed_layers
@@ -586,16 +593,17 @@ METHOD = Method(
             "evaluate",
             "evaluate_local",
             "accumulate",
-            "vet",
+            "vet",  # checks an update
             "mean",
-            "combine",
-            "pair",
+            "combine",  # robust aggregation
+            "pair",  # this and the next five are the steps of average consensus
             "mix",
             "settle",
             "join",
             "sketch",
             "spread",
         ),
+        # A server optimiser, the user's own strategy, and the Shapley values of updates.
         *ops_named("server_opt", "aggregate", "value_updates"),
         *compression.OPS,
         *movement.OPS,

@@ -1,7 +1,8 @@
 """Measures network links for a served model that is split across nodes, so that the coordinator can choose the cut.
 
-Each task that computes a part of the model has a prober. It measures the links to the *helpers*, the tasks on other
-nodes that can compute later layers, one link at a time. It does no I/O, but returns the messages to send.
+Each task (the share of a job that runs on one node) that computes a part of the model has a prober. It measures the
+links to the *helpers*, the tasks on other nodes that can compute later layers, one link at a time. It does no I/O, but
+returns the messages to send.
 
 A sample consists of two pings. An empty LinkPing measures the round-trip time. After its LinkPong, a long LinkPing with
 padding measures the bandwidth towards the helper. They are not sent together, because the long one would delay the
@@ -37,7 +38,7 @@ PING_TIMEOUT_S: Final = 5.0
 IDLE_S: Final = 60.0
 """Once a link has not been measured for this long, a single use of the task is enough to measure it again."""
 MAX_QUEUED_PINGS: Final = 4
-"""How many pings or pongs may be queued for a task that does not respond."""
+"""How many pings or pongs may be queued for a task that does not respond. Only the newest are kept."""
 
 
 class PingSample(Struct, frozen=True, array_like=True, gc=False):
@@ -188,6 +189,8 @@ class LinkProber(Struct):
             return estimator.add(PingSample(rtt_s, ping.size_bytes, elapsed_s))
         if now >= ping.sent_at + PING_TIMEOUT_S:
             self.estimators[ping.task] = self.estimators.pop(ping.task)  # other links go first
+            # The empty ping has timed out. Record a very slow link without sending the long ping, as if that had taken
+            # one such round trip and as long again for its bytes.
             return estimator.add(PingSample(elapsed_s, estimator.long_ping_bytes(), 2 * elapsed_s))
         if (
             not estimator.is_expected_rtt(elapsed_s)

@@ -39,17 +39,19 @@ class ConcurrencySampler(Struct):
         rule = self.participation.rule
         if vacancies <= 0 or not idle_slots:
             return []
-        standings = {slot: self.standings.get(slot) or SlotSamplingStats(self.draw_count) for slot in idle_slots}
+        # A slot without statistics is treated as if it had been chosen in the previous draw.
+        stats_by_slot = {slot: self.standings.get(slot) or SlotSamplingStats(self.draw_count) for slot in idle_slots}
         self.draw_count += 1
 
         def priority(slot: int) -> tuple[float, float]:
-            return rule.rank(standings[slot], self.draw_count), random_draw(self.seed, self.draw_count, slot)
+            """The lowest ranks are chosen, and a seeded random number breaks ties."""
+            return rule.rank(stats_by_slot[slot], self.draw_count), random_draw(self.seed, self.draw_count, slot)
 
         drawn = sorted(idle_slots, key=priority)[:vacancies]
         for slot in drawn:
-            standings[slot].last_called_round = self.draw_count
+            stats_by_slot[slot].last_called_round = self.draw_count
         if rule.keeps_stats:
-            self.standings |= standings
+            self.standings |= stats_by_slot
         if rule.needs_measurements:
             self.drawn_at |= dict.fromkeys(drawn, now)
         return drawn

@@ -63,6 +63,7 @@ class OffloadingServer(Server, kw_only=True):
         return replace(super()._round_call(), lost_trainers=self.lost_trainers.lost_by_slot)
 
     def _should_drop_as_late(self, update: Update) -> bool:
+        # A trainer's update covers exactly one slot, so `slots.members[0]` is the sender's.
         return not self.lost_trainers.accepts_update(update.slots.members[0], update.generation, update.round)
 
     def _must_have_weights(self, update: Update) -> bool:
@@ -93,6 +94,7 @@ class OffloadingTrainer(Trainer, kw_only=True):
     """
 
     def step(self, event: Event, now: float) -> list[Command]:
+        """Pass the event to the queue first, with the label for the checkpoint that it takes before rows leave."""
         return [*self.queue.step(event, 2 * self.newest_round - 1), *super().step(event, now)]
 
     def _is_on_new_branch(self, call: AnyCall) -> bool:
@@ -100,6 +102,7 @@ class OffloadingTrainer(Trainer, kw_only=True):
         return super()._is_on_new_branch(call) or self.queue.was_lost(call.lost_trainers)
 
     def _training_ops(self, call: AnyCall, inputs: dict[str, Ref]) -> list[Command]:
+        """Let the queue train. The last argument is the tag by which the base class recognises the final op."""
         return self.queue.train(
             call.round_number, inputs["weights"], call.lost_trainers, ("trained", call.round_number)
         )
@@ -160,7 +163,10 @@ class OffloadingTrainer(Trainer, kw_only=True):
 
 
 def sum_trainer_metrics(updates: Iterable[ReceivedUpdate]) -> Metrics:
-    """Sum the trainers' metrics other than the loss, and add the largest flows of rows between them."""
+    """Sum the trainers' metrics other than the loss, and add the largest flows of rows between them.
+
+    Values that are negative, huge or NaN are left out (`is_plausible`).
+    """
     all_updates = list(updates)
     all_names = {name for received in all_updates for name in received.metrics if not name.startswith(FLOW_PREFIX)}
     sums = {}

@@ -65,7 +65,7 @@ class ExportFiles(Struct, frozen=True):
 
 def check_onnx_file(content: bytes) -> ExportFiles:
     """Validate any ONNX file, and return it as an export without blocks. Raises ConfigError if it may not be served."""
-    constant_bytes, row_bytes = screen_model(content)
+    constant_tensor_bytes, peak_bytes_per_row = screen_model(content)
     rss_before = psutil.Process().memory_info().rss
     session = ProbeSession(content)
     if any(spec.datatype == "BYTES" for spec in session.inputs):
@@ -73,8 +73,8 @@ def check_onnx_file(content: bytes) -> ExportFiles:
     signature = infer_signature(session)
     _check_worst_case(content, signature)
     rss_growth = psutil.Process().memory_info().rss - rss_before
-    tokenizer = session.metadata["tokenizer"] if signature.text else ""
-    memory = estimate_session_memory(len(content), constant_bytes, row_bytes, signature, tokenizer)
+    tokenizer = session.metadata["tokenizer"] if signature.text else ""  # only for a model that takes texts
+    memory = estimate_session_memory(len(content), constant_tensor_bytes, peak_bytes_per_row, signature, tokenizer)
     measured_load_bytes = rss_growth - rss_growth % MEMORY_GRANULARITY_BYTES
     memory = replace(memory, load_bytes=max(memory.load_bytes, measured_load_bytes))
     export = Export(
@@ -93,9 +93,13 @@ def check_onnx_file(content: bytes) -> ExportFiles:
 
 
 def _check_worst_case(content: bytes, signature: Signature) -> None:
-    """Check that a model with boolean masks (`x[mask]`) also runs within this process's limits if all are true."""
+    """Check that a model with boolean masks (`x[mask]`) also runs within this process's limits if all are true.
+
+    It runs on one random row, with a length that the model accepts (`trial_length`) for the other dynamic axes.
+    """
     if (worst_case := with_all_true_masks(content)) is not None:
-        if not has_varying_cost(signature):  # only then does a node limit the memory of a run
+        # A node limits the memory of a run only if the signature shows that its size varies from request to request.
+        if not has_varying_cost(signature):
             raise ConfigError(
                 "the values of a request decide how much the model computes after a mask, "
                 "although its outputs have fixed sizes; use torch.where or a product in place of the selection"
@@ -118,7 +122,7 @@ def build_export_files(model: BlockModel, precision: Precision = "float32") -> E
     for name, block in block_models(model):
         if len(model.cut_points) > 1:
             content = block.SerializeToString(deterministic=True)
-        else:
+        else:  # the only "cut point" is the model's output, so the one block is the full model
             content = full_model.full_model_bytes
         blocks[name] = stored_file(content)
         contents[blocks[name].digest] = content

@@ -1,7 +1,7 @@
 """Finds the privacy components of an app for the federated learning framework Flower that need Flower's own server.
 
-foglearn runs the app without that server, so the job's section `privacy` must take their place. A component is a
-strategy, a workflow or a mod (Flower's middleware around a client).
+foglearn runs the app without that server, so the job's section `privacy` must take their place. A component, or
+"part", is a strategy, a workflow or a mod (Flower's middleware around a client).
 
 Each is described by a dict with the fields of `fog_learning.validation.flower_app.PrivacyComponent`: its `name`, the
 `key` in the section `privacy` that replaces it, its clipping norm `clip`, and whether it is `used` or only mentioned.
@@ -40,7 +40,10 @@ def _privacy_key_of(name: str) -> str | None:
 
 
 def describe_privacy_part(server_object: object) -> dict[str, Any] | None:
-    """Describe a strategy or workflow if it is one of Flower's private ones, or derives from one."""
+    """Describe a strategy or workflow if it is one of Flower's privacy components, or derives from one.
+
+    If it has no clipping norm, `clip` is 1.0, the default of PrivacyComponent.
+    """
     object_type = type(server_object)
     for base in filter(is_defined_by_flower, object_type.__mro__):
         if key := _privacy_key_of(base.__name__):
@@ -87,7 +90,8 @@ def skip_private_mods(app: Any, keep_clipping: bool) -> list[dict[str, Any]]:
 def find_privacy_parts_in_source(files: Iterable[Path], folder: Path, used: bool) -> list[dict[str, Any]]:
     """Describe the privacy components that are named in these files, or in the project modules that they import.
 
-    `used` says whether to assume that the app uses them, because nothing shows otherwise.
+    The source does not show whether a class is really used, so each is marked with `used`. Pass True if the app's
+    strategy could not be inspected.
     """
     names = sorted({name for tree in _parse_with_imports(files, folder) for name in _identifiers(tree)})
     classes = [{"name": name, "key": key, "used": used} for name in names if (key := _privacy_key_of(name))]

@@ -36,6 +36,7 @@ def add_masked(backend: ArrayBackend, task: str, inputs: dict[str, Any], params:
     if layout != expected_layout:
         raise OpError("its size does not fit the model")
     total = total.own()  # copies the arrays if they are read-only
+    # An encoded update has integer arrays for the model (VECTORS), and its metrics packed into one big integer.
     for name in VECTORS:
         total[name] += masked_update[name]
     add_to_big_int(total[METRICS], int.from_bytes(masked_update[METRICS].tobytes()))
@@ -50,10 +51,14 @@ def unmask(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arg
     and the Shamir shares that they have revealed. The output `result` holds the summed metrics. If the round's weights
     are given as `like`, the output `weights` is those weights plus the mean change, rounded to multiples of 2^-32 like
     any other mean.
+
+    The param `bound` is the magnitude at which members clipped the change of a weight, and `examples` is the number of
+    training examples behind the sum.
     """
     attempt, scale, groups = inputs["argument"]
     total = Arrays(inputs["sum"], frozen=True).own()  # a writable copy
     for group in groups:
+        # The masks are derived from the job, the attempt, the digest of the weights, and the members' public keys.
         keys = GroupKeys(inputs["secrets"].job, attempt, str(params["model"]), group.keys)
         masks = []
         # For a member in the sum, the secret is its seed, which removes its self mask. For one that dropped out, it is

@@ -61,7 +61,7 @@ def digest(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Ar
     if public_row_count and consensus_round:
         row_indices = public_row_indices(backend, consensus_round, public_row_count)
         _check_consensus(backend, consensus, len(row_indices))
-        x = backend.rows.public().scaled_batch(row_indices)[0]
+        x = backend.rows.public().scaled_batch(row_indices)[0]  # the normalised inputs, without their labels
         targets = inputs["weights"][OUTPUTS]
         batch_size = min(backend.job.train.batch_size, len(x))
         steps = int(params["digest_steps"])
@@ -102,6 +102,7 @@ def revisit(backend: TensorBackend, task: str, inputs: dict[str, Any], params: A
     if gamma:
         _check_consensus(backend, consensus, classes)
         previous_state = as_arrays(inputs.get("own") or {})
+        # The stored round is an array with a single value, so it can be compared with an int.
         has_update_for_round = previous_state.get(LAST_UPDATE_ROUND) == consensus_round
         own_update = previous_state[LAST_UPDATE] if has_update_for_round else None
         others_outputs = mean_of_other_nodes(consensus, slot, own_update)
@@ -109,7 +110,7 @@ def revisit(backend: TensorBackend, task: str, inputs: dict[str, Any], params: A
         targets = torch.from_numpy(np.eye(classes) + gamma * others_outputs).to(backend.device, backend.dtype)
     first_step = (int(params["round"]) - 1) * steps
     backend.models.seed_module_rng("module", slot, first_step)
-    batches = backend.batches.iter_batches(
+    batches = backend.batches.iter_batches(  # the last argument is the number of values in one row
         slot, range(first_step, first_step + steps), prod(backend.models.spec.input_shape)
     )
     loss = run_optimizer_steps(
@@ -155,6 +156,7 @@ def public_row_indices(backend: TensorBackend, consensus_round: int, rows: int) 
 
 
 def _check_consensus(backend: TensorBackend, consensus: dict[str, Any], rows: int) -> None:
+    """Raise OpError unless the consensus holds `rows` valid outputs. The message calls its round a "turn"."""
     try:
         validate_outputs(
             consensus.get(OUTPUTS),

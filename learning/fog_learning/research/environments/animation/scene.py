@@ -74,10 +74,15 @@ SceneShape = Sprite | Stroke | Caption
 
 
 def build_scene(flight: FlightRecord, title: str) -> list[SceneShape]:
-    """Return the shapes, from back to front."""
+    """Return the shapes, from back to front.
+
+    The flight's settings are in cells: `side` is the width of the grid, `radius` is how far a UAV's coverage
+    reaches, and `spread` is the radius of a cluster.
+    """
     settings = flight.settings
     steps = flight.steps
     last_cell = settings.side - 1
+    # The border around the grid fits a UAV's coverage, but stays between 1/16 and 1/4 of the grid's width.
     margin = max(last_cell / 16, min(settings.radius, last_cell / 4))
     cell_pixels = WIDTH / (last_cell + 2 * margin)
 
