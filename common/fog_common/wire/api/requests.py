@@ -328,7 +328,7 @@ class StartLoop(ApiRequest[LoopStatus], frozen=True):
     command, reply_type, required_role = "loop.start", LoopStatus, "submit"
     model: str
     spec: dict[str, Any]
-    """The contents of the YAML file that configures the loop, without its key `model`."""
+    """The contents of the YAML file that configures the loop."""
 
 
 class ReadLoops(ApiRequest[LoopList], frozen=True):
