@@ -122,7 +122,8 @@ def _canonical_form(value: Any) -> Any:
 
 @cache
 def _field_defaults(struct_class: type[Struct]) -> tuple[tuple[str, object], ...]:
+    """Return each field's name on the wire, which unlike its name in the code never changes, with its default."""
     return tuple(
-        (field.name, field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory())
+        (field.encode_name, field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory())
         for field in fields(struct_class)
     )

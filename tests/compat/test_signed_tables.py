@@ -1,0 +1,40 @@
+"""An agent accepts the tables that a coordinator of another release has signed, and the other way round."""
+
+from __future__ import annotations
+
+import msgspec
+
+from fog_common.sealing.signed_tables import fields_digest, signed_fields
+from fog_common.wire.control.messages import DesiredJob
+
+TENSOR = {"name": "x", "datatype": "FP32", "shape": [-1, 4]}
+EXPORT = {
+    "precision": "float32",
+    "whole": {"digest": "ab" * 32, "size_bytes": 1000},
+    "signature": {"inputs": [TENSOR], "outputs": [TENSOR]},
+}
+SPLIT = {"blocks": [1, 2], "present": [1], "why": "no helper"}
+TASK = {"task": "entry-0", "role": "entry", "slot": 0, "node": "pi-1", "site": "hall", "tier": "edge"}
+TABLE = {
+    "job": "pump",
+    "spec": {"name": "pump", "method": {"name": "serve"}},
+    "submitted_at": 1000.0,
+    "user": "ada",
+    "placement": {"job": "pump", "view": 3, "root": "", "tasks": [TASK], "buddies": {"entry-0": "pi-2"}},
+    "deployment": {
+        "model": "pump",
+        "active": {"version": 3, "export": EXPORT, "split": SPLIT},
+        "stable": {"version": 2, "export": EXPORT, "split": SPLIT},
+        "others": [{"version": 1, "export": EXPORT}],
+        "segment": True,
+        "compares": True,
+    },
+}
+"""A serving job's table as it travels. It sets the fields whose names in the code differ from those on the wire."""
+RELEASED_DIGEST = ""
+"""What `digest_of(terms_of(table))` of `fog_common.sealing.grants` returns in 0.2.0 (commit 4b06a47d)."""
+
+
+def test_a_table_has_the_digest_that_release_0_2_signs():
+    table = msgspec.convert(TABLE, DesiredJob)
+    assert fields_digest(signed_fields(table)).hex() == RELEASED_DIGEST
