@@ -8,9 +8,11 @@ from fog_common.sealing.signed_tables import fields_digest, signed_fields
 from fog_common.wire.control.messages import DesiredJob
 
 TENSOR = {"name": "x", "datatype": "FP32", "shape": [-1, 4]}
+FILE = {"digest": "ab" * 32, "size_bytes": 1000}
 EXPORT = {
     "precision": "float32",
-    "whole": {"digest": "ab" * 32, "size_bytes": 1000},
+    "whole": FILE,
+    "blocks": {"fc1": FILE, "fc2": FILE, "fc3": FILE},
     "signature": {"inputs": [TENSOR], "outputs": [TENSOR]},
 }
 SPLIT = {"blocks": [1, 2], "present": [1], "why": "no helper"}
@@ -31,7 +33,7 @@ TABLE = {
     },
 }
 """A serving job's table as it travels. It sets the fields whose names in the code differ from those on the wire."""
-RELEASED_DIGEST = ""
+RELEASED_DIGEST = "8156a87c9b22724286bdb96d00401492e563c51db10b76b002bddd5472b420a7"
 """What `digest_of(terms_of(table))` of `fog_common.sealing.grants` returns in 0.2.0 (commit 4b06a47d)."""
 
 
