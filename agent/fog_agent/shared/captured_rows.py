@@ -16,6 +16,9 @@ from fog_common.wire.types import NonNegativeInt
 MAX_ID_CHARS: Final = 128
 """The longest request id that is kept as it is. The protocol allows any string, so longer ids are hashed."""
 LabelResult = Literal["accepted", "repeated", "unknown_class", "unknown_id", "conflict", "expired"]
+"""With "repeated" the example has this label already, with "conflict" it has another, and with "expired" it has been
+erased from the store.
+"""
 HTTP_STATUS_BY_RESULT: Final[dict[LabelResult, int]] = {
     "accepted": 200,
     "repeated": 200,

@@ -1,4 +1,4 @@
-"""Lets the MQTT broker mosquitto use a fleet's files on systems where AppArmor confines it.
+"""Lets the MQTT broker mosquitto use the files that fogctl writes for it, on systems where AppArmor confines it.
 
 `fogctl broker init` writes the broker's configuration, certificates and state into a folder of the user's choice, but
 Ubuntu 26.04, for example, restricts mosquitto to /etc/mosquitto. This module finds the profile and adds rules to its
@@ -91,6 +91,7 @@ class Profile:
     def _load(self) -> str | None:
         """Reload the profile. Return the reason if that fails, and None otherwise."""
         try:
+            # -r replaces the loaded profile, -T skips reading the cache of compiled profiles, and -W updates it.
             completed = subprocess.run(
                 ["apparmor_parser", "-r", "-T", "-W", str(self.file)], check=False, capture_output=True, text=True
             )
@@ -118,7 +119,8 @@ def find_profile() -> Profile | None:
 def fleet_rules(folder: Path, plugin: str) -> list[str]:
     """Return the rules for a broker that runs on the files of `fogctl broker init`.
 
-    `plugin` is the path of mosquitto's dynamic security plugin, a shared library.
+    `plugin` is the path of mosquitto's dynamic security plugin, a shared library. In a rule, `r` allows
+    reading, `w` writing, `k` locking and `m` mapping as executable code.
     """
     folder_pattern = _escape_pattern(folder)
     return [

@@ -15,7 +15,10 @@ from fog_common.errors import ConfigError
 
 
 def parse_mapping(text: str, source: str = "text") -> dict[str, Any]:
-    """Return the file's content, which is empty if it has only comments. Raise ConfigError if it is invalid."""
+    """Return the top-level mapping of the YAML text, which is empty if it has only comments.
+
+    Raise ConfigError if it is invalid. `source` names the text in that error.
+    """
     return compose(text, source).root if re.search(r"^\s*[^#\s]", text, re.MULTILINE) else {}
 
 

@@ -110,6 +110,7 @@ def parse_enrolment_token(line: str) -> EnrolmentToken:
         )
     node, _, encoded_body = rest.partition(".")
     try:
+        # The token has no base64 padding, and the decoder ignores any that is too much.
         body = base64.urlsafe_b64decode(encoded_body + "==")[:-CHECKSUM_BYTES]
         token = msgspec.convert([node, *msgspec.msgpack.decode(body, type=list)], EnrolmentToken)
         if token.text == line:  # encoding it again verifies the checksum

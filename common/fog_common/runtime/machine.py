@@ -9,14 +9,15 @@ receives events and returns commands:
 A machine never touches sockets, clocks, threads or logs, so the same machine runs live and in the simulator. It does
 not see tensors either, except through `RunOpOnMessage`. It holds refs to them, and asks the host to run ops (named
 tensor computations) on those refs. `now` is job time in seconds, which is stored in each checkpoint and continues from
-there after a restore. All randomness is a function of (seed, slot, step), where a slot is a numbered share of the
-training data.
+there after a restore. All randomness is a function of (seed, slot, training step), where a slot is a numbered share of
+the training data.
 
 Terms:
 
 - The *root* is the task whose checkpoints make a round final, such as the server of FedAvg.
-- A *label* is the round or step number of a checkpoint.
+- A *label* is the number of the round or training step at which a checkpoint is saved.
 - A checkpoint of the root is *safe* once its replica is on another node's disk, or at once if no replica is kept.
+- A task *moves* when the coordinator places it on another node, where it is restored from a checkpoint.
 - The *spool* is a task's durable queue of sent messages that may have to be sent again.
 - The *placement table* is the coordinator's assignment of tasks to nodes. Its version number is the *view*, and each of
   its rows is a `Peer`, which describes one task. A task is *live* while its worker is ready.
@@ -26,9 +27,9 @@ The host (`fog_common.runtime.host.host`) guarantees the following:
 - A task receives one event at a time, and its commands are performed in the order in which it returns them.
 - A task's ops run in the order of their `RunOp` commands. Each ends with `OpCompleted` or `OpFailed`, which carries the
   tag of the command.
-- `SaveCheckpoint(label)` is a barrier. The state after this step becomes durable together with *every command that
-  follows in the same list*, and later messages leave only then. After a crash the host restores that state, performs
-  those commands again and delivers `Restored(label)`. Nothing else is replayed.
+- `SaveCheckpoint(label)` is a barrier. The state after this call of `step` becomes durable together with *every command
+  that follows in the same list*, and later messages leave only then. After a crash the host restores that state,
+  performs those commands again and delivers `Restored(label)`. Nothing else is replayed.
 - A message reaches a live receiver at least once, in any order. Receivers deduplicate by task and round or step.
 - A `Send(keep=label)` stays in the sender's spool, even across crashes, until the root's checkpoint with that label or
   a later one is known to be safe. Until then it is sent again to every new instance of its receiver. Of an
@@ -353,7 +354,7 @@ class RunOp(Struct, frozen=True, tag="Run"):
 class RunOpOnMessage(RunOp, frozen=True, tag="RunOn"):
     """Run an op that takes a message as its input `argument` (ADR 32).
 
-    Its output `result` comes back in `OpCompleted`. This command must not follow a `SaveCheckpoint` in the same step.
+    Its output `result` comes back in `OpCompleted`. This command must not follow a `SaveCheckpoint` in the same list.
     """
 
     argument: Any = None
@@ -385,7 +386,7 @@ class SaveCheckpoint(Struct, frozen=True, tag="Save"):
 class RollBack(Struct, frozen=True, tag="Rewind"):
     """Continue from the task's newest checkpoint at or below `label`.
 
-    `Restored` follows, or `Started` if there is no such checkpoint. Later commands of the same step are dropped.
+    `Restored` follows, or `Started` if there is no such checkpoint. Later commands of the same list are dropped.
 
     The rollback takes effect at once. It undoes what the task has done on this node since that checkpoint: its ops,
     timers, queued events, messages that have not arrived, and newer checkpoints, whether or not they were fully
@@ -550,7 +551,7 @@ class Machine(Struct, kw_only=True):
     def take_request_sample(self, max_requests: int) -> Any:
         """Hand over a sample of the requests that were served since the last call.
 
-        The task keeps at most `max_requests` requests for the next call. No step may depend on the sample.
+        The task keeps at most `max_requests` requests for the next call. `step` must not depend on the sample.
         """
         return None
 

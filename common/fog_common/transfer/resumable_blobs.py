@@ -36,7 +36,7 @@ class ResumableBlobs:
 
     @property
     def small_bytes(self) -> int:
-        """The total announced size of the blobs that are not large. These are always on the heap."""
+        """The full size of the blobs that are too small to be worth a file, and so are always held on the heap."""
         if not self._entries:
             return 0
         sizes = (_size_bytes(blob) for blob, _ in self._entries.values())
@@ -47,7 +47,7 @@ class ResumableBlobs:
         if not held_bytes:
             return
         self._entries[digest] = (blob, self._received_bytes + min(held_bytes, MAX_OVERLAP_BYTES))
-        self._next_eviction_bytes = 0
+        self._next_eviction_bytes = 0  # makes `record_received` compute it again
         if len(self._entries) > MAX_ENTRIES:
             del self._entries[next(iter(self._entries))]
 

@@ -85,7 +85,7 @@ def data_slots(entry: JobEntry) -> tuple[SlotInfo, ...]:
                 rated_round=evaluated_round,
                 held_out=slot < held_out,
                 adapted=tuple(adapted),
-                model=assignment.model or "",
+                model=assignment.model or "",  # its model group, if the job trains several models
             )
         )
     return tuple(slots)
@@ -121,7 +121,7 @@ def personalised_models(job: Job) -> tuple[PersonalisedModelInfo, ...]:
 
 
 def peer_models(job: Job, nodes: Mapping[int, str]) -> tuple[PeerModelInfo, ...] | UnsetType:
-    """Return what became of each peer's last model (`part`), such as "averaged" or "away".
+    """Return what became of each peer's last model (`part`), such as "averaged", or "away" if it was offline.
 
     Return UNSET unless the job is decentralised, and its result is the mean of the peers' models.
     """
@@ -142,8 +142,12 @@ def evaluated_peer(record: RoundRecord, nodes: Mapping[int, str]) -> EvaluatedPe
 
 
 def slot_pairs(entry: JobEntry) -> PairMatrixInfo | None:
-    """Return the latest matrix with a value for each pair of slots, or None if the method or its rounds report none."""
+    """Return the latest matrix with a value for each pair of slots, or None if the method or its rounds report none.
+
+    `method.pairs` is the matrix's title, such as "nodes that are alike".
+    """
     round_number = entry.history.last_pairwise_round
+    # Without primary metrics, the job file may be unreadable for this version, and its method unknown.
     if not round_number or not primary_metrics_of(entry) or not entry.method.pairs:
         return None
     values = unpack_pair_matrix(entry.history.rounds[round_number].record.pairs)

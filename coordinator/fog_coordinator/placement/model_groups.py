@@ -17,7 +17,8 @@ from fog_learning.models.groups import model_group_of
 def group_for_slot(file: JobFile, slot: int, name: str, node: Node | None) -> str:
     """Return the model group of a new slot on node `name`, or an empty string for the job's default model.
 
-    `node` is None if the node was never seen.
+    A group can select nodes by tier (such as `edge` or `cloud`), site (local network) and labels. `node` is None if the
+    node was never seen, and those three are then empty.
     """
     if node is None:
         return model_group_of(file, slot, name, "", "", {})

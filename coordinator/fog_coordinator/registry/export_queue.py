@@ -1,8 +1,8 @@
 """The queue of model checks, which a child process of the coordinator runs one at a time. Does no I/O.
 
-A check exports a model version to ONNX, or validates a file that a user has pushed or an export that a node claims to
-have made. It stays in the journal, the coordinator's database, until it is done, so it survives a restart. Writes to
-the journal and the start of a check are queued as effects, which the caller carries out.
+A check exports a model version to ONNX, or validates a file that a user has pushed (uploaded) or an export that a node
+claims to have made. It stays in the journal, the coordinator's database, until it is done, so it survives a restart.
+Writes to the journal and the start of a check are queued as effects, which the caller carries out.
 """
 
 from __future__ import annotations
@@ -92,7 +92,8 @@ class CheckQueue:
     def start_next(self) -> None:
         """Start the first check unless it is running.
 
-        Call this only between events, because emitting an effect ends the journal's current transaction.
+        Do not call this while the coordinator is still handling a message or timer, because emitting an effect ends the
+        journal's current transaction.
         """
         if self._checks and not self._started:
             self._started = True

@@ -42,7 +42,7 @@ class ErrorDetailsTable:
                 keys, node, (new_report.job, new_report.submitted_at), new_report.error_details
             )
             for short_text, full_text in full_texts.items():
-                reference = REFERENCE_PATTERN.findall(short_text)[-1]
+                reference = REFERENCE_PATTERN.findall(short_text)[-1]  # a short text ends with its own reference
                 self._by_reference.setdefault(reference, (short_text, printable(full_text)))
         while len(self._by_reference) > MAX_STORED_ERRORS:
             del self._by_reference[next(iter(self._by_reference))]

@@ -110,6 +110,7 @@ def _breaking_changes(old: Signature, new: Signature) -> Iterator[str]:
     elif old.takes_files and (old_units := _input_units(old)) != (new_units := _input_units(new)):
         yield f"its tensors hold {new_units}, not {old_units}"
     if old.windows and new.windows:  # how clients cut a time series into examples
+        # The distance between windows (`step`) and the handling of missing values may differ without breaking clients.
         comparable_windows = replace(new.windows, step=old.windows.step, skips_missing=old.windows.skips_missing)
         same_windows = comparable_windows.is_compatible_with(old.windows)
         if not same_windows or (old.windows.forecast and old.windows.label != new.windows.label):
@@ -136,6 +137,7 @@ def _breaking_changes(old: Signature, new: Signature) -> Iterator[str]:
 
 def _input_units(signature: Signature) -> str:
     """Return the units of the input tensors of a model that takes files. The default is plain pixels."""
+    # The image size (1, 1) is a placeholder, which does not affect the units.
     return (signature.declared_input or DeclaredImage((1, 1))).units
 
 

@@ -65,8 +65,10 @@ def rollout_advice(model: str, rollout: Rollout) -> str:
             f"{prefix}, repeat `fogctl rollout {model}:{rollout.new_version}` with "
             f"{' and '.join(_GATE_OPTIONS[gate] for gate in gates)}"
         )
+    # A lagging node has missed the switch to `stable_version`, the version that the other nodes run.
     if rollout.settled and any(transition.reason for transition in rollout.lagging.values()):
         return f"`fogctl rollout {model}:{rollout.stable_version}` retries on the nodes that are behind"
+    # `previous_version` is the one that `old_version` had replaced, or 0 if none.
     if rollout.phase == "rolled_back" and rollout.previous_version:
         return earlier_version_advice(model, rollout)
     return f"`fogctl rollout {model} --rollback` goes back" if rollout.phase == "done" else ""
@@ -85,7 +87,8 @@ def _canary_progress(rollout: Rollout) -> str:
         return f"{only}{rollout.label_counts.rows} held-out labels are compared, and the gate needs {gate.min_labels}"
     counts = rollout.shadow_counts
     needed = rollout.policy.min_requests
-    if counts.requests >= needed and failed_gates(rollout.policy, counts) is None:  # the gates are undecided
+    # The gates stay undecided for more requests if the p95 latency is too high by so little that it may be jitter.
+    if counts.requests >= needed and failed_gates(rollout.policy, counts) is None:
         text = (
             f"{counts.requests} of up to {JITTER_REQUESTS_FACTOR * needed} shadowed requests, "
             "as its p95 is too high so far"

@@ -74,7 +74,8 @@ class _SweepState:
 
 def _entries_of(helper: str, split_state: SplitState) -> list[str]:
     """Return the tasks of the entries that have this task as a helper, in order."""
-    return sorted(task for task in split_state.index.partners.get(helper, ()) if task in split_state.entries)
+    adjacent_tasks = split_state.index.partners.get(helper, ())  # those that it may send to or receive from
+    return sorted(task for task in adjacent_tasks if task in split_state.entries)
 
 
 class SplitController:
@@ -96,6 +97,7 @@ class SplitController:
             if now - sweep_state.pool_built_at >= len(fleet_state.node_table) / NODES_PER_S:
                 sweep_state.pool = self._build_pool(entry)
                 sweep_state.pool_built_at = now
+            # Wait until a table is published, and while some node may know a newer table than the coordinator does.
             if job.view and not fleet_state.desired_state.may_have_newer_table(job):
                 self._step(now, entry, split_state, sweep_state)
 
@@ -106,6 +108,7 @@ class SplitController:
         job, fleet_state = entry.job, self._fleet_state
         dropped_nodes = self._drop_unused_helpers(now, job, split_state, sweep_state)
         self._queue_affected_entries(job, split_state, sweep_state)
+        # A helper that has failed with a model version may be chosen for it again after a while.
         for key in [key for key, failure in split_state.failures.items() if failure.retry_at <= now]:
             del split_state.failures[key]
         lines: list[str] = []
@@ -173,7 +176,11 @@ class SplitController:
     def _drop_unused_helpers(
         self, now: float, job: Job, split_state: SplitState, sweep_state: _SweepState
     ) -> list[str]:
-        """Drop the helpers that no entry has needed for long or whose nodes are leaving, and return their nodes."""
+        """Drop the helpers that no entry has needed for long or whose nodes are leaving, and return their nodes.
+
+        A helper that is in use gets `rules.finish_s` seconds after its node began to leave. An unused one is kept for
+        `rules.orphan_after_s` seconds, unless the job selects its node as an entry (`pool.entries`).
+        """
         rules = self._fleet_state.rules
         dropped_nodes = []
         for assignment in job.assignment_index.without_slot:
@@ -202,6 +209,7 @@ class SplitController:
         assert job.serving is not None
         rollout = job.serving.rollout
         previous = sweep_state.was_running
+        # A task's `incarnation` is the start number of the worker process that runs it, or 0 if none does.
         sweep_state.was_running = {
             assignment.task: assignment.incarnation > 0
             and is_available(self._fleet_state.node_table.get(assignment.node))
@@ -235,7 +243,10 @@ class SplitController:
     def _record_load(
         self, now: float, job: Job, assignment: Assignment, sweep_state: _SweepState, compute_s: dict[str, float]
     ) -> None:
-        """Update the entry's rate of input rows, and from it the load that it puts on its helpers."""
+        """Update the entry's rate of input rows, and from it the load that it puts on its helpers.
+
+        `compute_s` gives the seconds that each task computes for one row of this entry.
+        """
         node = self._fleet_state.node_table.get(assignment.node)
         state = serving_state(job, node)
         rows = state.split.rows if state is not None and state.split is not None else 0

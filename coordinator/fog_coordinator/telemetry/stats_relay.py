@@ -48,6 +48,7 @@ class StatsRelay:
     def fetch(self, now: float, user: str, node: Node, request: StatsRequest) -> RelayedStats:
         """Return the node's answer, the reason why none will come, or an empty reply that means "poll again"."""
         key = (user, node.node, request.ticket)
+        # A query that stays open is put back below, which keeps the dict in the order of the last poll.
         open_query = self._open_queries.pop(key, None) or OpenStatsQuery(last_seen_at=now, resend_at=now)
         if open_query.answer is not None:
             return RelayedStats(answer=open_query.answer)

@@ -131,6 +131,7 @@ def _operation_object(name: str, method: str, operation: Operation, schemas: dic
     if operation.returns in schemas:
         content = _envelope_content("ok", "data", schemas[operation.returns])
     else:
+        # An operation that returns a `Path` responds with the content of that file.
         content = _BINARY_CONTENT if operation.returns is Path else {"application/json": {}}
     operation_json: Json = {
         "operationId": f"{method.lower()}_{name.replace('.', '_')}",

@@ -57,15 +57,16 @@ class Privacy(Struct, frozen=True, forbid_unknown_fields=True):
     samples, such as `centralized`, need this consent. The policies of both nodes must allow the transfer as well.
     """
     secure_aggregation: bool | SecureAggregation | UnsetType = UNSET
-    """With `true`, the nodes mask their updates, so that the server of `fedavg` or a cluster head of `fog` learns only
-    their sum. It needs at least 3 nodes in a round or cluster. Give a section instead to set `bound`.
+    """With `true`, the nodes mask their updates, so that the server (method `fedavg`) or a cluster head (method
+    `fog`) learns only their sum. It needs at least 3 nodes in a round or cluster. Give a section instead to set
+    `bound`.
     """
     dp: DifferentialPrivacy | UnsetType = UNSET
     """Trains with differential privacy, which limits what the model reveals about any one row or node."""
     secret_seeds: bool | UnsetType = UNSET
     """Set this to `true` if your own Learner or Strategy adds noise for privacy. Its random numbers then come from a
     secret of the node, because anyone who knows the job's `seed` could subtract the noise. The job is then not
-    repeatable. Opacus and Flower's own noise need no key.
+    repeatable. Noise from Opacus or from Flower's privacy modules gets secret seeds even without this setting.
     """
 
     def __post_init__(self) -> None:

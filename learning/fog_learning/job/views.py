@@ -38,8 +38,8 @@ class View(Struct, frozen=True, forbid_unknown_fields=True):
     data: Id | None = None
     """With `data.local`, the data set that this source reads. If it is left out, the source reads `data.name`."""
     model: dict[str, Any] = {}
-    """A separate model for this source, written like the job's `model`. The source runs all of its blocks except the
-    last. If it is left out, the source runs the first blocks of the job's model.
+    """A separate model for this source, written like the job's `model`. The source runs all of its blocks (groups of
+    layers) except the last. If it is left out, the source runs the first blocks of the job's model.
     """
 
     @property
@@ -59,6 +59,7 @@ class View(Struct, frozen=True, forbid_unknown_fields=True):
 
     def inputs(self, full_inputs: Inputs) -> Inputs:
         """Return the description of the model's input (shape, scaling and feature names) as the source sees it."""
+        # Each channel is scaled as (value - shift) / divide.
         shift = self.select_channels(full_inputs.shift)
         divide = self.select_channels(full_inputs.divide)
         features = self.select_channels(full_inputs.features)

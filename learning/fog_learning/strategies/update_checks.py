@@ -57,8 +57,9 @@ def is_finite(tensor: Array) -> bool:
     not float32.
     """
     flat = tensor.reshape(-1)
-    half = (tensor.size + 1) // 2
+    half = (tensor.size + 1) // 2  # if the size is odd, both halves include the middle value
     if flat.nbytes > CHUNK_BYTES:
+        # A value has at most 8 bytes, so no slice is larger than CHUNK_BYTES.
         return all(is_finite(flat[start : start + CHUNK_BYTES // 8]) for start in range(0, len(flat), CHUNK_BYTES // 8))
     record_bytes_read(flat.nbytes)  # so that the pages of a memory-mapped update are released in time
     if flat.dtype == np.float32 and isfinite(np.vdot(flat[:half], flat[len(flat) - half :])):

@@ -85,7 +85,7 @@ class Acceptor:
         )
         self._on_error(error.reason)
         with client, contextlib.suppress(OSError):
-            if self._tls is None:
+            if self._tls is None:  # a TLS client could not read a response without a handshake
                 client.send(closing_response(error))
                 client.recv(1 << 16)  # closing with unread bytes would reset the connection
 

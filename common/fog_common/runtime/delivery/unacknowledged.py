@@ -77,7 +77,7 @@ _encoder = msgspec.msgpack.Encoder()
 
 
 class HostOutbox:
-    """Hands a host's messages to the endpoint, and remembers each task's message until it is settled.
+    """Hands a host's messages to the endpoint, and remembers each task's message while it may still be needed.
 
     A message is forgotten when all its receivers have acknowledged it, or when it is cancelled or its receiver is gone.
     One that was refused because the two hosts had different tables is kept for a retry. Every ref in a command must
@@ -93,7 +93,7 @@ class HostOutbox:
         self.send_errors: dict[str, str] = {}
         """For each task, a human-readable reason for the first of its messages that could not be sent."""
         self.messaged_nodes: set[str] = set()
-        """The nodes that messages were sent to. `QuietNodeTracker` reads and clears this set."""
+        """The nodes that messages were sent to. `QuietNodeTracker` reads and clears it to find those that got none."""
         self.endpoint = endpoint
         self._codec = codec
         self._last_number = 0
@@ -173,6 +173,7 @@ class HostOutbox:
         content = MessageContent(
             sender=sender, to=to, body=body, blobs=blob_metas, use="copies" if to == HOST_ADDRESSEE else "result"
         )
+        # Only a task's result for the coordinator comes with a command. The other messages go from host to host.
         description = f"{'its result' if command else 'its state'} to {address.node}"
         was_sent = self._try_send(key, task or sender, description, partial(self.endpoint.send, now, address, content))
         return key if was_sent else None

@@ -208,7 +208,7 @@ class Job(Struct, dict=True):
     meters: Annotated[dict[ShortStr, SentMeter], Meta(max_length=MAX_METERS_PER_NODE * MAX_FLEET_ITEMS)] = {}
     """The bytes that each worker has sent, by `node/incarnation`."""
     energy_j: FleetCounters = {}
-    """Joules by source, which says how they were obtained: measured, fitted or modelled."""
+    """Joules by source, which says how they were obtained: measured, fitted (a corrected sensor) or modelled."""
     energy_breakdown: FleetCounters = field(default={}, name="energy_by")
     """Joules by `role/source/use`, where the use is what they were spent on, such as `compute` or `idle`."""
     legacy_energy_total: bool = field(default=False, name="whole_energy")
@@ -254,10 +254,11 @@ class Job(Struct, dict=True):
     worker_crashes: Annotated[dict[Id, WorkerCrashes], Meta(max_length=MAX_FLEET_ITEMS)] = field(
         default={}, name="ends"
     )
-    """Each node's worker crashes since the job began, or since a worker there last did lasting work."""
+    """Each node's worker crashes since the job began, or since its worker last made progress (e.g. a checkpoint)."""
     plan: PlacementPlan | None = None
-    """Where the tasks run and the predicted cost of a step, or None if unknown. `runner_up` is the second-best plan."""
+    """Where the tasks run and the predicted cost of a training step, or None if unknown."""
     runner_up: PlacementPlan | None = None
+    """The second-best plan."""
     planned_settings: Builtins = field(default={}, name="settled")
     """The keys of the `method` section that placement has chosen."""
     replanned: bool = False
@@ -387,6 +388,7 @@ class Job(Struct, dict=True):
 
     @property
     def assignment_index(self) -> AssignmentIndex:
+        # The cache is in the instance's `__dict__`, so it is no field of the struct and stays out of the journal.
         index: AssignmentIndex | None = vars(self).get("_assignment_index")
         if index is None or not index.is_index_of(self.assignments):
             index = vars(self)["_assignment_index"] = AssignmentIndex(self.assignments, self.root_role)
@@ -411,14 +413,14 @@ class Job(Struct, dict=True):
 
     @property
     def owners(self) -> dict[str, str]:
-        """The node of each slot and of its tasks. See `AssignmentIndex.owners`."""
+        """The node of each task with a slot, both by the task's name and by a name such as 'slot 3'."""
         return self.assignment_index.owners
 
     def assignment_of(self, task: str) -> Assignment | None:
         return self.assignment_index.by_task.get(task)
 
     def record_incarnations(self) -> None:
-        """Raise `max_incarnations` to cover the workers that the assignments name."""
+        """Raise `max_incarnations` to cover the workers that run the tasks now or ran them last."""
         for assignment in self.assignments:
             for node, incarnation in ((assignment.node, assignment.incarnation), assignment.last_instance):
                 if node and incarnation:
@@ -491,6 +493,7 @@ class Job(Struct, dict=True):
 
         `tail` is what a radio spends by staying powered after a transfer.
         """
+        # ENERGY_SOURCES is ordered from the most certain to the least.
         sources = [source for source in ENERGY_SOURCES if source in self.energy_j]
         if not sources:
             return Energy()

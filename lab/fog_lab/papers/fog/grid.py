@@ -1,8 +1,9 @@
 """The grid of configurations on which an experiment compares fog learning with federated learning.
 
 In fog learning (Hosseinalipour et al. 2020), each cluster of devices averages its models by consensus and passes the
-result to its edge node. Federated learning is a star. The grid, the goal and the target accuracy were all fixed before
-the first run. There are three wirings, in which ==== is a link within a site (a local network):
+result to its edge node. Federated learning is a star. The grid, the savings to reach (PAPER_SAVINGS) and the target
+accuracy were all fixed before the first run. There are three wirings, in which ==== is a link within a site (a local
+network):
 
 star:              device ---- cloud
 edge behind LTE:   devices ==== each other; device --LTE-- edge node; edge nodes ==== each other; edge node -- cloud
@@ -29,8 +30,8 @@ GRAPH: Final = {"graph": "small_world", "degree": 4, "rewire": 0.5}
 PAPER_SAVINGS: Final = {"above_device_saved": 0.8, "energy_saved": 0.5}
 """The fractions that fog learning saves in the paper.
 
-We apply them to all bytes except those between two devices, and to the devices' energy. That includes waking a radio
-up, and its staying awake after a transfer.
+We apply the first to all bytes except those between two devices, and the second to the devices' energy. That energy
+includes what a radio spends on waking up, and on staying awake after a transfer.
 """
 
 

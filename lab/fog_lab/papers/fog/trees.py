@@ -48,6 +48,7 @@ def _tree_costs(node_profiles: Sequence[NodeProfile], roster: Sequence[str], hid
             "data": {"name": "mnist"},
         }
     )
+    # `round_work` returns the work of one round, and whether the model's size is known.
     return TreeCosts(round_work(job, len(roster))[0], node_profiles, roster, LinkCosts())
 
 
@@ -67,7 +68,7 @@ def cost_ratios(fleet_index: int, max_nodes: int, seed: int) -> tuple[float, flo
 
     def draw_facts(name: str) -> NodeFacts:
         rate = 10 ** rng.uniform(4.5, 7)
-        byte_j = rng.choice([LTE, WIFI]).end_to_end_j_per_byte / 2
+        byte_j = rng.choice([LTE, WIFI]).end_to_end_j_per_byte / 2  # the mean of sending and receiving
         site = rng.choice(sites)
         flops = 10 ** rng.uniform(9, 10)
         return NodeFacts(
@@ -81,7 +82,7 @@ def cost_ratios(fleet_index: int, max_nodes: int, seed: int) -> tuple[float, flo
         )
 
     node_profiles = [CLOUD, *(NodeProfile(name, draw_facts(name)) for name in names)]
-    data_nodes = names[rng.randrange(2) :]
+    data_nodes = names[rng.randrange(2) :]  # in about half of the fleets, the first node has no data
     costs = _tree_costs(node_profiles, data_nodes, hidden=rng.choice([16, 128, 1024]))
     roots = [CLOUD.node, *(name for name in names if rng.random() < 0.3)]
     heads = [name for name in names if rng.random() < 0.8]
@@ -89,6 +90,8 @@ def cost_ratios(fleet_index: int, max_nodes: int, seed: int) -> tuple[float, flo
     search = TreeSearch(costs, rules, roots, heads)
 
     def cheapest(trees: Iterable[dict[str, str]]) -> float:
+        # `pruned_tree` drops unused nodes, or returns None for a cycle or a tree that is too deep. `cost` returns the
+        # cost and the trainers' mean finishing time.
         return min(
             objective_value(costs.cost(tree)[0], rules) for tree in map(costs.pruned_tree, trees) if tree is not None
         )
@@ -129,6 +132,7 @@ def check_planted_groups(fleet_index: int, seed: int) -> tuple[bool, bool]:
     costs = _tree_costs(
         [CLOUD, *(NodeProfile(name, replace(lte, links=links[name])) for name in groups)], list(groups), 128
     )
+    # A branch is named after its top node, a child of the root. The tree lists heads before their members.
     branch: dict[str, str] = {}
     for name, head in TreeSearch(costs, PlacementSection(objective="energy"), [CLOUD.node], groups).best_tree().items():
         if head:
@@ -181,7 +185,7 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
         assumptions=[
             (
                 "Rates, latencies, speeds, sites, direct links, "
-                "model sizes and the rights to head or be the root are drawn at random."
+                "model sizes, and which nodes may be a head or the root are drawn at random."
             ),
             (
                 "Planted groups have links of 20 MB/s inside and a few of 0.2 MB/s between them. "
@@ -189,7 +193,7 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
             ),
         ],
         simulated=[
-            "Nothing trains. All prices are the planner's own, so this tests the search and not the cost model."
+            "Nothing trains. The planner's cost model prices all trees, so this tests the search and not that model."
         ],
         findings=[
             format_verdict(

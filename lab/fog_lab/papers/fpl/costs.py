@@ -47,11 +47,11 @@ def full_model(setup: FiveSourceSetup) -> ModelSpec:
 
 def count_parameters(setup: FiveSourceSetup, arm: str) -> int:
     """Return the number of parameters on all nodes together."""
-    spec, job = full_model(setup), setup.job(arm)
+    model, job = full_model(setup), setup.job(arm)
     _, method_settings = resolve_method(job)
     if isinstance(method_settings, JointSettings):
-        return joint_sizes(job, method_settings, spec, len(SOURCES)).parameters
-    return spec.parameters * (len(SOURCES) if "layers" in ARMS[arm] else 1)
+        return joint_sizes(job, method_settings, model, len(SOURCES)).parameters
+    return model.parameters * (len(SOURCES) if "layers" in ARMS[arm] else 1)
 
 
 def epoch_bytes(setup: FiveSourceSetup, arm: str, examples: int | None = None) -> float:
@@ -59,20 +59,22 @@ def epoch_bytes(setup: FiveSourceSetup, arm: str, examples: int | None = None) -
 
     `examples` is the number of examples per source and epoch, and defaults to that of the setup.
     """
-    spec, job = full_model(setup), setup.job(arm)
+    model, job = full_model(setup), setup.job(arm)
     _, method_settings = resolve_method(job)
     if isinstance(method_settings, JointSettings):
-        features_per_example = sum(joint_sizes(job, method_settings, spec, len(SOURCES)).features)
+        features_per_example = sum(joint_sizes(job, method_settings, model, len(SOURCES)).features)
         example_count = setup.steps * setup.batch if examples is None else examples
         return 2.0 * FLOAT_BYTES * features_per_example * example_count  # activations up, and their gradients down
     if "layers" not in ARMS[arm]:
         return 0.0
-    round_traffic = fedavg.traffic_per_step(spec, len(SOURCES), 1, FLOAT_BYTES, ARMS[arm]["layers"])
+    # With 1 local step, the traffic per step is that of a whole round.
+    round_traffic = fedavg.traffic_per_step(model, len(SOURCES), 1, FLOAT_BYTES, ARMS[arm]["layers"])
     return round_traffic.up + len(SOURCES) * round_traffic.broadcast
 
 
 def image_bytes(setup: FiveSourceSetup) -> float:
     """Bytes of all images with their labels, one byte a pixel: they travel once."""
+    # The two 1s are the number of steps over which the upload is spread, and the bytes of a pixel.
     return centralized.traffic_per_step(full_model(setup), len(SOURCES) * setup.examples, 1, 1).total
 
 
@@ -131,6 +133,7 @@ class RepeatingBackend(ExactBackend):
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         cache_key = op, task, "defer" in params  # "defer" postpones the optimiser step, and changes the outputs
         if cache_key not in self._results:
+            # One training step is enough to get outputs of the right sizes.
             outputs, metrics = super().run(op, task, inputs, {**params, "steps": 1} if "steps" in params else params)
             copies = {name: _copy_if_weights(value) for name, value in outputs.items()}
             self._results[cache_key] = copies, metrics
@@ -185,12 +188,13 @@ def _epoch_end_times(run: FixedFleetResult) -> tuple[float, float]:
 
 
 def _simulate_epochs(setup: FiveSourceSetup, arm: str, seed: int, rounds: int, wired: bool = False) -> FixedFleetResult:
-    spec = setup.spec(arm, seed, rounds)
+    job_file = setup.spec(arm, seed, rounds)
     cell = Cell(CELL, seed)
 
     def links(task: FixedTask) -> tuple[LinkModel | Terminal, None]:
+        # The node's link to other sites, and None because it has no link within its site.
         return (WIRED if wired or task.tier == "cloud" else cell.terminal(f"source-{task.slot}")), None
 
     return FixedFleet(
-        spec, star_tasks(spec, len(SOURCES)), links=links, backend=partial(open_backend, kind=RepeatingBackend)
+        job_file, star_tasks(job_file, len(SOURCES)), links=links, backend=partial(open_backend, kind=RepeatingBackend)
     ).run()

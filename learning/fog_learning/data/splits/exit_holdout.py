@@ -23,6 +23,7 @@ _HASH_MULTIPLIER: Final = 0x9E3779B1
 
 def is_held_out(rows: np.ndarray[Any, Any], fraction: float) -> np.ndarray[Any, Any]:
     """Return a boolean mask that selects about `fraction` of the distinct rows."""
+    # As little-endian float64, a row has the same bytes whatever its dtype and the machine.
     checksums = np.fromiter(
         (zlib.crc32(np.ascontiguousarray(row, "<f8").data) for block in iter_row_blocks(rows) for row in block),
         np.uint64,

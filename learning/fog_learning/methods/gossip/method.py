@@ -55,6 +55,8 @@ uncompressed iteration.
 - With tracking, `train` also takes the input `correction` (c_i, or 0 if it is absent) and the param `tracking`, and its
   `weights` include z_i. The op `track` takes `settled`, `trained`, `correction` and the param `gain`. It returns
   `weights` without z, and the new `correction`.
+- With compression, `first_reference` makes the initial weights from which the public copies start, and `public_pair`
+  and `public_mix` take the place of `pair` and `mix`.
 """
 
 from __future__ import annotations
@@ -106,9 +108,10 @@ def build_public_copies(job: JobFile, plan: Plan, slot: int) -> PublicCopies | N
     """Return the compression state of a new peer, or None if the job has no compression."""
     if (scheme := _compression_scheme(job)) is None:
         return None
-    step = plan.consensus_step or default_consensus_step(scheme)
-    assert step is not None
-    return PublicCopies(scheme, step, seed=slot << 32)
+    consensus_step_size = plan.consensus_step or default_consensus_step(scheme)
+    assert consensus_step_size is not None
+    # Each encoding adds 1 to the seed, so the peers' seeds start far apart.
+    return PublicCopies(scheme, consensus_step_size, seed=slot << 32)
 
 
 def check_compression(job: JobFile, plan: Plan) -> None:
@@ -230,8 +233,8 @@ def _peer_copies(job: JobFile, spec: ModelSpec) -> float:
 
 # In a Role, `bound` places the tasks: one with each slot, or anywhere ("free"). `light` tasks run without torch.
 # `stateful` ones have their checkpoints replicated to another node, and `heritable` ones can be handed to a neighbour
-# when their node leaves. `copies` is a task's memory in copies of the model, and `casts_to` names the roles to which
-# it broadcasts.
+# when their node leaves. `copies` is a task's memory in copies of the model, `large_copies` replaces it for a large
+# model, and `casts_to` names the roles to which it broadcasts.
 METHOD = Method(
     name="gossip",
     title="Decentralised SGD: neighbours average their models, without a server",
@@ -281,7 +284,7 @@ METHOD = Method(
     sections=("data", "train", "aggregation", "evaluation", "compression"),
     headline=(EVALUATION_METRICS, LOSS),  # the primary metrics
     check=check,
-    idle=ineffective_keys,
+    idle=ineffective_keys,  # keys without effect, which get a warning
     variant=variant,
     refuses={
         **dict.fromkeys(

@@ -37,6 +37,7 @@ class Backbone(nn.Module):
 
     shift: Tensor
     divide: Tensor
+    """An image model's input is (pixels - shift) / divide, for each channel."""
 
     def __init__(self, description: BaseDescription, state: Mapping[str, Tensor]) -> None:
         super().__init__()
@@ -45,7 +46,7 @@ class Backbone(nn.Module):
         config = safe_config(description.config)
         self._preprocessing = description.preprocessing
         with torch.random.fork_rng(devices=[]):
-            torch.manual_seed(0)
+            torch.manual_seed(0)  # tensors that the checkpoint lacks get the same values on every node
             model, report = MODEL_MAPPING[type(config)].from_pretrained(
                 None, config=config, state_dict=dict(state), dtype=torch.float32, output_loading_info=True
             )
@@ -73,7 +74,7 @@ class Backbone(nn.Module):
         return FEATURE_NORM * nn.functional.normalize(features)
 
     def feature_width(self, shape: tuple[int, ...]) -> int:
-        """Run an example of this shape, and count its features."""
+        """Run a dummy example of this shape, and count its features. 5 serves as a pixel and as a token id."""
         with torch.no_grad():
             return int(self(torch.full((1, *shape), 5)).shape[1])
 
@@ -86,7 +87,7 @@ class Backbone(nn.Module):
         return hidden_state[:, 0] if hidden_state.dim() == 3 else hidden_state.mean((2, 3))
 
     def _text_features(self, ids: Tensor) -> Tensor:
-        """Return the mean of the hidden states over the tokens that are not padding."""
+        """Return the mean of the hidden states over the tokens. Padding is marked by a negative id."""
         if not torch.compiler.is_compiling():  # an exported graph has a fixed length
             longest_text = int((ids > PADDING_TOKEN).sum(1).max())
             ids = ids[:, : max(1, longest_text)]
@@ -138,6 +139,7 @@ def _drop_frozen_keys(network: PretrainedNetwork, state: dict[str, Tensor], pref
 
 
 def _allow_missing_frozen_keys(network: PretrainedNetwork, keys: Any) -> None:
+    # If the network is part of a larger module, its keys have a prefix, which the names in `left_out` lack.
     keys.missing_keys[:] = [
         name for name in keys.missing_keys if name[name.find("backbone.") :] not in network.left_out
     ]
@@ -164,6 +166,7 @@ def load_backbone(section: Pretrained, files: Mapping[str, str]) -> Backbone:
     with translate_transformers_errors(section.source):
         backbone = Backbone(description, load_file(file))
         try:
+            # `raw_shape` is the shape of one example's pixels or token ids.
             width = backbone.feature_width(section.raw_shape)
         except (ValueError, RuntimeError, IndexError) as error:
             remedy = "remove data.image.size" if section.pinned.image else "lower model.max_tokens"

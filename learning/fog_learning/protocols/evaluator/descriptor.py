@@ -17,8 +17,9 @@ from fog_learning.protocols.evaluator.remote import EVALUATOR, EvaluationRequest
 class Evaluator(Machine):
     """A state machine that runs the op (named tensor computation) `evaluate` on each model that the root sends.
 
-    The op's tag, which comes back with its outcome, holds the sender and the two numbers of the request's ID. So the
-    evaluator keeps no state. It can restart on any node, since the root asks again.
+    The op's tag, which comes back with its outcome, holds the sender and the request's ID: the version of the job's
+    placement on nodes (`view`) and the root's number for the request (`count`). So the evaluator keeps no state. It can
+    restart on any node, since the root asks again.
     """
 
     def step(self, event: Event, now: float) -> list[Command]:

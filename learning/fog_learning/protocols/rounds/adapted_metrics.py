@@ -44,9 +44,10 @@ def adaptation_ops(
 
 
 def adaptation_metrics(adaptation: Adaptation, evaluations: Mapping[int, Metrics]) -> Metrics:
-    """Return the pooled evaluation of the slots that have trained, and the adapted metrics of the first slots.
+    """Return the pooled evaluation of the slots that have trained, and each slot's adapted metrics.
 
-    There are at most MAX_REPORTED_SLOTS adapted metrics. `evaluations` must be ordered by slot.
+    There are at most MAX_REPORTED_SLOTS adapted metrics, so the highest slots may be left out, as are negative or
+    implausibly large values. `evaluations` must be ordered by slot.
     """
     unadapted = {
         slot: {name: value for name, value in evaluation.items() if not name.startswith(ADAPTED_PREFIX)}

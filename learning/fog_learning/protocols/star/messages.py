@@ -164,6 +164,7 @@ class CodedCall(
 
     @property
     def is_catch_up(self) -> bool:
+        # Only a call to a single trainer has a `receipt`, so a broadcast never counts as catching up.
         return self.model.full_model is not None and self.receipt is not None
 
 

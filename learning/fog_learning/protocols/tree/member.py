@@ -188,6 +188,7 @@ class ClusterMember(Struct):
             name: weights for name, weights in self.relayed_weights.items() if weights != call.weights
         }
         if self.call is None or (call.lineage, call.round_number) >= (self.call.lineage, self.call.round_number):
+            # `base` is a full model for a member that lacks some layers. Only `weights` is needed for relaying.
             self.call = replace(call, relay_to=(), base=None)
             self.head = call.head
         due_relays = [
@@ -272,6 +273,7 @@ class ClusterMember(Struct):
 
     def without_models(self) -> ClusterMember:
         """Return a copy without weights, for a checkpoint after which the owner can compute the input again."""
+        # UNSET is false and stays UNSET. Otherwise, only the settings of secure aggregation are kept.
         secure = self.secure_sum and SecureClientChannel(self.secure_sum.slot, self.secure_sum.bound)
         return replace(self, weights=None, call=None, relayed_weights={}, secure_sum=secure)
 
@@ -287,6 +289,7 @@ class ClusterMember(Struct):
         how many updates may queue up.
         """
         assert self.weights is not None
+        # With a consensus to follow, or a call to evaluate without training, the answer carries no weights.
         if call.d2d or call.evaluate == "only":
             ready = Ready(
                 call.round_number,
@@ -366,7 +369,7 @@ class ClusterMember(Struct):
             case ("sketched", iteration, *epoch) if (
                 tuple(epoch) == self.consensus.epoch and iteration == self.consensus.iteration
             ):
-                exact = event.numbers.get("exact", 0.0) == 1.0
+                exact = event.numbers.get("exact", 0.0) == 1.0  # the sketch is the value itself, not a projection
                 consensus = self.consensus
                 done = ConsensusDone(consensus.epoch, consensus.iteration, consensus.mass, event.refs["sketch"], exact)
                 return [Send(self.head, done)]
@@ -410,6 +413,7 @@ class ClusterMember(Struct):
         if consensus.phase != "waiting":
             return None
         missing = consensus.missing_neighbours()
+        # `link_weights` has the mixing weight of each neighbour.
         received_count = len(consensus.link_weights) - len(missing)
         return Waiting(
             f"neighbours (turn {consensus.iteration + 1} of {consensus.iterations})",
@@ -449,6 +453,6 @@ def _relay_weights(weights: Ref, names: Iterable[str]) -> list[Command]:
 
 def _weights_digest(call: Call) -> str:
     """Return the content hash of the call's weights, or their in-process name if the head is on this node."""
-    if call.model:
+    if call.model:  # with compression, this identifies the model that the weights were rebuilt to
         return str(call.model.digest)
     return call.weights.digest if isinstance(call.weights, Blob) else call.weights.name

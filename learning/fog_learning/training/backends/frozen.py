@@ -58,8 +58,8 @@ class FrozenBase:
     def missing_tensors(self, model_tensor_names: Collection[str], names: Collection[str]) -> Arrays:
         """Return the initial values of those tensors in `names` that a model lacks.
 
-        If the model leaves out entire blocks, their tensors do not count as missing. That happens to the blocks in
-        `method.deep`, which are sent only in some rounds.
+        If the model leaves out entire blocks, their tensors do not count as missing. That happens to the blocks that
+        the job file lists in `method.deep`, which are sent only in some rounds.
         """
         absent_blocks = self._sent_blocks - {_block_of(name) for name in model_tensor_names}
         return Arrays(
@@ -115,6 +115,7 @@ def frozen_base(job: JobFile, initial_weights: Arrays, names: Collection[str]) -
     if method.shared(plan):  # only some blocks are shared
         return FrozenBase(initial_weights, names, omit_from_messages=False)
     unfrozen_names = [name for name in initial_weights if name not in names]
+    # Ask whether the method could train a model that had only the unfrozen tensors.
     if method_problems(job, model_name(job.model), unfrozen_names):
         return NO_FROZEN_BASE
     # Secure aggregation's masks and DP noise cover a fixed set of tensors.

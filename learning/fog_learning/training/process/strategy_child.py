@@ -1,4 +1,4 @@
-"""Builds and calls a Strategy (a user's aggregation code) in the child process that a worker has started for it.
+"""Builds and calls a Strategy (a user's aggregation code) in a child process of the job's worker process.
 
 The other end is backends/strategy.py. Each public method of `StrategyHost` answers the request of its name. Requests
 and replies consist of JSON values and named groups of arrays.
@@ -24,7 +24,9 @@ ENTRY_POINT_GROUP: Final = "foglearn.strategies"
 class StrategyHost(UserCodeHost):
     """Holds one job's Strategy. Each request names it by `reference`, a "module:name" that the worker has allowed.
 
-    Calls that may add privacy noise go through `_call_with_noise_seed`, which uses a secret seed if they do.
+    Calls that may add privacy noise go through `_call_with_noise_seed`, which seeds the global generators, with
+    a secret if they do. The Strategy therefore needs no `seed` argument. `_setup` holds the job's seed and the
+    arguments of the Strategy's constructor.
     """
 
     _instance: Strategy | None = None

@@ -100,6 +100,10 @@ class ParquetSource(TableSource):
                 row += batch.num_rows
 
     def _cast_to_text(self, position: int, column: ArrowArray) -> ArrowArray:
+        """Return a column as text, with durations in seconds and "" for missing values.
+
+        Constants are made by `to_arrow_strings`, because Arrow's own conversion of Python values would import pandas.
+        """
         if pa.types.is_timestamp(column.type):
             column = column.cast(pa.timestamp(column.type.unit))  # in UTC
         elif pa.types.is_duration(column.type):
@@ -127,6 +131,7 @@ class JsonLinesSource(TableSource):
         self._encoding = format.encoding
         self.default_decimal = format.decimal or "."
         names: dict[str, None] = {}
+        # Notes on the text are discarded here, because `batches` reads it again and collects them.
         with closing(read_text_blocks(file, self._encoding, _BLOCK_CHARS, [])) as texts:
             for line, text in texts:
                 names.update((name, None) for _, record in self._parse_records(line, text) for name in record)
@@ -222,7 +227,7 @@ class WorkbookSource(TableSource):
         self.has_header = bool(layout.header)
         self.notes = layout.notes
         self.numeric_positions = layout.numeric_positions
-        self.names_certain = layout.names_certain
+        self.names_certain = layout.names_certain  # whether the header cannot be a mistaken row of data
         if skipped_sheets:
             self.notes = (
                 f"the sheet {skipped_sheets[0]} holds no table, and is left out (data.format.sheet overrides this)",
@@ -280,7 +285,7 @@ def _read_sheet(file: Path, sheet_name: str | None) -> tuple[str, list[list[Any]
             names = [sheet.name for sheet in workbook.sheets_metadata if sheet.visible == SheetVisibleEnum.Visible]
         non_empty_sheets = [sheet for sheet in map(workbook.get_sheet_by_name, names) if sheet.height]
         sheets = [sheet for sheet in non_empty_sheets if sheet.height > 1 and sheet.width > 1] or non_empty_sheets
-        if len(sheets) > 1:
+        if len(sheets) > 1:  # the job must say which one is meant
             raise Unclear(
                 f"{file} has data in the sheets {', '.join(sheet.name for sheet in sheets)}; set data.format.sheet",
                 "the workbook has data in several sheets; set data.format.sheet",

@@ -1,10 +1,10 @@
 """Express the choice of which node processes which training data as a min-cost flow.
 
-The problem is that of network-aware learning (Tu et al. 2020), and `problem.py` defines it. There are n nodes, L links
-and T intervals, plus one for points that were sent in the last. A "point" is one training example. It is processed
-where it arrives, sent over a link and processed one interval later, or discarded. A node's load G is the number of
-points that it processes in an interval. Points "carried over" were sent before interval 0. Square brackets give array
-shapes.
+The problem is that of network-aware learning (Tu et al. 2020), and `problem.py` defines it. There are n nodes
+(machines), L links and T time intervals. One extra interval takes the points that were sent in the last. A "point" is
+one training example. It is processed where it arrives, sent over a link and processed one interval later, or discarded,
+and a plan says how many points go each way. A node's load G is the number of points that it processes in an interval.
+Points "carried over" were sent before interval 0. Square brackets give array shapes.
 
 Each point takes one of these paths from its source, interval t at node i, to the sink:
 
@@ -52,7 +52,7 @@ class FlowNetwork:
     """A flow network, as arrays with one entry for each arc.
 
     The arcs come in four groups: keep, move, discard and process. Each runs from its tail to its head. The
-    vertices are the sources (numbered t n + i), then the processing nodes, and last the sink.
+    vertices are the sources (numbered t n + i), then one for each interval and node, and last the sink.
     """
 
     tails: Indices
@@ -178,6 +178,7 @@ def build_network(problem: MovementProblem, breakpoints: Integers, rough: bool =
     source_count = arrivals.size
     sink = arrivals.size + problem.compute_cost.size
     discard_cost = problem.error_cost[:-1] if problem.error == "linear" else np.zeros(arrivals.shape)
+    # A source without points gets -inf, so that it fails the tests below and gets no arcs.
     discard_cost = np.where(arrivals > 0, discard_cost, -np.inf)
     zero_load = np.zeros((*problem.compute_cost.shape, 1), dtype=np.int64)
     first_point_cost = np.where(
@@ -225,6 +226,7 @@ def build_network(problem: MovementProblem, breakpoints: Integers, rough: bool =
         problem.compute_cost[is_worth_processing],
     )
     max_cost = max(float(np.abs(values).max(initial=0.0)) for values in extremes) or 1.0
+    # `sink + 2` is one more than the number of vertices.
     cost_unit = float(2.0 ** np.ceil(np.log2(max_cost * max(EXACT_COST_RESOLUTION, (sink + 2) / MAX_COST_UNITS))))
     supplies = np.concatenate([arrived, np.zeros(problem.compute_cost.size, dtype=np.int64), [-arrivals.sum()]])
     network = FlowNetwork(
