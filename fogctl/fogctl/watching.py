@@ -24,8 +24,8 @@ def follow_job(
 ) -> JobStatus:
     """Show a job until it ends, and return its final status.
 
-    `initial_status` is passed to JobProgressView, and `on_status` is called with each status. The other arguments are
-    those of `foglearn.job_polling.follow_job`.
+    With `initial_status`, the progress lines report only what happens after it. `on_status` is called with each status.
+    The other arguments are those of `foglearn.job_polling.follow_job`.
     """
     with JobProgressView(out, initial_status=initial_status) as view:
 

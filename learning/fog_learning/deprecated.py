@@ -34,6 +34,8 @@ ASYNCHRONOUS: Final = method_of(
     )
 )
 """The `Method` of federated averaging with asynchronous rounds. The job is a dummy that selects this variant."""
+# These were functions of the method's module. They create a participant of a job, validate the job, estimate its
+# resources, and choose the form of the method that fits the job's settings.
 build = ASYNCHRONOUS.build
 check = ASYNCHRONOUS.check
 demands = ASYNCHRONOUS.demands
@@ -43,7 +45,7 @@ idle_at_server = StarSettings.idle_optimizer_keys
 
 
 def check_job(job: JobFile) -> None:
-    """Raise ConfigError if the sections of the job file are invalid."""
+    """Raise ConfigError if the sections of the job file do not fit each other, whatever its method and model are."""
     run_validation_step(job, SECTIONS_STEP)
 
 

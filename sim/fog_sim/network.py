@@ -211,6 +211,7 @@ class SimBroker:
         def attempt() -> None:
             if not connection.open or connection.online:
                 return
+            # `up` is the state of the cloud's broker. A node at a site with a bridge connects to the site's broker.
             is_broker_down = not (self.up or connection.port.site in self.bridges)
             carrier = self.carriers.get(connection.port)
             if (
@@ -259,6 +260,7 @@ class SimBroker:
                 is_direct = self.mobility.takes_direct_link(sender_node, receiver_node, len(payload), self.kernel.now)
             packet = replace(packet, stays_in_site=is_direct)
         interface = self._interface_for(port, packet)
+        # The topic's kind begins with "bulk~" for a job's traffic, as opposed to control messages.
         is_task_data = f"/{BULK}~" in topic
         if interface is port and port in self.carriers:
             self.carriers[port].send(sender, packet, partial(self._accept, sender, sender.session, packet, retain))
@@ -291,7 +293,7 @@ class SimBroker:
         elif self._interface_for(port, packet) is port:
             if self.up and port.site not in self.severed_sites:
                 self._route(packet, retain)
-        elif self.up or port.site:
+        elif self.up or port.site:  # a site's own broker works even while the cloud's is down
             self._route_in_site(port.site, packet, retain)
 
     def _route_in_site(self, site: str, packet: Packet, retain: bool) -> None:

@@ -6,7 +6,7 @@ version.
 Where each format is marked and converted:
 
 - checkpoints (key `format`): fog_learning/migrations.py
-- the agent's state files (`format_version`): fog_agent/shared/state_files.py,
+- the state files of the agent, each node's daemon (`format_version`): fog_agent/shared/state_files.py,
   fog_agent/daemon/node/assignment_files.py
 - the journal, which is the coordinator's database (row `format` of the table `meta`):
   fog_coordinator/restart/journal_migrations.py

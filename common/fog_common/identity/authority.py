@@ -61,7 +61,7 @@ class CertificateAuthority:
     ) -> bytes:
         """Issue a certificate and return it as DER.
 
-        `hosts` lists the names and addresses of a broker, which is the only kind of holder that may be a TLS server.
+        `hosts` lists the names and addresses of an MQTT broker, the only kind of holder that may be a TLS server.
         """
         key_usage = ExtendedKeyUsageOID.SERVER_AUTH if kind == "broker" else ExtendedKeyUsageOID.CLIENT_AUTH
         # If this machine's clock was never set, the expiry lies before VALID_FROM. The certificate is then expired.
@@ -84,6 +84,7 @@ class CertificateAuthority:
         builder = builder.add_extension(
             x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key()), critical=False
         )
+        # A CRL's number should rise with each new list, so the count of revoked certificates serves as one.
         builder = builder.add_extension(x509.CRLNumber(len(entries)), critical=False)
         return builder.sign(self.key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM).decode()
 
@@ -99,7 +100,7 @@ def _x509_name(common_name: str, unit: str) -> x509.Name:
 
 def _alternative_name(host: str) -> x509.GeneralName:
     try:
-        return x509.IPAddress(ipaddress.ip_address(host.partition("%")[0]))
+        return x509.IPAddress(ipaddress.ip_address(host.partition("%")[0]))  # drops an IPv6 zone, as in fe80::1%eth0
     except ValueError:
         return x509.DNSName(host)
 

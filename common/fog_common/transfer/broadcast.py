@@ -24,7 +24,7 @@ QUORUM_FRACTION: Final = 0.75
 """The fraction of the peers that must keep up with a broadcast. The quorum is at least one peer."""
 
 FAR_BEHIND_FRAMES: Final = 1 << 16
-"""A lag that is larger than any window."""
+"""More frames than any window has. It is the lag of a peer that must not count as caught up."""
 
 LagFunction = Callable[[str], int | None]
 """Returns the number of frames by which a peer is behind, or None if the peer does not count towards the quorum."""
@@ -122,6 +122,7 @@ class BroadcastPass:
             flow.lost_mask = 0
             if not self.all_sent:
                 flow.next_index = self.next_index
+                # The flow takes over the tracking of the chunks that were broadcast and are still in flight.
                 sent_mask = (1 << self.next_index) - 1
                 for index in set_bits(sent_mask & ~(flow.received_mask | lost_mask)):
                     flow.record_sent(index)
@@ -152,6 +153,7 @@ class BroadcastPass:
         self.next_index += 1
         if self.all_sent:
             for flow in self.flows.values():
+                # That was the last chunk, so the flow now tracks the unacknowledged ones as being in flight.
                 for unacked_index in set_bits(self.blob.full_mask & ~(flow.received_mask | flow.lost_mask)):
                     flow.record_sent(unacked_index)
             if any(flow.lost_mask for flow in self.flows.values()):
@@ -172,6 +174,7 @@ class BroadcastPass:
             frames_behind = flow.connection.in_flight
         else:
             return None
+        # A peer with a slow downlink has a smaller window of its own. The last argument is the upper limit.
         peer_window = window_frames(
             flow.connection.peer_info.down_bytes_per_s, self.blob.chunk_bytes, FAR_BEHIND_FRAMES
         )
@@ -253,7 +256,8 @@ class OutgoingBroadcast:
         """Create a broadcast that has no members yet.
 
         `stream` issues the group's sequence numbers, and `use` is the category under which the bytes are counted.
-        `member_count` is the initial size of the group. A repeated broadcast also reaches members that have left.
+        `member_count` is the initial size of the group. It decides whether a lost frame is worth broadcasting again,
+        because the members that have left still receive every broadcast.
         """
         self.initial_member_count = member_count
         self.id = id_

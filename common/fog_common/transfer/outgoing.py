@@ -29,6 +29,7 @@ MAX_KNOWN_BLOBS: Final = 256
 MAX_OPEN_PROBES: Final = 64
 """How many of the latest probes to a peer are remembered, so that their answers can be used."""
 MAX_DEFERRALS: Final = 32
+"""The longest wait for another node to deliver a blob, as a multiple of the first wait (`BlobFlow.defer`)."""
 GOLDEN_RATIO: Final = 1.6180339887
 """The fractional parts of its multiples are evenly spread, which gives jitter without random numbers."""
 MessageId = tuple[str, int]
@@ -106,7 +107,10 @@ class OutgoingBlob:
         self.set_chunking(number, chunk_bytes)
 
     def set_chunking(self, number: int, chunk_bytes: int) -> None:
-        """Cut the blob into chunks whose frames take at most `chunk_bytes`. A new size needs a new `number`."""
+        """Cut the blob into chunks whose frames take at most `chunk_bytes`.
+
+        `number` stands for the blob in the headers of its chunks. A new chunk size needs a new one.
+        """
         self.number = number
         self.chunk_bytes = chunk_bytes - CHUNK_HEADER_BYTES
         self.chunk_count = -(-self.size // self.chunk_bytes)  # rounded up
@@ -392,12 +396,11 @@ class OutgoingMessage:
         self.offer_received = False
         """Whether the peer has confirmed the offer."""
         self.offered_serial = self.offered_view = 0
+        """The serial of the latest offer, and its *view*: the version of the job's placement of tasks that it names."""
         self.offer_count = 0
         """How often the message has been offered."""
         self.refused_view: int | None = None
-        """If the peer has refused the offer as stale, its *view*: the version of the job's placement of tasks that it
-        carried. The message then waits for a newer view.
-        """
+        """The view of the offer that the peer has refused as stale, if any. The message then waits for a newer one."""
         self.probe_at = math.inf
         """The time at which the peer is probed about this message, if it stays silent."""
         self.backoff_s = 0.0
@@ -442,7 +445,7 @@ class PeerConnection:
     )
 
     def __init__(self, to: Address, topic: str, plane: str, stream: Stream, peer_info: PeerInfo) -> None:
-        """`topic` is where frames for the peer are published, and `plane` is the direction under which they count."""
+        """Frames for the peer are published on `topic`. Their bytes are counted under `plane`, such as up or down."""
         self.to = to
         self.topic = topic
         self.plane = plane
@@ -468,7 +471,7 @@ class PeerConnection:
         On a slow link several probes are in flight.
         """
         self.acked_serial = 0
-        """The newest serial acknowledged so far by a report that continues in another Ack."""
+        """While a long report from the peer arrives in several Acks, the newest serial that they have acknowledged."""
         self.probe_positions: dict[int, int] = {}
         """For each broadcast blob, by its number, the first chunk that was still unsent at the last probe."""
         self.probing = False

@@ -19,8 +19,8 @@ from fog_learning.features.contributions import contribution_metric
 def contribution_report(core: Core, entry: JobEntry) -> ContributionReport | UnsetType:
     """Return the report, or UNSET unless the job asks for one. A slot's gain goes to the node that holds it now.
 
-    `entry` holds the job, its parsed job file and its history. The file's `valuation` has the settings for measuring
-    contributions, of which `by` names the way in which they are measured.
+    `entry` holds the job, its history and its job file, both as a dict (`job.spec`) and parsed (`entry.file`). There,
+    `valuation` is the section `contributions`, and its `by` names the rule that divides a round's gain among the nodes.
     """
     job = entry.job
     if "contributions" not in job.spec or (section := entry.file.valuation) is None:
@@ -37,7 +37,7 @@ def contribution_report(core: Core, entry: JobEntry) -> ContributionReport | Uns
         NodeContribution(
             node=node,
             gain=gains[node],
-            share=gains[node] / total_gain if total_gain > 1e-30 else None,
+            share=gains[node] / total_gain if total_gain > 1e-30 else None,  # a tinier total counts as zero
             rounds=max(rounds for _, rounds, _ in gains_by_node[node]),
             pooled_rounds=max(pooled for _, _, pooled in gains_by_node[node]),
             sent_bytes=usage[node].sent_bytes if node in usage else 0,

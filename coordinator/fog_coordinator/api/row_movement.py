@@ -38,7 +38,10 @@ from fog_learning.protocols.offload.movement.costs import (
 MAX_FLOWS: Final = 100
 """The number of flows in a reply. The largest are kept."""
 GUESSED_FIELD_NAMES: Final = {"everything": "everything", "flops": "speed", "bytes_s": "link"}
-"""The display names of the node properties that decide where rows go, for those that had to be guessed."""
+"""The display names of the node properties that decide where rows go, for those that had to be guessed.
+
+`everything` stands for a node of which nothing was measured.
+"""
 
 
 def row_node_profiles(job: Job, file: JobFile, node_table: NodeTable) -> tuple[RowNodeProfile, ...]:
@@ -55,16 +58,19 @@ def row_node_profiles(job: Job, file: JobFile, node_table: NodeTable) -> tuple[R
     batch_size = file.train.batch_size
     terms = row_terms(job, node_table)
     profiles = []
-    step = Phase("", TRAINING_STEP_COST * spec.flops * batch_size + UPDATE_FLOPS * spec.parameters)
+    # The FLOPs of one training step: the forward and backward pass of a batch, plus the optimiser's work for each
+    # parameter. A Phase is an amount of work, and its first argument, the kind of task that does it, is not needed.
+    training_step = Phase("", TRAINING_STEP_COST * spec.flops * batch_size + UPDATE_FLOPS * spec.parameters)
     bytes_per_value = known_value_bytes(file.data.name) or value_bytes(file)
     data_assignments = (assignment for assignment in job.assignments if assignment.slot >= 0)
     for assignment in sorted(data_assignments, key=lambda assignment: assignment.slot):
         node = node_table.get(assignment.node)
+        # A node's `facts` are its measured speed and link. Without them, `effective_facts` gives defaults.
         node_profile = NodeProfile(assignment.node, node.facts if node is not None else None)
         profiles.append(
             RowNodeProfile(
                 sharer=SharingNode(assignment.node, assignment.site, terms.get(assignment.node, RowTerms())),
-                row_s=compute_s(step, node_profile) / batch_size,
+                row_s=compute_s(training_step, node_profile) / batch_size,
                 row_bytes=float(prod(spec.input_shape) * bytes_per_value),
                 link=NodeLink.of(node_profile.effective_facts),
                 guessed=tuple(
@@ -76,7 +82,11 @@ def row_node_profiles(job: Job, file: JobFile, node_table: NodeTable) -> tuple[R
 
 
 def row_movement_report(job: Job, records: Sequence[RoundRecord]) -> RowMovementReport | None:
-    """Return what became of the rows, or None if the job's rounds do not report it. Implausible values count as 0."""
+    """Return what became of the rows, or None if the job's rounds do not report it.
+
+    Negative or absurdly large values count as 0. The report's `planned` and `measured_since` both cover the rounds from
+    `since` on, so that they can be compared.
+    """
     reporting_records = [record for record in records if MEASURED_COST_PREFIX + COST_COMPONENTS[0] in record.numbers]
     if not reporting_records:
         return None

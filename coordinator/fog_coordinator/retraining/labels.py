@@ -46,6 +46,7 @@ class FleetLabels(Struct, frozen=True):
             for name in sorted(job.roster)
             if is_available(node_table.get(name))
         )
+        # Leave out the nodes on which no version of the model answers requests yet (`active_version` is 0).
         monitors = {
             name: state.monitor
             for name, state in states
@@ -85,19 +86,19 @@ def check_triggers(now: float, loop: Loop, labels: FleetLabels) -> tuple[bool, s
     A cycle needs enough new and held-out labels, and the pause after the last cycle (`rest_s`) must be over. If the
     loop sets `accuracy_below` or `every_s`, one of those must be met as well.
     """
-    file = loop.file
+    settings = loop.file
     trigger = loop.file.trigger
     new_labels = labels.count_new_since(loop.used_label_counts)
     accuracy = labels.accuracy
     last_cycle = loop.cycles[-1] if loop.cycles else None
     drift_suffix = f"; drift on {format_list(labels.drifting)}" if labels.drifting else ""
     if not labels.captures:
-        return False, f"no node reports that it captures {file.model}; check policy.capture.models of their agents"
+        return False, f"no node reports that it captures {settings.model}; check policy.capture.models of their agents"
     if new_labels < trigger.labels:
         return False, f"waits for labels: {new_labels} of {trigger.labels} new ones{drift_suffix}"
     held_out = sum(min(MAX_COMPARED_ROWS, capture.held_out) for capture in labels.captures.values())
-    if held_out < file.gate.min_labels:
-        return False, f"waits for labels: {held_out} are held out, and the gate needs {file.gate.min_labels}"
+    if held_out < settings.gate.min_labels:
+        return False, f"waits for labels: {held_out} are held out, and the gate needs {settings.gate.min_labels}"
     failures = len(list(itertools.takewhile(lambda cycle: cycle.phase == "failed", reversed(loop.cycles))))
     retry_delay_s = min(MAX_RETRY_S, RETRY_S * 2 ** (failures - 1)) if failures else 0.0
     pause_s = max(trigger.rest_s, retry_delay_s)
@@ -120,7 +121,7 @@ def check_triggers(now: float, loop: Loop, labels: FleetLabels) -> tuple[bool, s
     if trigger.every_s is not UNSET:
         last_started_at = last_cycle.started_at if last_cycle else loop.started_at
         remaining_s = last_started_at + trigger.every_s - now
-        if failures or remaining_s <= 0:
+        if failures or remaining_s <= 0:  # a failed cycle is retried without waiting for the schedule
             return True, f"{new_labels} new labels; the schedule is due{drift_suffix}"
         unmet_conditions.append(f"the schedule is due in {remaining_s:.0f} s")
     return not unmet_conditions, "; ".join([f"{new_labels} new labels", *unmet_conditions]) + drift_suffix

@@ -39,7 +39,7 @@ class InferenceAccess:
         """Remove the users who are no longer operators. The nodes learn of that with the job's next view."""
         self._fleet_state = fleet_state
         self._operators = operators
-        for entry in fleet_state.job_table.live:
+        for entry in fleet_state.job_table.live:  # the jobs that have not ended
             entry.job.ingress = self._allowed_users(entry.job)
 
     def open_route(
@@ -61,6 +61,7 @@ class InferenceAccess:
         model, _ = split_reference(request.model)
         version_number = self._fleet_state.models.resolve(request.model).number if ":" in request.model else 0
         jobs = self._jobs_serving(model, version_number, request.node)
+        # A client's name is the user, the separator and a session id, and must not be mistaken for a task's name.
         if SESSION_SEPARATOR in user or len(user) > 64 or any(job.assignment_of(user) for job in jobs):
             raise Refused(
                 f"user {printable(user, 80)!r} cannot send requests to nodes; "
@@ -74,6 +75,7 @@ class InferenceAccess:
             )
         job_keys = self._fleet_state.desired_state.job_keys
         for job in jobs:
+            # `published_ingress` is the ingress table of the current view. A job is `under_way` once it has begun.
             if job.under_way and job.assignments and user not in job.published_ingress:
                 self._admit_user(now, job, user)
         serving_states = [job.serving for job in jobs if job.serving is not None]
@@ -86,11 +88,13 @@ class InferenceAccess:
         return InferenceRoute(
             model=model,
             version=version_number or (serving_states[0].active.version if serving_states else 0),
+            # The inputs and outputs of each version that may answer.
             signatures={
                 served.version: served.export.signature for serving in serving_states for served in serving.all_versions
             },
             targets=tuple(islice(targets, MAX_TARGETS)),
             jobs=tuple(job.id for job in jobs),
+            # For each sealed job, the key with which this user encrypts requests, by the id of the job's key.
             keys={
                 name: job_keys.ingress_key(job, certificate_holder)
                 for job in jobs
@@ -160,7 +164,7 @@ class InferenceAccess:
                     site=profile.site,
                     tier=profile.tier,
                     incarnation=assignment.incarnation,  # tells the starts of a worker apart
-                    payload_bytes=profile.payload_bytes,
+                    payload_bytes=profile.payload_bytes,  # the longest message that the node's broker passes on
                     key=self._fleet_state.desired_state.job_keys.key_name(job),
                 )
 

@@ -129,9 +129,11 @@ def export(
             to_export = [name for name in supported_precisions if name not in already_exported]
         learner_override = None
         if project is not None or learner_overrides:
+            # `exporting_learner` is the `learner` section of the latest export, or else that of the training job.
+            # `ship_projects` signs and uploads the code folder, and makes the section refer to the upload.
             section = override_learner(version.ref, version.exporting_learner, project, learner_overrides)
             learner_override = ship_projects(client, {"learner": section}, key, unsigned, session.out.note)["learner"]
-            if not precision:  # redo the existing exports too, or their answers would differ
+            if not precision:  # redo the existing exports too, so that all precisions come from the same code
                 to_export = [name for name in supported_precisions if name == "float32" or name in version.exports]
         specs = {
             name: _export_job_spec(client, version, name, on or (), sets, learner_override)
@@ -141,6 +143,7 @@ def export(
         if not exported_on_node:  # the coordinator writes the float32 export, or says why it cannot
             poll(client, ReadModel(version.ref, "float32"), lambda details: "float32" in details.version.exports)
         for spec in specs.values():
+            # Submit the job, and wait for it for up to `at_most` seconds.
             run_export(client, spec, session.out.note, at_most)
         reply = client.ask(ReadModel(version.ref))
         if learner_override is not None:

@@ -34,6 +34,7 @@ def list_(session: Session) -> None:
     """List the models that a job file can name."""
     from fog_learning.models import MODELS, NON_ZOO_MODELS
 
+    # MODELS has the built-in architectures, and NON_ZOO_MODELS the entry for pretrained models from Hugging Face.
     rows = [
         (name, entry.title, _parameter_defaults_text(entry.parameters))
         for name, entry in sorted((MODELS | NON_ZOO_MODELS).items())
@@ -72,6 +73,7 @@ def show(
     """Show each block of a model with its output shape, parameters, forward FLOPs and activation bytes per example."""
     from fog_learning.models import MODELS, NON_ZOO_MODELS, resolve_model
 
+    # The layers of a model from Hugging Face depend on which one a job names.
     if name in NON_ZOO_MODELS:
         raise ConfigError(
             f"model {name} has no blocks to show, since its source decides them; see `fogctl docs {name}`"
@@ -178,6 +180,7 @@ def init(
 
 
 def _add_working_directory_to_path() -> None:
+    # In sys.path, "" stands for the working directory.
     if "" not in sys.path:
         sys.path.append("")  # last, so that a torch.py there is not taken for torch
 
@@ -213,6 +216,7 @@ def _parse_settings(pairs: list[str]) -> dict[str, Any]:
         key, equals, value = pair.partition("=")
         if not equals or not key.isidentifier():
             raise ConfigError(f"--set {pair!r}: expected KEY=VALUE, such as hidden=[64]")
+        # Parse the value as YAML, like one in a job file. The second argument is the source that errors name.
         values.update(config.compose(f"{key}: {value}", f"--set {pair}").root)
     return values
 

@@ -1,10 +1,11 @@
 """Simulates one training job in virtual time, for experiments that must have exactly a paper's topology.
 
 The caller places each task (one participant of the job, such as its server or a trainer) on a node of its own. The
-workers, the protocol and the ops (tensor computations, such as `train`) are the real ones, while links and nodes are
-modelled. There is neither a coordinator nor an agent, because no node fails. Each node has up to two network
-interfaces: a "near" one for device-to-device (`d2d`) messages inside its site (its local network), and a "far" one for
-all other messages.
+workers (the processes that run tasks), the protocol and the ops (tensor computations, such as `train`) are the real
+ones, while links and nodes are modelled. No node fails, so there is no coordinator, and no daemon supervises a worker.
+
+Each node has up to two network interfaces: a "near" one for device-to-device (`d2d`) messages inside its site (its
+local network), and a "far" one for all other messages.
 """
 
 from __future__ import annotations
@@ -112,7 +113,7 @@ class FixedFleetResult(Struct, frozen=True):
 
 
 class FixedFleet:
-    """A simulated fleet that runs one job, with one node for each given task.
+    """A fleet (set of nodes) that runs one job in simulation, with one node for each given task.
 
     `run` first assigns the tasks and waits until every worker is ready or has refused the job. It then starts the job,
     and advances virtual time until the root (the task that closes rounds) has finished. Nodes never fail, and a failed
@@ -155,7 +156,7 @@ class FixedFleet:
         self.nodes: dict[str, SimNode] = {}
         self.station = None if cell is None else BaseStation.of(cell, self.kernel, self.nodes)
         if cell is not None and self.station is not None:
-            spec = with_link_grants(spec, cell.model)
+            spec = with_link_grants(spec, cell.model)  # the root asks the station in each round who may upload
         self.job = job_from(spec, "the experiment's job")
         if self.job.own_models is None and personalised_model_policy(self.job) is not None:
             # Keep personalised models (`own_models`) on their nodes, so that only the bytes of training are counted.
@@ -197,10 +198,11 @@ class FixedFleet:
                 node_model(task),
                 port,
                 seed=seed,
-                limits=AgentLimits(),
+                limits=AgentLimits(),  # the default limits of a node's daemon
                 chunk_bytes=256 * 1024,
             )
             self.nodes[task.name] = node
+            # The 1 says that this is the node's first worker process for the job.
             self.workers[task.name] = node.workers[self.job.name] = SimWorker(node, self.job.name, 1)
 
     # -- called by the simulated nodes (the protocol fog_sim.worker.World) --------------------
@@ -263,6 +265,7 @@ class FixedFleet:
 
     def results_so_far(self) -> FixedFleetResult:
         """Return the results up to now. The history may lack the newest rounds."""
+        # A worker's `core` is the real worker's logic, without its I/O.
         workers = self.workers.values()
         # A worker has no host, the part that runs its tasks, until it has started them.
         outboxes = [worker.core.host.outbox for worker in workers if worker.core.host is not None]
@@ -273,7 +276,10 @@ class FixedFleet:
             far={name: _interface_traffic(node.port) for name, node in self.nodes.items()},
             near={name: _interface_traffic(node.port.local) for name, node in self.nodes.items()},
             op_joules={name: node.op_joules for name, node in self.nodes.items()},
-            sent={plane: sum(worker.core.sent[plane] for worker in workers) for plane in ("up", "down", "d2d", "cast")},
+            sent={
+                traffic_kind: sum(worker.core.sent[traffic_kind] for worker in workers)
+                for traffic_kind in ("up", "down", "d2d", "cast")
+            },
             ideal_root_bytes=root_host.outbox.ideal_bytes if root_host else 0,
             parts={use: sum(worker.core.metrics.sent_bytes[use] for worker in workers) for use in SENT_COUNTER_BY_USE},
             ideal_bytes=sum(outbox.ideal_bytes for outbox in outboxes),
@@ -318,9 +324,9 @@ class FixedFleet:
                 site=task.site,
                 tier=task.tier,
                 incarnation=int(live),  # the number of the task's worker process, which is 0 until it runs
-                since=view,
+                since=view,  # the version of the table in which this run of the task began
                 parent=task.parent,
-                layer=0,
+                layer=0,  # the height of an aggregator in the tree, which is left at its default
                 link=task.link,
                 examples=task.rows,
             )
@@ -328,6 +334,7 @@ class FixedFleet:
         )
         peers = tuple(self._with_model_group(peer) for peer in peers)
         slots = len({peer.slot for peer in peers if peer.slot >= 0})
+        # This is what a coordinator would send. `buddies` maps a task to the node with its checkpoints' replicas.
         desired = DesiredJob(
             self.job.name,
             self.spec,

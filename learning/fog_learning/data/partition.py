@@ -75,6 +75,7 @@ def partition(labels: Array, slots: int, spec: Partition, seed: int) -> list[Arr
         case "dirichlet":
             parts = _partition_dirichlet(labels, slots, spec.alpha, rng)
         case "labels":
+            # `labels_per_node` may be unset by its type, but a validated job of this kind always has it.
             parts = _partition_by_labels(labels, slots, spec.labels_per_node or 1, rng)
         case "shards":
             shard_count = slots * spec.shards_per_node

@@ -8,7 +8,7 @@ that the runtime runs), where a question mark marks an optional value:
 - `vet` only checks an update. It takes add, like and the param without.
 - `mean` takes sum. It gives weights and the metrics n and bytes.
 - `combine` takes like, add0, add1 … and the params rule, byzantine, clip, updates, n0 … and without. It gives weights
-  and the metrics bytes and median.
+  and the metrics bytes and median, which is 1 if the rule had too few updates and their median was taken instead.
 - `accumulate_all` adds a batch of updates to sum. They are numbered as for `combine`.
 - `server_opt` takes weights, mean, m?, v? and the params kind, lr, beta1, beta2, eps and round. It gives weights, m and
   v?.
@@ -53,7 +53,8 @@ class UpdateBatches(Struct):
     those three items of its first update's tag.
     """
 
-    pending: list[RunOp] = field(default_factory=list, name="held")
+    pending: list[RunOp] = field(default_factory=list, name="held")  # `name` is the key in checkpoints
+    """The single-update ops that wait for the next batch."""
     running: dict[int, list[RunOp]] = field(default_factory=dict)
     """Maps the index in the tag of each running op to the single-update ops that it stands for."""
 
@@ -126,7 +127,7 @@ def accumulate_each(
 
 
 class ServerStrategy(Struct):
-    """The step from a round's mean to the next weights, with its state. The job's top server holds it.
+    """The step from a round's mean to the next weights, with its state. Only the server of the global model has one.
 
     The step is either a built-in server optimiser or the user's `strategy`.
     """
@@ -138,7 +139,7 @@ class ServerStrategy(Struct):
 
     @classmethod
     def for_job(cls, job: JobFile, plan: OptimizerSettings) -> ServerStrategy | UnsetType:
-        """Return the job's server step, or UNSET if the mean itself is the next model."""
+        """Return the job's server step, or UNSET if the mean is the next model. `plan` is its `method` section."""
         if job.strategy is not UNSET:
             return cls()
         settings = {name: getattr(plan, name) for name in OptimizerSettings.__struct_fields__}
@@ -222,6 +223,7 @@ class ServerStrategy(Struct):
 
 
 def _keeps_each_update(mean: RunOp) -> bool:
+    """Whether the op uses the rule `each`, which gives the plain mean but also keeps the single updates."""
     return mean.op == "combine" and mean.numbers["rule"] == "each"
 
 
@@ -233,7 +235,10 @@ def accept_update_op(
     tag: Tag,
     excluded_blocks: str = "",
 ) -> RunOp:
-    """Return the op that checks an update (weights, examples), and adds it to `total` if the rule keeps a sum."""
+    """Return the op that checks an update (weights, examples), and adds it to `total` if the rule keeps a sum.
+
+    Such a rule `is_streaming`. The others need all updates at once, when the round closes.
+    """
     update_ref, n = update
     if aggregation.is_streaming:
         return RunOp(

@@ -106,12 +106,12 @@ class SupervisedLearner(Learner):
             "evaluation": evaluation or {},
         }
         job = _job_from_arguments(sections, context.seed, self.allow_models)
-        _, plan = plan_of(job)  # the settings of the method
-        assert isinstance(plan, StarSettings)
-        self._plan = plan
+        _, method_settings = plan_of(job)
+        assert isinstance(method_settings, StarSettings)
+        self._plan = method_settings
         self._unchecked_backend = TorchBackend(
             job,
-            {} if context.central else {"": context.slot},
+            {} if context.central else {"": context.slot},  # the slot of each task; a Learner is one unnamed task
             context.slots,
             context.datasets,
             weights=context.weight_files,
@@ -162,7 +162,7 @@ class SupervisedLearner(Learner):
         slot = self.context.slot
         steps = steps_of_round(backend, slot, round.number, self._plan.nominal_steps)
         if round.trial:  # the preflight's dry run
-            round.fraction = len(steps[:DRY_RUN_STEPS]) / len(steps)
+            round.fraction = len(steps[:DRY_RUN_STEPS]) / len(steps)  # how much of a full round is run
             steps = steps[:DRY_RUN_STEPS]
         custom_loss = None if type(self).loss is SupervisedLearner.loss else self.loss
         trained, loss = train_round(
@@ -265,7 +265,7 @@ def _job_from_arguments(sections: Mapping[str, Any], seed: int, allow_models: Se
 
 
 def _as_torch_weights(weights: Arrays) -> Weights:
-    return as_weights(arrays.Arrays(weights, frozen=True))
+    return as_weights(arrays.Arrays(weights, frozen=True))  # `frozen` marks their memory as read-only
 
 
 class _ScaledModel(nn.Module):
@@ -278,6 +278,7 @@ class _ScaledModel(nn.Module):
         self._rows = replace(rows, x=rows.unscaled_inputs(slice(0)).clone(), y=rows.y[:0].clone())
 
     def forward(self, x: Tensor) -> Tensor:
+        # `shift` and `divide` are the offset and the divisor with which the training inputs were normalised.
         rows = self._rows
         outputs: Tensor = self.model(((x.to(rows.shift.dtype) - rows.shift) / rows.divide).to(rows.dtype))
         if rows.target_scale is None:
@@ -349,7 +350,7 @@ def train_round(
         criterion: Replaces the job's loss.
         gradient_fn: Replaces the whole gradient computation.
         on_loaded: Called as soon as `weights` is no longer needed.
-        packed: Whether to allocate the result inside its serialised buffer, so that sending it needs no copy.
+        packed: Whether to store the trained weights directly in the bytes that will be sent, which saves a copy.
         samples_own_batches: True if `gradient_fn` draws the batches itself, as DP-SGD does.
         on_first_loss: Called with the loss of the first batch.
 
@@ -363,9 +364,11 @@ def train_round(
     backend.models.load(module, *weights)
     if on_loaded is not None:
         on_loaded()
+    # The fast path computes the gradients of a plain MLP without autograd.
     dense = None if gradient_fn or criterion else _dense_fast_path(backend, module)
     if dense is None or not dense.uses_recycled_buffers:
-        release_spare_buffer()  # autograd cannot reuse the freed buffer that is kept for the fast path
+        # A large buffer may have been kept for the fast path to reuse for its gradients. This training cannot use it.
+        release_spare_buffer()
     if criterion is None and not backend.job.train.has_default_loss:
         criterion = make_criterion(backend, (source or backend.rows).train(slot).y)
     skips_autograd = criterion is None and not samples_own_batches and _dense_fast_path(backend, module) is not None
@@ -413,7 +416,7 @@ def seeded_batches(
     values_per_row = prod(backend.models.spec.input_shape)
     batches = backend.batches.iter_batches(slot, steps, values_per_row, source, stream_name)
     for step, batch in zip(steps, batches, strict=True):
-        pause_if_throttled()
+        pause_if_throttled()  # the node may be allowed to train for only a fraction of the time
         backend.models.seed_module_rng(stream_name or "module", slot, step)
         yield batch
 
@@ -458,7 +461,7 @@ def make_gradient_fn(
     if criterion is None and (dense := _dense_fast_path(backend, module)) is not None:
         return dense.gradients
     parameters = list(backend.models.tensors(module).trainable.values())
-    is_custom_module = bool(backend.models.spec.factory)
+    is_custom_module = bool(backend.models.spec.factory)  # `factory` names the user's code that builds it
     batch_loss = replace(backend.loss, mean=criterion or make_criterion(backend, labels)).batch_loss
     if backend.job.train.precision == "bfloat16":
         batch_loss = torch.autocast(backend.device.type, torch.bfloat16)(batch_loss)
@@ -505,9 +508,9 @@ def run_optimizer_steps(
     named_parameters = backend.models.tensors(module).trainable.items()
     gradient_fn = gradient_fn or make_gradient_fn(backend, module)
     parameters = [parameter for _, parameter in named_parameters]
-    anchor = []
+    center_tensors = []
     if prox_mu:
-        anchor = [
+        center_tensors = [
             prox_center[name].to(backend.device) if prox_center else parameter.detach().clone()
             for name, parameter in named_parameters
         ]
@@ -523,8 +526,8 @@ def run_optimizer_steps(
         if prox_mu:
             with torch.no_grad():
                 gradients = [
-                    None if g is None else g.add_(p - anchor_value, alpha=prox_mu)
-                    for g, p, anchor_value in zip(gradients, parameters, anchor, strict=True)
+                    None if g is None else g.add_(p - center, alpha=prox_mu)
+                    for g, p, center in zip(gradients, parameters, center_tensors, strict=True)
                 ]
         if correction is not None:
             with torch.no_grad():
@@ -539,7 +542,8 @@ def run_optimizer_steps(
     if not isfinite(mean):
         remedy = f"lower train.lr ({backend.job.train.lr:g})"
         text = f"training diverged: the mean loss of {step_count} steps is {mean}; {remedy}"
-        # The second text is the public one. It leaves out the loss, which depends on the data.
+        # The three texts are the full one, the public one, and the one that a job whose data is not private may send
+        # unencrypted. The public one leaves out the loss, which depends on the data.
         raise OpError(Problem(text, f"training diverged; {remedy}", text))
     return mean
 

@@ -191,7 +191,7 @@ def _as_number(name: str, value: Any) -> float:
         number = math.nan
     except OverflowError:
         raise ValueError(f"a number beyond {MAX_METRIC_VALUE:g} as the metric {name!r}") from None
-    if not abs(number) <= MAX_METRIC_VALUE:
+    if not abs(number) <= MAX_METRIC_VALUE:  # unlike `>`, this also catches NaN
         value_text = repr(value[:40]) if isinstance(value, str) else str(value)[:40]
         limit_text = f" up to {MAX_METRIC_VALUE:g}" if math.isfinite(number) else ""
         raise ValueError(f"{value_text} as the metric {name!r}; a metric is one finite number{limit_text}")

@@ -81,7 +81,7 @@ class BaseStation:
         self._current_grants: dict[str, GrantUse] = {}
         """The grants that are in force, by task."""
         self.air: AirUplink | None = None
-        """The analogue uplink, which exists only with `cell.air`."""
+        """The analogue uplink, which exists only if the cell sums updates over the air."""
 
     @classmethod
     def of(cls, cell: Cell, kernel: Kernel, nodes: Mapping[str, CellNode]) -> BaseStation | None:
@@ -109,6 +109,7 @@ class BaseStation:
         """
         round_number = int(params["round"])
         candidate_slots = set(requested_slots(params))
+        # A peer is `live` once the process that runs its task is ready.
         cell_peers = {
             peer.slot: peer
             for peer in peers.values()
@@ -117,6 +118,7 @@ class BaseStation:
         live_slots = {peer.slot for peer in peers.values() if peer.slot in candidate_slots and peer.live}
         outside_slots = live_slots - cell_peers.keys()
         max_examples = max([1, *(peer.examples for peer in cell_peers.values())])
+        # What one node computes and sends in a round. Each of its `ops` adds a fixed overhead.
         round_cost = costs.node_round_cost(job)
         candidates = {}
         for slot, peer in sorted(cell_peers.items()):
@@ -127,6 +129,7 @@ class BaseStation:
                 slot=slot,
                 node=peer.node,
                 rows=peer.examples or max_examples,
+                # A position is a complex number, in metres from the station.
                 distance_m=abs(node.port.terminal.position(self._kernel.now)),
                 bytes=math.ceil(round_cost.up_bytes * (1 + HEADER_FRACTION)) + HEADER_BYTES,
                 train_s=train_s,
@@ -146,7 +149,7 @@ class BaseStation:
             self.log.append(self._current_grants[peer.task])
         silent = candidate_slots - outside_slots - {grant.slot for grant in grants}
         answer = GrantAnswer(frozenset(silent), frozenset(grant.slot for grant in grants if grant.garbled))
-        wait_s = self.mode.idle_s if silent == candidate_slots else 0.0
+        wait_s = self.mode.idle_s if silent == candidate_slots else 0.0  # how long a round without senders lasts
         return answer.to_metrics(), wait_s
 
     def record_work(self, task: str, round_number: int, seconds: float, joules: float) -> None:

@@ -12,7 +12,7 @@ class NodeContribution(Struct, frozen=True, kw_only=True):
     if the node has improved the model.
     """
     share: float | None
-    """The node's fraction of the sum of all positive gains, or null if there are none."""
+    """The node's gain divided by the sum of all positive gains, or null if there are none. It can be negative."""
     rounds: int
     """The number of measured rounds that included the node's update."""
     pooled_rounds: int
@@ -22,7 +22,7 @@ class NodeContribution(Struct, frozen=True, kw_only=True):
     sent_bytes: int
     received_bytes: int
     joules: float | None
-    """The energy of all the node's tasks in the job, including idle power and preparation."""
+    """The energy of all the node's tasks in the job, including idle power and what it spent before they ran."""
 
 
 class ContributionReport(Struct, frozen=True, kw_only=True):

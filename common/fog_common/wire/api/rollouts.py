@@ -45,7 +45,7 @@ class RolloutPolicy(Struct, frozen=True, forbid_unknown_fields=True):
     max_slowdown: Annotated[float, Meta(gt=0, le=1e6)] = 1.2
     """The highest allowed ratio of the new version's p95 compute time to the old one's."""
     max_more_errors: Ratio = 0.001
-    """The most by which the new version's error rate may exceed the old one's."""
+    """The most by which the new version's fraction of failed requests may exceed the old one's."""
     load_timeout_s: Annotated[float, Meta(ge=1, le=1e6)] = 120.0
     """Time for a node that is online to fetch, load and test a version."""
     breaking: bool = False

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from fog_common.wire.text import printable
 from fog_common.wire.types import MAX_FLEET_ITEMS, Text
 
+# MAX_FLEET_ITEMS is the general limit on the length of a list in a message.
 RowCount = Annotated[int, Meta(ge=1, le=MAX_FLEET_ITEMS)]
 Duration = Annotated[float, Meta(ge=0, le=1e300)]
 """In seconds, or in the unit of a time column that holds plain numbers."""

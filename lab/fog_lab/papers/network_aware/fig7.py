@@ -22,12 +22,16 @@ def run(
     fleet: OffloadingFleet | None = None,
     densities: Sequence[float] = (0, 0.1, 0.2, 0.3, 0.5, 0.7, 1),
 ) -> ExperimentOutcome:
-    """Run the experiment. Tests override `fleet` and `densities`, which must include 0, 0.2, 0.5 and 1."""
+    """Run the experiment.
+
+    Tests override `fleet`, which describes the simulated nodes, and `densities`, which must include 0, 0.2, 0.5 and 1.
+    """
     fleet = fleet or OffloadingFleet()
-    seeds = settings.seed_range(full=5, quick=1)
+    seeds = settings.seed_range(full=5, quick=1)  # the number of seeds in a full and in a quick run
     outcome = new_outcome(fleet, settings, seeds)
     outcome.assumptions.append(
-        "Links are drawn once for a run. Robust above 0.1: at 0.2 at least half of what a full mesh saves is saved."
+        "The random links stay fixed during a run. The unit cost counts as robust above a connectivity of 0.1 if "
+        "a connectivity of 0.2 gives at least half of the saving of a full mesh, both compared with no links."
     )
     cases = {f"{density:g}": partial(_plan_on_random_graph, fleet, density) for density in densities}
     costs = sweep_costs(outcome, settings, "connectivity", cases)
@@ -42,7 +46,7 @@ def run(
             f"at 0.2 {share_of_saving:.1%} of the saving of a full mesh",
         ),
         verdict_trend("the fraction that is sent", costs, "offloaded", rises=True),
-        verdict_trend("the fraction that is discarded", costs, "discarded"),
+        verdict_trend("the fraction that is discarded", costs, "discarded"),  # expected to fall
     ]
     accuracies = sweep_accuracy(
         outcome,

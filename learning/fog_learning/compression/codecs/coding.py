@@ -89,12 +89,12 @@ def decode(
     size = total_values(shapes)
     codec, parameter = _read_header(reader, size)
     if allowed is not None:
-        scheme_of(content, shapes, allowed)
+        scheme_of(content, shapes, allowed)  # raises unless the scheme is allowed
     values = _read_body(reader, shapes, codec, parameter, last_change)
     reader.require_end()
     if values.itemsize > np.dtype(dtype).itemsize and np.abs(values).max(initial=0) > np.finfo(np.dtype(dtype)).max:
         raise WireError(f"compressed values: a value is too large for {np.dtype(dtype)}")
-    return values.astype(dtype, copy=codec == "none")
+    return values.astype(dtype, copy=codec == "none")  # uncompressed values still point into `content`
 
 
 def scheme_of(content: Buffer, shapes: Shapes, allowed: Collection[Scheme]) -> Scheme:

@@ -23,7 +23,7 @@ from fog_learning.data.tables.reader import Column, Table
 Array = np.ndarray[Any, Any]
 
 GAP_PERIODS: Final = 1.5
-"""A step longer than this many periods is a gap, so that one missing row counts and jitter does not."""
+"""Rows more than this many periods apart have a gap, so that one missing row counts and jitter does not."""
 HOUR_S: Final = 3600
 _CLOCK_CHANGE_MONTHS: Final = (4, 9, 10, 11)
 """The months in which summer time may end, in either hemisphere."""
@@ -50,12 +50,14 @@ class Series:
     def window_starts(self, width: int, step: int, include_last: bool = False) -> tuple[Array, Array]:
         """Return the first position of each window of `width` rows, and the end of the run that it lies in.
 
-        With `include_last`, the last row of each run also ends a window, even if `step` would skip it.
+        Windows begin `step` rows apart. With `include_last`, the last row of each run also ends a window, even if
+        `step` would skip it.
         """
         first, end = self.runs[self.runs[:, 1] - self.runs[:, 0] >= width].T
         spare_rows = end - first - width
         steps_per_run = (spare_rows + step - 1) // step if include_last else spare_rows // step
         counts = steps_per_run + 1
+        # Number the windows of each run from 0.
         window_index = np.arange(counts.sum()) - np.repeat(counts.cumsum() - counts, counts)
         ends = np.repeat(end, counts)
         return np.minimum(np.repeat(first, counts) + window_index * step, ends - width), ends
@@ -82,10 +84,11 @@ def build_series(
         has_time_and_group &= ~column.missing
     rows = np.flatnonzero(has_time_and_group)
     notes = []
+    # A text column holds its distinct texts in `words`, and for each row an index into them in `values`.
     groups = np.zeros(table.rows, np.int64) if group is None else _group_ranks(group.words)[group.values]
     rows = rows[np.argsort(groups[rows], kind="stable")]
     original_time = time
-    if time is not None and original_time is not None:
+    if time is not None and original_time is not None:  # the second test is only for the type checker
         time, clock_changes = _without_summer_time(table, rows, groups, time)
         if clock_changes:
             notes.append(
@@ -108,8 +111,8 @@ def build_series(
     contiguous = np.diff(groups[rows]) == 0  # for each pair of neighbouring rows, whether they are in one run
     period = 0.0
     if time is not None:
-        steps = np.diff(time.values[rows])
-        measured_period = 0.0 if windowing.gap else _measure_period(steps[contiguous])
+        time_deltas = np.diff(time.values[rows])
+        measured_period = 0.0 if windowing.gap else _measure_period(time_deltas[contiguous])
         if not is_same_rate(measured_period, windowing.period) and len(rows) >= windowing.length:
             raise DataError(
                 f"{location} has a row every {_format_duration(measured_period, time)}, "
@@ -117,8 +120,8 @@ def build_series(
                 f"give it rows at that rate, with {windowing.time} in the same unit"
             )
         period = windowing.period or measured_period
-        max_step = windowing.gap * (1 + 1e-4) or GAP_PERIODS * period  # the margin allows for rounded timestamps
-        contiguous &= steps <= max_step
+        max_delta = windowing.gap * (1 + 1e-4) or GAP_PERIODS * period  # the margin allows for rounded timestamps
+        contiguous &= time_deltas <= max_delta
     else:
         contiguous &= np.diff(np.cumsum(~has_time_and_group)[rows]) == 0  # a row without a group might belong to any
     contiguous &= usable[rows[1:]] & usable[rows[:-1]]
@@ -129,6 +132,7 @@ def build_series(
     else:
         runs = np.empty((0, 2), np.int64)
     if time is not None and period:
+        # Check only the runs that hold a window, and have enough rows to measure a rate.
         long_runs = runs[runs[:, 1] - runs[:, 0] >= max(windowing.length, 10)]
         _check_rate(table, rows, long_runs, time, period)
     return Series(rows, groups[rows], runs, period, tuple(notes))
@@ -137,7 +141,7 @@ def build_series(
 def format_time(time: Column, row: int) -> str:
     """Write the time of a row: a timestamp as ISO 8601 in UTC, a number as it is."""
     value = float(time.values[row])
-    if time.kind != "time":
+    if time.kind != "time":  # the column holds plain numbers, not timestamps
         return str(int(value)) if value.is_integer() else repr(value)
     return str(np.datetime64(round(value * 1e6), "us")).removesuffix("000").removesuffix(".000") + "Z"
 
@@ -149,38 +153,39 @@ def _group_ranks(group_names: Sequence[str]) -> Array:
 
 
 def _without_summer_time(table: Table, rows: Array, groups: Array, time: Column) -> tuple[Column, list[int]]:
-    """Undo the backward step of a local clock at the end of summer time.
+    """Undo the backward jump of a local clock at the end of summer time.
 
     Sorting would otherwise interleave the two repeated hours. Only the file's order tells them apart, so the rows must
     otherwise be in order, oldest or newest first. `rows` is sorted by group, then as in the file.
 
-    Return the corrected times, and the first row after each step.
+    Return the corrected times, and the first row after each jump.
     """
-    steps = np.diff(time.values[rows])
+    time_deltas = np.diff(time.values[rows])
     contiguous = np.diff(groups[rows]) == 0
     if time.kind != "time" or not contiguous.any():
         return time, []
-    median_step = float(np.median(steps[contiguous]))
-    if median_step < 0:  # the file lists the newest row first
+    median_delta = float(np.median(time_deltas[contiguous]))
+    if median_delta < 0:  # the file lists the newest row first
         rows = rows[::-1]
-        steps = -steps[::-1]
+        time_deltas = -time_deltas[::-1]
         contiguous = contiguous[::-1]
-        median_step = -median_step
+        median_delta = -median_delta
     times = time.values[rows]
     shifts = np.zeros(len(rows))
-    is_an_hour_short = abs(steps + HOUR_S - median_step) <= HOUR_S / 12
-    is_clock_change = contiguous & (steps > -HOUR_S) & ((steps < 0) | is_an_hour_short)
+    is_an_hour_short = abs(time_deltas + HOUR_S - median_delta) <= HOUR_S / 12  # within five minutes
+    is_clock_change = contiguous & (time_deltas > -HOUR_S) & ((time_deltas < 0) | is_an_hour_short)
     # Clocks go back on a Sunday before 04:00, and only in certain months. 1970 began on a Thursday.
     seconds_since_sunday = (times[1:] - 3 * 24 * HOUR_S) % (7 * 24 * HOUR_S)
     is_clock_change &= seconds_since_sunday < 4 * HOUR_S
     months = times[1:][is_clock_change].astype("datetime64[s]").astype("datetime64[M]").astype(int) % 12 + 1
     is_clock_change[is_clock_change] = np.isin(months, _CLOCK_CHANGE_MONTHS)
-    if (contiguous & (steps < 0) & ~is_clock_change).any():
+    if (contiguous & (time_deltas < 0) & ~is_clock_change).any():
         return time, []
     for index in (np.flatnonzero(is_clock_change) + 1).tolist():
         first = index - 1
-        while first and contiguous[first - 1] and steps[first - 1] >= 0 and times[first - 1] >= times[index]:
+        while first and contiguous[first - 1] and time_deltas[first - 1] >= 0 and times[first - 1] >= times[index]:
             first -= 1
+        # Positions `first` to `index - 1` hold the times that come again. Take as many rows after the jump.
         repeated = rows[index : 2 * index - first]
         if not _rows_differ(table, rows[first : first + len(repeated)], repeated).any():  # duplicates, not a new hour
             return time, []
@@ -230,11 +235,11 @@ def _drop_duplicate_rows(
 
 
 def _measure_period(steps: Array) -> float:
-    """Measure the mean time between rows, without the gaps."""
+    """Return the mean of `steps`, the times between neighbouring rows, without the gaps."""
     if not len(steps):
         return 0.0
-    median_step = np.quantile(steps, 0.5, method="lower")
-    return float(steps[abs(steps - median_step) <= (GAP_PERIODS - 1) * median_step].mean())
+    median_delta = np.quantile(steps, 0.5, method="lower")
+    return float(steps[abs(steps - median_delta) <= (GAP_PERIODS - 1) * median_delta].mean())
 
 
 def _check_rate(table: Table, rows: Array, runs: Array, time: Column, period: float) -> None:

@@ -34,13 +34,13 @@ MIN_REQUESTS_PER_PROBE: Final = 5
 
 def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
     """Create the state machine for the task that `peer` describes. Its `slot` numbers the entries; helpers have -1."""
-    if not plan.runs_by_blocks:
+    if not plan.runs_by_blocks:  # the model is neither cut nor has early exits, so it runs in one piece
         return EntryTask(plan=plan)
     probe_interval_s = plan.probe_s if plan.cut == AUTO and _optimises_for_time(job) else 0.0
     if peer.slot < 0:
         return HelperTask(plan=plan, name=peer.task, prober=LinkProber(probe_interval_s))
     # Each instance of an entry has its own range of batch ids. `since` changes when the task is placed anew, and
-    # `incarnation` when its process restarts.
+    # `incarnation` when its process restarts. Their low 12 and 8 bits go above the 32 bits that count the batches.
     instance_id = (peer.since % 4096) << 8 | peer.incarnation % 256
     return SplitEntryTask(
         plan=plan,
@@ -103,11 +103,11 @@ METHOD = Method(
     ),
     messages=(*MESSAGES, *SPLIT_MESSAGES),
     ops=INFERENCE_OPS,
-    root="entry",
+    root="entry",  # the role of the job's leading task
     build=build,
     check=check,
-    idle=ineffective_keys,
+    idle=ineffective_keys,  # setting one of these keys gives a warning
     rounds=no_rounds,
-    gives_model=False,
+    gives_model=False,  # the job has no trained model as its result
     serves=True,
 )

@@ -47,7 +47,7 @@ def _bytes_per_update(
 ) -> tuple[float, float]:
     """Return the (up, down) bytes of one update.
 
-    With compression a trainer gets the changes of all rounds since it last trained, or the model if that is smaller.
+    With compression a trainer gets the weight deltas of all rounds since it last trained, or the model if smaller.
     """
     full_bytes, compressed_bytes = _model_bytes(job, plan, spec, buffer_size)
     if compressed_bytes is None:
@@ -59,7 +59,7 @@ def _bytes_per_update(
 def _bytes_per_evaluation(job: JobFile, plan: StarSettings, spec: ModelSpec, buffer_size: int) -> float:
     """Return the bytes that one trainer receives for one federated evaluation.
 
-    That is the model, or the changes since the previous evaluation if they are smaller.
+    That is the model, or the weight deltas since the previous evaluation if they are smaller.
     """
     full_bytes, compressed_bytes = _model_bytes(job, plan, spec, buffer_size)
     if job.evaluation.where != "federated":
@@ -87,35 +87,39 @@ def requirements(
         _equivalent_synchronous_job(job, buffer_size), plan, spec, slots, test_examples
     )
     slots = max(1, slots - job.held_out)
+    # A synchronous trainer holds 4 copies of the model. The rest of its memory is the state that stays on its node.
     local_state_bytes = sync_requirements.memory["trainer"] - role_memory_bytes(job, spec, copies=4, trains=True)
     trainer_phase, server_phase = sync_requirements.cycle
     up_bytes, down_bytes = _bytes_per_update(job, plan, spec, buffer_size, slots)
     evaluation_copies = MAX_OPEN_EVALUATIONS if job.evaluation.where == "federated" else 0
     compression_copies = COMPRESSION_MODEL_COPIES if compresses else 0
-    feature_copies = evaluation_copies + compression_copies
+    optional_copies = evaluation_copies + compression_copies
     # While it aggregates, the server holds the decoded updates, and a model for each if the rule needs all at once.
     aggregation_copies = 0
     if compresses:
         aggregation_copies += buffer_size
     if not job.averaging.is_streaming:
         aggregation_copies += buffer_size
-    trainer_copies = 5 + feature_copies
-    server_copies = 7 + feature_copies + slots + aggregation_copies
+    # A trainer holds one copy more than a synchronous one. The server has the same 7 as there, plus the updates.
+    trainer_copies = 5 + optional_copies
+    server_copies = 7 + optional_copies + slots + aggregation_copies
     memory = {
         "trainer": role_memory_bytes(job, spec, trainer_copies, trains=True) + local_state_bytes,
+        # The server needs torch only if it evaluates the model itself (`at_root`).
         "server": role_memory_bytes(job, spec, server_copies, torch_free=not job.evaluation.at_root),
     }
     # With a large model, count copies relative to the synchronous job. A trainer also holds the model that it was sent
-    # and its last change, and the server keeps waiting updates in files.
+    # and its last weight delta, and the server keeps waiting updates in files.
     if model_bytes := large_model_bytes(job, spec):
         extra_copies = {"trainer": 2, "server": aggregation_copies if aggregation_copies else -2}
         # Add whole thousands only, because the last three digits of a requirement mark a worker without torch.
         memory = {
-            role: sync_requirements.memory[role] + (copies + feature_copies) * model_bytes // 1000 * 1000
+            role: sync_requirements.memory[role] + (copies + optional_copies) * model_bytes // 1000 * 1000
             for role, copies in extra_copies.items()
         }
     # Spread the evaluations' bytes over the rounds, as if they went to each round's trainers.
     evaluation_bytes = slots / buffer_size * _bytes_per_evaluation(job, plan, spec, buffer_size) / job.evaluation.every
+    # `saves` counts the checkpoints that a trainer writes before it sends. With compression there is at least one.
     cycle = (
         replace(trainer_phase, bytes=up_bytes, saves=max(trainer_phase.saves, compresses)),
         replace(server_phase, bytes=down_bytes + evaluation_bytes),
@@ -125,10 +129,10 @@ def requirements(
         replace(
             sync_requirements,
             cycle=cycle,
-            chosen=buffer_size,
-            waits_for=1.0,
+            chosen=buffer_size,  # the number of updates that end a round
+            waits_for=1.0,  # the fraction of them for which it waits
             buffered=True,
-            concurrency=concurrency,
+            concurrency=concurrency,  # how many trainers work at one time, or None for all
             memory=memory,
         ),
     )
@@ -139,10 +143,10 @@ def traffic(
 ) -> TrafficEstimate | None:
     """Estimate the traffic of a job from the records of its closed rounds.
 
-    Each counted update costs a model down and a change up, and each training that was still running after the last
-    round costs a model. A federated evaluation sends a model to each trainer, which is uncompressed the first time.
+    Each counted update costs one download and one upload, and each training that was still running after the last
+    round a download. A federated evaluation sends a model to each trainer, which is uncompressed the first time.
 
-    `stored` is passed on to the synchronous estimate. The result's `formula_bytes` is the estimated total.
+    `stored`, the size of one stored data value, is only passed on. The result's `formula_bytes` is the estimated total.
     """
     assert job.rounds is not None
     if not records:

@@ -20,9 +20,11 @@ class ReceivedUpdate(Struct):
     """The server's record of one update in the open round."""
 
     slots: Slots
+    """The set of slots whose data is in the update. A trainer's update has only its own."""
     examples: int
     metrics: Metrics = field(name="numbers")
     evaluation: Metrics = field(default={}, name="rating")
+    """The metrics of the trainer's evaluation on its held-out data, if it made one."""
     refusal_reason: str = field(default="", name="why")
     """Why the update was refused. It is empty if the update counts."""
     weights: Ref | None = None

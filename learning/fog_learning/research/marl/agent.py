@@ -5,10 +5,11 @@ drives the rounds and combines the agents' Q-values, and the world runs the envi
 `fog_learning.research.marl.mixer`). An attempt is one try at a round, which is repeated after a failure. With the job's
 setting `meta`, rounds are grouped into trials, the inner loops of meta-learning.
 
-The agent holds only refs (references) to tensors, and asks its worker to run ops, named tensor computations, on them.
-Among the ops, `recall` loads the replay buffer, `remember` appends a round to it, `estimate` computes Q-values for the
-mixer, `own_start` loads named initial weights, and `move_start` is the outer step of meta-learning. Ops call the
-round's trajectory "lived", and the state of its updates "practice".
+The agent holds only refs (references) to tensors, and asks the runtime to run ops (named computations) on them.
+`recall` loads the replay buffer, and `remember` appends a round to it. `estimate` computes Q-values for the mixer,
+`learn` applies the mixer's gradients, and `learn_alone` takes all of a round's optimiser steps without the mixer.
+`own_start` loads named initial weights, and `move_start` is the outer step of meta-learning. Ops call the round's
+trajectory "lived", and the state between its optimiser steps (updates) "practice".
 """
 
 from __future__ import annotations
@@ -84,7 +85,7 @@ class AgentTask(Machine, kw_only=True):
 
     It runs one op at a time, and ignores messages of other attempts. If a new attempt finds changes that are not part
     of the mixer's last round, the agent rolls back. After a rollback or a crash it sends AgentRestarted, and the mixer
-    calls it again.
+    sends it another PrepareRound.
     """
 
     slot: int
@@ -198,6 +199,7 @@ class AgentTask(Machine, kw_only=True):
                     params,
                     UPDATE_OUTPUTS,
                 )
+            # `self.index` in a pattern is compared, not assigned, so only the awaited message matches.
             case QGradients(_, self.index, q_gradients) if self.phase == "updating" and self.updates_via_mixer:
                 self.index += 1
                 return self._start_op(
@@ -233,6 +235,7 @@ class AgentTask(Machine, kw_only=True):
                 return self._start_op(
                     "act", {"weights": weights, "lived": TRAJECTORY}, params, {"lived": TRAJECTORY}, observations
                 )
+            # `transitions` is their number, and `report` has the rewards, the episodes' ends and the last observations.
             case EpisodesOver(_, transitions, report) if self.index:
                 last_round, end_id = self.cursor[:2]
                 self.cursor = (last_round + 1, end_id + transitions, *self.attempt)
@@ -270,6 +273,7 @@ class AgentTask(Machine, kw_only=True):
             case "move_start":
                 self.trial_start_weights = completed.refs["start"]
                 self.network_state = QNetworkState(completed.refs["start"])
+        # Only `remember` and `move_start` get here. They end the round.
         self.phase = "idle"
         self.has_unsaved_changes = False
         self.last_learned_round = self._cursor_round()

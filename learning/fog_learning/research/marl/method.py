@@ -125,6 +125,7 @@ def _check_starts(plan: TeamPlan) -> None:
 def ineffective_keys(job: JobFile, plan: TeamPlan) -> Iterator[IneffectiveKeys]:
     if plan.mix != "independent":
         yield IneffectiveKeys("method", ("reward",), f"only mix: independent reads it, this is {plan.mix}")
+    # The probability of a random action goes from `first` to `last` during the fraction `over` of the rounds.
     if plan.explore.first == plan.explore.last:
         yield IneffectiveKeys("method.explore", ("over",), "first and last are the same")
     if isinstance(plan.environment, UavSettings) and plan.environment.coverage != "snr":
@@ -141,6 +142,7 @@ def model_shape(job: JobFile, plan: TeamPlan) -> tuple[Shape, int] | None:
 
 
 def slot_count(job: JobFile, plan: TeamPlan) -> int:
+    """Return the number of networks: one for each agent, or with `mix: single` one that acts for all."""
     return plan.slots
 
 
@@ -170,7 +172,8 @@ METHOD = Method(
     plan=TeamPlan,
     # A "slot" role runs once for each slot, and a "free" role wherever the coordinator places it. `casts_to` lists
     # whom a role broadcasts to, `insight` marks one that sees other nodes' data, and a `light` one needs no torch.
-    # A `heritable` role may move when its node leaves. A role's `trial` is a dry run before the job starts.
+    # A `stateful` role's checkpoints are copied to another node, and a `heritable` one may move when its node leaves.
+    # `trial` names an op that is run as a check before the job starts. It is unrelated to meta-learning's trials.
     roles=(
         Role(
             MIXER,
@@ -192,18 +195,18 @@ METHOD = Method(
     sections=("train",),
     shape=model_shape,
     slots=slot_count,
-    # The primary metrics, which users follow. `most` is a metric's upper bound.
+    # The primary metrics, which users follow. `most` is an upper bound, and `metric` a Prometheus gauge's name.
     headline=(
         PrimaryMetric("return", "return of the team", metric="fog_job_return"),
         PrimaryMetric("served", "served fraction of the requests", most=1.0, metric="fog_job_served_ratio"),
         LOSS,
     ),
     check=check,
-    idle=ineffective_keys,
+    idle=ineffective_keys,  # setting one of these keys gives a warning
     demands=requirements,
     traffic=traffic,
-    gives_model=False,
-    own=personalised_model_kind,
+    gives_model=False,  # the result is not one common model
+    own=personalised_model_kind,  # whether the nodes end with models of their own
     lockstep=True,  # all roles advance together, and roll back together
     variant=variant,
 )

@@ -66,7 +66,7 @@ def load_weights(name: str, paths: Mapping[str, str], env: Mapping[str, str]) ->
 
     Args:
         name: The name of the weights.
-        paths: The section `weights:` of the agent's configuration.
+        paths: The file of each name, from the section `weights:` in the configuration of the node's daemon (agent).
         env: The environment, from which FOGLEARN_DATA is read.
 
     Raises:
@@ -136,4 +136,4 @@ def merge_stored_weights(
             f"model.weights {name} belongs to another version of model {model_name}; "
             "write it again with `fogctl models init`"
         )
-    return Arrays(merged, frozen=True)
+    return Arrays(merged, frozen=True)  # here `frozen` only means that the arrays' memory is read-only

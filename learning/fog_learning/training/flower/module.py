@@ -61,6 +61,7 @@ class FlowerModule:
                     f"its {name} has the shape {tuple(state[name].shape)}, "
                     f"and the app's array {shared_name} has {array.shape}"
                 )
+        # The app need not share every tensor. `_match_tensor_names` has checked that no learned one is missing.
         module.load_state_dict(
             {name: torch.tensor(array) for name, array in zip(names, weights.values(), strict=True)}, strict=False
         )
@@ -79,6 +80,7 @@ class FlowerModule:
         state_names = list(module.state_dict())
         parameter_names = [name for name, _ in module.named_parameters()]
         is_unnamed = shared_names == [str(index) for index in range(len(shared_names))]
+        # Unnamed arrays are called "0", "1" and so on, which could also be the module's real names.
         if is_unnamed and set(shared_names) != set(state_names):
             if len(shared_names) == len(state_names):
                 return state_names

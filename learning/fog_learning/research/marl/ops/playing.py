@@ -59,6 +59,7 @@ def open_world(backend: JobBackend, round_number: int = 1) -> WorldState:
     plan = team_plan(backend.job)
     model = backend.job.model
     settings = plan.environment_for_round(round_number)
+    # With `is_joint` one network acts for all agents. `allow_models` lists the modules that this node may import.
     environment = open_environment(settings, plan.agents, plan.is_joint, backend.allow_models)
     spaces = environment.spaces
     if (spaces.observation, spaces.actions) != (tuple(model["input_shape"]), model["classes"]):
@@ -96,8 +97,10 @@ def step_episodes(backend: JobBackend, task: str, inputs: dict[str, Any], params
     """Take one step in place with each slot's actions in `argument`. The `result` is each slot's next observations.
 
     After the last step, `result` instead has a report for each slot and one for the mixer (see `replay.py`). The
-    metrics then give the `transitions` of the exploring episodes, and the `return` and `served` ratio of the evaluation
-    episodes. Raise OpError for an action that the environment does not have, or if the environment fails.
+    metrics then give the `transitions` of the exploring episodes, and for the evaluation episodes the `return` and the
+    fraction of the simulated users' requests that were `served`.
+
+    Raise OpError for an action that the environment does not have, or if the environment fails.
     """
     world_state: WorldState = inputs["playing"]
     action_count = world_state.environment.spaces.actions
@@ -148,6 +151,7 @@ def _episode_reports(world_state: WorldState, lengths: Array) -> tuple[bytes, ..
 
     def rewards_of(slot: int) -> list[Array]:
         if plan.mix == "independent":
+            # `plan.reward` is "own" (what the agent would earn alone) or "split" (its part of the team's reward).
             return [getattr(step, plan.reward)[:, slot] for step in steps]
         return team_rewards
 
