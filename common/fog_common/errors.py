@@ -68,7 +68,7 @@ class JobFailed(FogError):
 
 
 class OpError(FogError):
-    """An op, a named tensor computation, failed. The state machine that requested it receives an `OpFailed` event."""
+    """An op, a named tensor computation, failed. The code that requested it is told by an `OpFailed` event."""
 
 
 class WireError(FogError):

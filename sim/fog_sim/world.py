@@ -1,8 +1,9 @@
 """The top level of the simulator, which runs a whole fleet (a coordinator and its nodes) in virtual time.
 
 The coordinator, each node's agent and each job's workers run their real logic, their `core`. Machines and links are
-modelled. A node has a tier, its class of hardware, and a site, its local network, within which the `d2d` (device to
-device) link is used. A backend holds a job's model and data, and runs its ops, the named tensor computations.
+modelled. A node has a tier, its class of hardware (`thing`, `edge`, `fog` or `cloud`), and a site, its local network,
+within which the `d2d` (device to device) link is used. A backend holds a job's model and data, and runs its ops, the
+named tensor computations.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ NODELESS_FAULTS: Final = {
 """The kinds of faults that do not need an existing node as their target."""
 EVENTS_PER_PROGRESS: Final = 64
 START_S: Final = 3.0
-"""The seconds that nodes get to come online and measure their links. Nodes that share a cell may need longer."""
+"""The seconds that nodes get to come online and measure their links. Nodes in one LTE cell may need longer."""
 
 
 class Simulation:
@@ -97,7 +98,7 @@ class Simulation:
 
         Args:
             nodes: The number of nodes, or the name, tier and site of each. The node cloud-1 is always added.
-            fleet: The models of the links and machines.
+            fleet: The models of the links and machines, from a `--links` file. They are stored as `links`.
             backend: Opens the backend that runs a job's ops.
             seed: The seed for the differences between nodes, jitter and loss.
             chunk_bytes: The chunk size of the workers' transfers.
@@ -109,7 +110,7 @@ class Simulation:
                 CPU time of the encryption is not modelled.
         """
         self.kernel = Kernel()
-        self.fleet = "sim"
+        self.fleet = "sim"  # the name of the fleet
         self.links = fleet
         self.broker = SimBroker(self.kernel, seed)
         self.seed = seed
@@ -168,7 +169,9 @@ class Simulation:
         site_link = _scale_link(d2d, rate_factor) if d2d is not None and node_spec.site != CLOUD_SITE else None
         mobility = self.broker.mobility
         track = mobility.tracks.get(node_spec.name) if mobility is not None else None
+        # A node without a link of its own joins the cell, in which it follows its `track` (path) if it has one.
         uplink = _scale_link(link, rate_factor) if link is not None else self._cell.terminal(node_spec.name, track)
+        # The port is the node's network interface.
         port = Port(uplink, site_link, node_spec.site)
         if mobility is not None and site_link is not None:
             mobility.add(node_spec.name, port.terminal, site_link)
@@ -182,6 +185,7 @@ class Simulation:
             onnx=True,
             **asdict(port.link.facts()),
         )
+        # A bridge is the link between a site's broker and the cloud's, which the whole site shares.
         if site_link is not None and fleet.bridge is not None and node_spec.site not in self.broker.bridges:
             self.broker.bridges[node_spec.site] = NetworkInterface(fleet.bridge)
         self._add_node(node_spec.name, profile, tier_model.node or fleet.node, port)
@@ -189,6 +193,7 @@ class Simulation:
 
     def _add_node(self, name: str, profile: Profile, model: NodeModel, port: Port) -> None:
         if (keys := self._keys(name, "node")) is not None:
+            # `aes` says that the processor has AES instructions.
             profile = msgspec.structs.replace(profile, certificate=keys.certificate, aes=profile.tier != "thing")
         self.nodes[name] = SimNode(
             self,
@@ -275,6 +280,7 @@ class Simulation:
         with scaled_gc_threshold(len(self.nodes)):
             self.kernel.run(self.kernel.now + after_s)
             if self.station is not None:
+                # Make the server ask the base station, in each round, which nodes may send.
                 spec = with_link_grants(spec, self._cell.model)
             reply = self.coordinator.request("job.submit", spec=spec)
         if reply.exit_code:
@@ -293,6 +299,7 @@ class Simulation:
             self.kernel.after(fault.at, partial(self._apply_fault, fault))
 
     def _apply_fault(self, fault: Fault) -> None:
+        """Start a fault, and schedule its end. `fog_sim.faults.FaultKind` describes each kind."""
         self.trace("fault", fault.node, f"{fault.kind} {fault.seconds:g}")
         node = self.nodes.get(fault.node)
         schedule_after = self.kernel.after

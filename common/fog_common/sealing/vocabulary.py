@@ -67,6 +67,7 @@ def vocabulary_limit_error(words: Vocabulary) -> str | None:
 
 def check_vocabulary(schema: ExampleSummary | Inputs, words: Vocabulary) -> None:
     """Raise WireError unless words from another node fit these columns and are within the limits."""
+    # A categorical column has the kind "word".
     kinds = [column.kind for column in schema.columns or ()]
     fits_columns = len(words) == len(kinds) and all(
         kind == "word" or not column_words for kind, column_words in zip(kinds, words, strict=True)
@@ -97,6 +98,7 @@ def open_example_vocabulary(keys: IdentityKeys, node: str, job: JobIdentity, exa
     """
     if examples.vocabulary is UNSET:
         raise WireError("its words are not sealed", "wrong_seal")
+    # The expected sender is given as the name and the kind in its certificate.
     return _decode_vocabulary(examples, open_envelope(keys, examples.vocabulary, _purpose(job), (node, "node")))
 
 

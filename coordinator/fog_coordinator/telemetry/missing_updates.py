@@ -74,6 +74,7 @@ def record_crash(entry: JobEntry, node: str, worker: WorkerState, reason: str) -
     crashes = entry.job.worker_crashes.get(node) or WorkerCrashes(since_round=entry.history.newest_round)
     if crashes.incarnation == worker.incarnation:
         return 0
+    # `given_up` means that the node starts no further worker, after too many crashes.
     reason = truncate_text(reason if worker.given_up else f"its worker ended: {reason}")
     entry.job.worker_crashes[node] = WorkerCrashes(crashes.since_round, crashes.count + 1, worker.incarnation, reason)
     return crashes.count + 1
@@ -154,8 +155,8 @@ def fail_if_quorum_missed(now: float, entry: JobEntry, fleet_state: FleetState) 
     job = entry.job
     if job.state != FINISHED:
         return
-    slots = len(job.roster)
-    allowed_missing = max(0, slots - quorum_size(entry.file.stragglers.quorum, slots))
+    slot_count = len(job.roster)  # the roster lists the node of each slot
+    allowed_missing = max(0, slot_count - quorum_size(entry.file.stragglers.quorum, slot_count))
     if not job.worker_crashes and len(job.faults) <= allowed_missing:
         return
     never_contributed = sum(missing.never_contributed for missing in find_missing_updates(entry))

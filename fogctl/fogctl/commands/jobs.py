@@ -88,7 +88,7 @@ def submit(
     from fog_learning.core.registry import METHODS
     from foglearn import submission
 
-    session.allow_methods()
+    session.allow_methods()  # the plug-in learning methods that fogctl's settings name
     spec = read_job_spec(file, name=name, overrides=sets)
     if token is not None and not 0 < len(token) <= 64:
         raise ConfigError("--token: expected 1 to 64 characters")
@@ -328,7 +328,7 @@ def plot(
 
 def show_serving_progress(session: Session, client: Client, job: str, timeout_s: float | None) -> None:
     """Wait until a serving job is ready, then print its nodes and example requests."""
-    client.on_silence = session.out.note
+    client.on_silence = session.out.note  # tells the user if the broker or the coordinator stops answering
     try:
         status = wait_until_serving(client, job, session.out.note, timeout_s)
     except KeyboardInterrupt:

@@ -52,6 +52,7 @@ def parse_v1_options(trained_on: str, scale: str, model: str) -> SuppliedDetails
     """Parse --trained-on, --scale and --model, each empty if not given. Raises ConfigError, which names the option."""
     from fog_learning.serving.results.result_file import SuppliedDetails
 
+    # `parse_assignment` reads KEY=YAML, and returns the key and the value.
     scale_values = config.parse_assignment(f"scale={scale}", "--scale")[1] if scale else None
     model_section = config.parse_assignment(f"model={model}", "--model")[1] if model else None
     if model and not isinstance(model_section, dict):

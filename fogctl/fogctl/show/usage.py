@@ -27,7 +27,7 @@ def byte_breakdown_rows(parts: BytesByUse, total: int) -> list[tuple[str, str]]:
     """Return summary rows with a job's bytes by use, the size of its checkpoints, and what compression saved.
 
     `parts.joiners` counts the full models sent to nodes that joined late or fell behind. `parts.dense` is what the
-    payload would have been without compression.
+    payload would have been without compression, which is calculated ("by formula") and not measured.
     """
     uses = {
         "payload": parts.payload,
@@ -38,6 +38,7 @@ def byte_breakdown_rows(parts: BytesByUse, total: int) -> list[tuple[str, str]]:
         "result": parts.result,
         "use not reported": parts.unknown,
     }
+    # There is no breakdown if the use of all bytes is unknown.
     rows = [(f"  {use}", format_bytes(count)) for use, count in uses.items() if count] if parts.unknown < total else []
     if parts.saved:
         rows.append(("checkpoints on disks", format_bytes(parts.saved)))
@@ -60,8 +61,8 @@ def joules_text(joules: float | None) -> str:
 def energy_rows(energy: Energy, activity: str = "training") -> list[tuple[str, str]]:
     """Return summary rows with the energy of the job's main activity, followed by its other uses.
 
-    `energy.source` says whether the values were measured, fitted or modelled. The radio tail is the energy of radios
-    that stay awake between transfers.
+    `energy.source` says whether the values were measured, fitted (read from a sensor and corrected) or modelled. The
+    radio tail is the energy of radios that stay awake between transfers.
     """
     if energy.value is None:
         return [("energy", "unknown")]

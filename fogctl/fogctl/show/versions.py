@@ -52,6 +52,7 @@ def version_cells(row: ModelRow) -> tuple[str, ...]:
         next(iter(format_named_metrics(row.metrics)), "-"),
         format_bytes(row.source.size_bytes),
         ",".join(row.exports) or "-",
+        # A version is used by an active job or, if it is a module, by a model that was trained with it.
         ", ".join(use.job or use.model for use in row.uses) or "-",
         format_timestamp(row.created_at)[:-3],  # without the seconds
         row.source.digest[:12],
@@ -68,6 +69,7 @@ def version_lines(details: ModelDetails) -> Iterator[str]:
     facts = [*_version_facts(version), *(uses or [("in use", "no")])]
     for line in align_columns([(name, text) for name, text in facts if text]):
         yield f"  {line}"
+    # `export.whole` is the file with the undivided model.
     export_rows = [
         (name, format_bytes(export.whole.size_bytes), str(len(export.blocks) or "-"), _precision_loss_text(export))
         for name, export in version.exports.items()
@@ -158,6 +160,7 @@ def _card_facts(card: ModelCard) -> Iterator[tuple[str, str]]:
     if card.learner is not UNSET:
         yield "learner", str(card.learner.get("import") or card.learner.get("flower") or "")
         yield "strategy", card.strategy or ""
+        # `shared` describes the arrays that the nodes aggregated, and `values` is their number of elements.
         shared = card.inputs.shared if card.inputs is not None else UNSET
         yield "holds", "" if shared is UNSET else f"the {shared.values} values that the nodes shared"
         yield "frozen base", f"{card.base_digest[:16]}, not in the file" if card.base_digest else ""
@@ -173,6 +176,7 @@ def _card_facts(card: ModelCard) -> Iterator[tuple[str, str]]:
     if (threshold := card.threshold) is not UNSET:  # the score above which an anomaly detector raises an alarm
         false_alarms_text = f"{100 * threshold.false_alarms:g} % false alarms"
         yield "threshold", f"{format_number(threshold.score)}, for {false_alarms_text}, from round {threshold.round}"
+    # `scale` says how the inputs were normalised. If each node did that separately, `scales` has the values by node.
     scale = card.scale
     # The old result format (version 1) did not store the input scaling that all nodes shared.
     if card.version1 and scale == "shared":

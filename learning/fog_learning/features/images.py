@@ -17,13 +17,15 @@ from fog_learning.job.sections import JobFile
 
 
 def _trains_a_model(job: JobFile) -> bool:
+    """Whether the job has a model to train. `model.registry` instead names a finished one, as for serving."""
     return bool(job.model) and "registry" not in job.model
 
 
 def with_input_shape(job: JobFile) -> JobFile:
     """Check `data.image.size` against the model, and derive the input shape from it if the server has no data.
 
-    That is so with `data.local`, where each node has its own images, unless `data.views` gives nodes different inputs.
+    The server has none with `data.local`, where each node has its own images. No shape is derived if `data.views` gives
+    the nodes different inputs.
     """
     data = job.data
     image = data.image
@@ -45,6 +47,8 @@ AUGMENTATION: Final = Feature(
     "Image augmentation",
     when=lambda job: has_setting(job, "data.image.augment") and _trains_a_model(job),
     error_template="{feature}: this does not work with {key}, whose {reason}; remove the key",
+    # These keys give each node its own version of the examples, let examples arrive over time, and allow sending them
+    # to other nodes.
     rules=tuple(
         Conflict(key, "examples are fixed before they are trained on")
         for key in ("data.views", "data.arrive", "privacy.share_samples")

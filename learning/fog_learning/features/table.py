@@ -2,7 +2,8 @@
 
 A feature is something optional that a job can ask for, such as compression, together with the rules that the job must
 then obey. A step is a group of features and check functions that run until one fails. A method is the job's learning
-algorithm, such as `fedavg`. A new feature is added to VALIDATION_STEPS.
+algorithm, such as `fedavg`. A function named `with_…` returns the job with derived values filled in. A new feature is
+added to VALIDATION_STEPS.
 """
 
 from __future__ import annotations
@@ -59,7 +60,7 @@ def _check_refused_features(job: JobFile) -> None:
 
 
 METHOD_STEP: Final[ValidationStep] = (
-    basics.check_plan,
+    basics.check_plan,  # parses the section `method` into the method's settings
     basics.check_model_source,
     anomalies.check_anomaly_keys_unused,
     anomalies.FEATURE,
@@ -71,7 +72,7 @@ METHOD_STEP: Final[ValidationStep] = (
     auto_steps.FEATURE,
     contributions.FEATURE,
     basics.run_method_check,
-    participation.LINK_GRANTS,
+    participation.LINK_GRANTS,  # the radio network decides which nodes may send in a round
 )
 """Checks that the job fits its method. A node repeats this step before it starts its part of the job."""
 
@@ -89,6 +90,7 @@ SECTIONS_STEP: Final[ValidationStep] = (
 """Checks that the job's sections fit each other, whatever its method and model are."""
 
 VALIDATION_STEPS: Final[tuple[ValidationStep, ...]] = (
+    # Views give nodes different inputs for the same examples, and windows cut a time series into examples.
     (views.with_slot_per_view, windows.FEATURE, images.AUGMENTATION, images.with_input_shape),
     (_check_refused_features,),
     (retraining.FEATURE, retraining.WITHOUT_OLD_ROWS),
@@ -106,7 +108,7 @@ VALIDATION_STEPS: Final[tuple[ValidationStep, ...]] = (
     METHOD_STEP,
     (metrics.FEATURE, metrics.check_learner_metrics),
     (
-        basics.check_plan,
+        basics.check_plan,  # again, since this step needs valid settings too
         checkpoints.FEATURE,
         basics.with_model_shape,
         basics.with_node_count,

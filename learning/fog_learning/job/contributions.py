@@ -36,4 +36,5 @@ class Contributions(Struct, frozen=True, forbid_unknown_fields=True):
         if self.by == "leave_one_out":
             return updates + 2
         subset_count = 1 << updates
+        # Each sampled order costs at most one evaluation per update, and each update is also evaluated alone.
         return min(subset_count, (self.permutations + 1) * updates)

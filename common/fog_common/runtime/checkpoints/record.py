@@ -2,7 +2,7 @@
 
 A task is one instance of a role in a job, such as the server or a trainer. Its logic is a state machine, which returns
 commands to the *host*, the runtime on its node. A record holds the machine's state, the commands that followed the
-`SaveCheckpoint` in the same step, and the task's *spool* (sent messages that may have to be sent again).
+`SaveCheckpoint` in answer to the same event, and the task's *spool* (sent messages that may have to be sent again).
 
 The state refers to tensors by refs. They are stored beside the record as *blobs*, which it names by their hashes. Only
 a *transient handle*, a ref to a value that lives in one process, is stored without its value. The *root* is the task
@@ -66,8 +66,8 @@ class Program(Struct, frozen=True):
     lockstep: bool = False
     """Whether all tasks must resume from checkpoints with the same label (round or step number)."""
     serves: bool = False
-    """Whether the job serves a model. Its tasks have no rounds or checkpoints, so a message that was sent under an
-    older placement is still valid.
+    """Whether the job serves a model. Its tasks have no rounds or checkpoints, so a message stays valid even if tasks
+    have moved to other nodes since it was sent.
     """
     collection_policy: CollectionPolicy | None = None
     """How the nodes' personalised models are collected at the end, or None if they are not."""
@@ -103,9 +103,9 @@ class CheckpointRecord(Struct, frozen=True, omit_defaults=True):
 
     `machine`, `pending_commands` and `spool` are msgpack encodings of typed structs, whose refs are blobs or transient
     handles. `label` is the round or step number. It is -1 if a rollback took the task back to its start, which needs no
-    state. `job_now` and `wake_at` (the pending timer) are job times in seconds. For a root task, `rounds`
-    encodes the completed rounds that the coordinator has not acknowledged. `blobs` includes the pages, which are the
-    blobs that hold older rounds and older spooled messages (`spool_pages`).
+    state. `job_now` and `wake_at` (the pending timer) count the seconds for which the job has run. For a root task,
+    `rounds` encodes the completed rounds that the coordinator has not acknowledged. `blobs` includes the pages, which
+    are the blobs that hold older rounds and older spooled messages (`spool_pages`).
 
     The `name=` strings are the field names on the disk.
     """

@@ -52,7 +52,11 @@ class _Call(Struct):
 
 
 class IngressSessions:
-    """Tracks the current call of each session, and bounds the number of sessions and the memory that they use."""
+    """Tracks the current call of each session, and bounds the number of sessions and the memory that they use.
+
+    `outbox` holds the replies that have not been acknowledged. It knows a recipient by node, task and role. For a
+    client, the name serves as both node and task, and the role is empty.
+    """
 
     def __init__(self, endpoint: Endpoint, outbox: HostOutbox) -> None:
         self._endpoint = endpoint

@@ -116,8 +116,8 @@ class Profile(NodeFacts, frozen=True):
     sd_card: bool = False
     """The agent's state is on flash memory that wears out."""
     privacy: Literal["real", "simulated"] | UnsetType = UNSET
-    """Whether the node's secrets are real, or simulated from a seed. It is unset if the agent is too old for secure
-    aggregation and differential privacy.
+    """Whether the secret randomness for secure aggregation and differential privacy is real, or simulated from a seed.
+    It is unset if the agent is too old for both.
     """
     max_row_share: Ratio | UnsetType = UNSET
     """The largest fraction of the training rows in a securely aggregated sum that may come from this node. The node
@@ -206,7 +206,7 @@ class WorkerState(Struct, frozen=True):
     replicas: Annotated[tuple[ReplicaState, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
     sent: BytesByPlane = BytesByPlane()
     received: BytesByPlane = BytesByPlane()
-    """`sent` and `received` count payload bytes by the kind of route."""
+    """`sent` and `received` count payload bytes by route: up, down, within a site, broadcast or control."""
     ideal_bytes: NonNegativeInt = 0
     """The bytes of the tensors sent, counted once per message or broadcast, without headers and retransmissions."""
     usage: Usage = Usage()
@@ -285,7 +285,8 @@ class Heartbeat(Struct, frozen=True, tag="Heartbeat"):
     gauges: GaugeValues = {}
     counters: CounterValues = {}
     energy_j: CounterValues = {}
-    """Joules since the agent began, by source (measured, fitted, modelled). Absent if unknown."""
+    """Joules since the agent began, by source: measured, fitted (a corrected sensor) or modelled. Absent if unknown.
+    """
     site: IdOrNone = ""
     """As in Presence."""
     clock: NonNegativeFloat | UnsetType = UNSET
@@ -421,7 +422,7 @@ class DesiredJob(Struct, frozen=True):
     grant: KeyGrant | None = None
     """The job's encryption key for this node, or None if the job is not sealed."""
     pause: PauseRecord | UnsetType = UNSET
-    """Set in the table of a paused job, for which no worker starts."""
+    """Set if the job is paused, so that no worker starts."""
 
     @property
     def all_files(self) -> tuple[StoredFile, ...]:
@@ -453,18 +454,18 @@ class Desired(Struct, frozen=True, tag="Desired"):
     devices: DeviceTable | None = None
     """The devices that may send requests to a serving node. With None, the node keeps its current list."""
     retained_jobs: Annotated[tuple[DesiredJob, ...], Meta(max_length=MAX_ITEMS)] = field(default=(), name="held")
-    """Tables of jobs in `paused_jobs` that the node does not hold yet. It stores them, and starts no worker."""
+    """The jobs in `paused_jobs` whose tables the node does not hold yet. It stores them, and starts no worker."""
     ended_jobs: Annotated[tuple[JobEnd, ...], Meta(max_length=MAX_JOB_ENDS)] = field(default=(), name="ended")
     """Notices of ended jobs for which the node has a worker or a table. The node stores them."""
     revoked: bool = False
-    """The node is banned from the fleet, and stops serving."""
+    """The node is banned from working for this coordinator, and stops serving."""
     term: NonNegativeInt | UnsetType = UNSET
     """A counter that rises with each start or takeover of a coordinator. An agent ignores a lower term than it has
     obeyed. Older coordinators send none, and then only the nonce counts.
     """
     link: LinkKind | UnsetType = UNSET
     """The kind of link, normal or metered, that an operator has set. Older coordinators send none, and need full
-    heartbeats at the fleet's interval.
+    heartbeats at the normal interval.
     """
 
 

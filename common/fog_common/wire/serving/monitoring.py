@@ -71,4 +71,4 @@ class MonitorState(Struct, frozen=True):
     capture: CaptureState | None = None
     """It is None if the node's policy does not allow capture."""
     label_counts: LabelCounts | None = field(default=None, name="compared")
-    """The comparison for the current rollout (`ServingState.attempt`), or None if it has not begun."""
+    """The comparison for the current rollout, or None if it has not begun."""

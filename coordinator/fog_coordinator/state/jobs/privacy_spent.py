@@ -34,10 +34,12 @@ def job_privacy(entry: JobEntry, closed_rounds: int = 0) -> JobPrivacy | UnsetTy
     if not (job.spec.get("privacy") or {}).keys() & {"secure_aggregation", "dp"}:
         return UNSET
     file = entry.file
+    # `job.simulated` says that the job has run on simulated nodes, where the privacy measures protect nothing.
     secure = bool(file.privacy.secure)
     if not (dp := file.privacy.dp):
         return JobPrivacy(secure, simulated=bool(job.simulated)) if secure else UNSET
     spent = min(dp.epsilon, job.epsilon_spent or 0.0)
+    # These two sections of the job file turn on client sampling and asynchronous rounds.
     all_nodes_in_every_round = file.participation is None and file.rounds is None
     # The result may overtake the nodes' last reports, so a job that has run all rounds may have spent its full limit.
     has_run_all_rounds = max(closed_rounds, entry.history.newest_round) >= job.rounds
@@ -51,7 +53,8 @@ def job_privacy(entry: JobEntry, closed_rounds: int = 0) -> JobPrivacy | UnsetTy
 def record_noise(entry: JobEntry, worker: WorkerState) -> None:
     """Raise the job's Rényi curve to cover a worker's noise.
 
-    Training begins only on a worker that has been reported ready, so no worker is missed.
+    Training begins only on a worker that has been reported ready, so no worker is missed. The curve becomes UNSET,
+    and stays so, if some noise is unknown or cannot be bounded.
     """
     job = entry.job
     if job.rdp is UNSET or worker.phase != READY or not (dp := entry.file.privacy.dp):
@@ -92,7 +95,10 @@ def lineage_account(entry: JobEntry, privacy: JobPrivacy | UnsetType) -> Lineage
 
 
 def with_lineage(privacy: JobPrivacy, account: LineageAccount) -> JobPrivacy:
-    """Add the lineage's guarantee to that of a job with differential privacy. `account` must include the job."""
+    """Add the lineage's guarantee to that of a job with differential privacy. `account` must include the job.
+
+    `unprotected` lists ancestors without a guarantee, and `public` initial weights whose history is unknown.
+    """
     if not privacy.unit:
         return privacy
     epsilon, delta = privacy.epsilon, privacy.delta

@@ -199,6 +199,7 @@ class NodeTable:
                     f"its agent is at site {site}, but its record has site {record.site}, so it receives nothing"
                 )
                 node.exclusion_reason = f"{site_problem}: correct the wrong one (agent.yaml, `fogctl node set`)"
+        # The holder is the verified identity in the node's certificate, with its public key.
         if node.certificate_holder is None or profile.certificate != node.profile.certificate:
             certificate_holder = self._credentials.verify_certificate(profile.certificate, node.node, "node")
             enrolled_key = self.public_keys.get(node.node)
@@ -231,9 +232,10 @@ class NodeTable:
         node.last_heartbeat_at = node.last_message_at = now
         self._dirty_nodes[node.node] = node
         node.confirmed_desired_number = heartbeat.desired_number
-        node.said_goodbye = heartbeat.draining
+        node.said_goodbye = heartbeat.draining  # the agent wants to leave
         node.gauges = heartbeat.gauges
         node.counters = heartbeat.counters
+        # `totals` adds up the counters across restarts of the agent, including the grams of carbon emitted.
         node.totals.update(heartbeat.nonce, {"carbon_g": heartbeat.gauges.get("carbon_g", 0.0), **heartbeat.counters})
         return node
 
@@ -277,6 +279,7 @@ class NodeTable:
         return sorted(expired, key=lambda node: node.node)
 
     def _on_new_connection(self, now: float, node: Node, nonce: str) -> None:
+        # An earlier connection can replace a newer one only if two machines use this node id.
         if nonce in node.nonces[:-1]:
             node.duplicate_id_at = now
         node.nonces = (*(other for other in node.nonces if other != nonce), nonce)[-MAX_NONCES:]

@@ -40,10 +40,12 @@ class OverTheAirOracle(VectorOracle):
         station = self.world.station
         cell = self.world.links.cell
         assert core and station and station.air and cell and cell.air
+        # `station.air` is the simulated uplink, and `cell.air` its settings.
         air = station.air
         records = [closed_round.record for closed_round in core.job_table[status["job"]].history.rounds_after(0)]
         min_gain = cell.air.cutoff * cell.radius_m**-cell.path_loss
-        max_power_w = dbm_to_watts(cell.up_dbm) * cell.blocks * (1 + TOLERANCE)
+        # `up_dbm` is the limit on one resource block, and a transmission uses all of the cell's `blocks`.
+        max_total_power_w = dbm_to_watts(cell.up_dbm) * cell.blocks * (1 + TOLERANCE)
         violations = [
             f"slot {slot} trained in round {round_number}, below the cutoff"
             for slot, round_number in self.trainings
@@ -52,11 +54,12 @@ class OverTheAirOracle(VectorOracle):
         violations += [
             f"round {transmission.round} broke the power limit"
             for transmission in air.log
-            if max(transmission.radiated_j.values()) > max_power_w * transmission.seconds
+            if max(transmission.radiated_j.values()) > max_total_power_w * transmission.seconds
         ]
         # Each is (round, *slots that sent). `radiated_j` holds the energy of each sender by its slot.
         transmissions = {(transmission.round, *transmission.radiated_j) for transmission in air.log}
         model = self.initial_arrays()
+        # Whether every round has counted exactly the slots above the cutoff.
         all_counted = True
         for record in records:
             counted = Slots.from_bits(record.slots).members
@@ -71,6 +74,7 @@ class OverTheAirOracle(VectorOracle):
         error = max(float(np.abs(tensor - model[name]).max()) for name, tensor in self.decode(weights).items())
         if error > TOLERANCE:
             violations.append(f"the final weights are {error:.3g} away from those of the history")
+        # A task mentions refused updates in its status note, and there should be none.
         violations += [task["note"] for task in status["tasks"] if "refused" in task["note"]]
         return Verdict(violations, all_counted)
 
@@ -79,7 +83,8 @@ class OverTheAirOracle(VectorOracle):
     ) -> Arrays:
         """Return the weighted mean plus the round's noise, which is divided by eta and the number of examples.
 
-        eta is the largest amplitude scale at which every sender stays within the power limit.
+        eta is the largest amplitude scale at which every sender stays within `max_power_w`, the limit on one resource
+        block. A slot's weight in the mean is `examples(slot)`, its number of training examples.
         """
         trained = {slot: self.train_step(model, slot, round_number) for slot in slots}
         total_examples = sum(map(examples, slots))

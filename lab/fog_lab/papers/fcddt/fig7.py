@@ -44,7 +44,7 @@ def run(
     outcome = ExperimentOutcome(
         setting=base_setup.setting(seeds),
         assumptions=[
-            *COMMON_ASSUMPTIONS[:1],
+            *COMMON_ASSUMPTIONS[:1],  # only the one about the settings that the paper does not give
             (
                 "The paper's figure is VGG-16 on CIFAR-10 on a GPU; here the model is LeNet-5, which a CPU can do. "
                 "B is the batch of one node."
@@ -54,6 +54,7 @@ def run(
         simulated=list(SIMULATION_NOTES),
     )
     points = []
+    # A table of the measured and the predicted traffic per training step, with a row for each batch size.
     byte_table = ByteTable("batch")
     row_count = count_training_rows(base_setup.data, settings)
     setups = {batch: msgspec.structs.replace(base_setup, batch=batch) for batch in batch_sizes}

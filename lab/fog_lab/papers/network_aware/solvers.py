@@ -204,14 +204,17 @@ def _solve_with_clarabel(problem: MovementProblem) -> float:
     max_processed = max_processable(problem)
     network = build_network(problem, np.stack([np.zeros_like(max_processed), max_processed], axis=-1))
     arc_count = len(network.tails)
+    # A load is the G of one node in one interval. It is the flow on a "process arc", which leads from that node's
+    # vertex to the sink. These arcs come last, and `segment_starts` has one entry for each.
     load_count = len(network.segment_starts)
-    processors = network.tails[network.first_process_arc :] - problem.arrivals.size
+    # Each load's position in a flattened [T + 1, n] array. The vertices of the arrivals come before those of the loads.
+    load_positions = network.tails[network.first_process_arc :] - problem.arrivals.size
     error_factors = problem.error_cost.ravel()
-    compute = problem.compute_cost.ravel()[processors]
+    compute_costs = problem.compute_cost.ravel()[load_positions]
     costs = np.concatenate(
-        [network.costs[: network.first_process_arc], compute, error_factors[processors], np.zeros(load_count)]
+        [network.costs[: network.first_process_arc], compute_costs, error_factors[load_positions], np.zeros(load_count)]
     )
-    # The columns of the variables G, e and u of each load, which is one node in one interval.
+    # The columns of the variables G, e and u of each load.
     load_index = np.arange(load_count)
     g = network.first_process_arc + load_index
     e = arc_count + load_index
@@ -245,7 +248,7 @@ def _solve_with_clarabel(problem: MovementProblem) -> float:
     if str(solution.status) != "Solved":
         raise RuntimeError(str(solution.status))
     # A node without a process arc has G = 0, and so pays the whole factor f.
-    return float(solution.obj_val + np.delete(error_factors, processors).sum())
+    return float(solution.obj_val + np.delete(error_factors, load_positions).sum())
 
 
 CASES: Final[dict[str, Callable[..., dict[str, float]]]] = {

@@ -58,7 +58,7 @@ INTERPRETATIONS: Final = {"costs anew in each interval": False, "costs drawn onc
 def run(
     settings: ExperimentSettings, fleet: OffloadingFleet | None = None, models: Sequence[str] = ()
 ) -> ExperimentOutcome:
-    """Run the experiment. Tests override `fleet` and `models`."""
+    """Run the experiment. Tests override `fleet` (the nodes with their costs and capacities) and `models`."""
     fleet = fleet or OffloadingFleet()
     seeds = settings.seed_range(full=5, quick=1)
     models = models or (("MLP",) if settings.quick else ("MLP", "CNN"))
@@ -107,6 +107,7 @@ def _report_costs(
                 unit="per point",
             )
         )
+    # Each cell is the mean over the seeds of one component of the costs.
     cells = [
         [setting, *(f"{mean_component(seed_costs, component):.3f}" for component in COST_COMPONENTS)]
         for setting, seed_costs in costs.items()
@@ -170,6 +171,7 @@ def _report_accuracies(
             verdict_accuracy_above(
                 f"{model}, {interpretation}: B is more accurate than A", accuracies["B"], accuracies["A"]
             ),
+            # The margin, -2.0, is in percentage points of accuracy.
             verdict_accuracy_above(
                 f"{model}, {interpretation}: C is at most 2 points below B", accuracies["C"], accuracies["B"], -2.0
             ),

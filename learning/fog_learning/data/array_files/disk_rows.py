@@ -33,7 +33,7 @@ CHUNK_BYTES: Final = 1 << 20
 
 
 class DiskRowReader:
-    """A `RowReader` for one array of an npz file. Call `open` before `read`.
+    """Reads rows by index from one array of an npz file, as a `RowReader`. Call `open` before `read`.
 
     Args:
         location: The name of the array in error messages.
@@ -99,9 +99,10 @@ class DiskRowReader:
         row_bytes = x[:1].nbytes
         buffer = x.reshape(-1).view(np.uint8).data
         bytes_read = 0
-        # Read each run of consecutive rows at once.
+        # Read each run of consecutive rows at once. No index follows -2, so the first row always starts a run.
         run_starts = np.flatnonzero(np.diff(rows, prepend=-2) != 1).tolist()
         for first, end in pairwise([*run_starts, len(rows)]):
+            # Within this run, byte i of the buffer comes from byte `offset + i` of the file.
             offset = self._data_offset + (int(rows[first]) - first) * row_bytes
             while bytes_read < end * row_bytes:
                 count = os.preadv(self._fd, [buffer[bytes_read : end * row_bytes]], offset + bytes_read)

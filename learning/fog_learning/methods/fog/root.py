@@ -118,10 +118,14 @@ class Root(MultiTimerMachine, kw_only=True):
 
     @property
     def channel(self) -> RootChannel:
-        """The object that decides how models travel to the members: in full, or as compressed changes."""
-        member_links = self.head.intake.compressed
-        if self.compressed and self.senders and member_links:
-            return CompressedRootChannel(self.compressed, self.senders, member_links, self.head)
+        """The object that decides how models travel to the members: in full, or as compressed changes.
+
+        Its part `server` keeps the root's side of the compression. `head.channel` is a separate object, with which the
+        head sends calls and receives updates. `head.intake` checks and sums those updates.
+        """
+        head_compression_state = self.head.intake.compressed
+        if self.compressed and self.senders and head_compression_state:
+            return CompressedRootChannel(self.compressed, self.senders, head_compression_state, self.head)
         return PLAIN_ROOT_CHANNEL
 
     @property
@@ -150,7 +154,7 @@ class Root(MultiTimerMachine, kw_only=True):
         return [*self.channel.receive(event, now), *self._dispatch_event(event, now)]
 
     def _dispatch_event(self, event: Event, now: float) -> list[Command]:
-        if self.round_log.over:
+        if self.round_log.over:  # the job has finished or failed
             return []
         if self.phase == "stopping":
             return self._handle_while_stopping(event)
@@ -179,7 +183,7 @@ class Root(MultiTimerMachine, kw_only=True):
                     return self._call_members(now)
                 if self.phase == "idle":
                     return self._open_round(now)
-            case Nearby():
+            case Nearby():  # only nodes that move get this list of the tasks in their range
                 self.head.enable_mobility()
             case Joined(peer) if self._is_member(peer):
                 join_commands = self.head.on_joined(peer, now)
@@ -255,7 +259,10 @@ class Root(MultiTimerMachine, kw_only=True):
         return tuple(peer.task for peer in roster if self._is_member(peer))
 
     def _track_membership(self, event: Event) -> None:
-        """Tell the sampler, the hooks, the channel and the subtree index which tasks are live, in any cluster."""
+        """Tell the sampler, the hooks, the channel and `subtrees` which tasks are live, in any cluster.
+
+        `subtrees` records which trainers are below each member.
+        """
         match event:
             case Started(roster) | Restored(_, roster):
                 if self.sampler is not None:
@@ -314,9 +321,11 @@ class Root(MultiTimerMachine, kw_only=True):
             cohort = Cohort()
             evaluate = "only"
         else:
+            # The cohort is the members that take part, and `plan.clusters` is the fraction of the clusters that do.
             sampled_slots = None if self.sampler is None else self.sampler.chosen
             cohort = Cohort.from_slots(self.plan.clusters, sampled_slots, self.head.intake.subtrees)
             if self.sampler is not None:
+                # Gains are the factors by which importance sampling scales the slots' updates.
                 cohort = cohort.with_gains(self.sampler.gains, self.head.children)
         self.channel.open_round(cohort.chosen_slots)
         follows_full_round = self.block_schedule.last_full_round_before(round_number) == round_number - 1
@@ -470,7 +479,9 @@ class Root(MultiTimerMachine, kw_only=True):
         metrics = {**result.metrics, "slots": float(len(result.slots)), **self.channel.server.round_metrics}
         self.hooks.record_model_size(self.head.size_bytes)
         metrics |= self.hooks.close_round(metrics, now - self.waiting_since, now, len(result.slots))
+        # The training time and the loss of the first batch are for the hooks, and stay out of the job's history.
         metrics = {name: value for name, value in metrics.items() if name not in (TRAINING_S, START_LOSS)}
+        # If only some clusters take part, name no slots, or the coordinator would report the others as missing.
         slots = result.slots.bits() if self.plan.clusters == 1.0 else b""
         return RoundRecord(self.round_log.round, now, result.member_count, result.examples, metrics, slots, unchosen)
 

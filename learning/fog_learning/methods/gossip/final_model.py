@@ -130,6 +130,7 @@ class FinalModelCollector(Struct):
         return [*self.request_deadlines.values(), *self.return_deadlines.values()]
 
     def waiting(self) -> Waiting | None:
+        """Describe the wait for the job's status: for what, how far it is, for whom, since and until when."""
         if self.is_closed:
             return None
         averaged_count = sum(outcome == "averaged" for outcome in self.outcomes.values())
@@ -148,6 +149,7 @@ class FinalModelCollector(Struct):
         )
 
     def _needs_model_of(self, name: str) -> bool:
+        """Whether the model is still wanted: the peer has no outcome yet, or one that a late answer can change."""
         return (
             not self.is_closed
             and name not in self.received_models
@@ -175,6 +177,8 @@ class FinalModelCollector(Struct):
         self.is_op_running = True
         weights, examples = self.received_models[self.queue[0]]
         if self.template is None:
+            # `init` returns the job's initial weights. Given the input `first`, it checks that model and takes it as
+            # them.
             init_inputs = {"first": weights} if self.template_from_peer else {}
             return [RunOp("init", init_inputs, (RESULT_TAG, "like"), {"layers": ""})]  # "" means all layers
         sum_handle = Handle("result")  # names a sum that stays in this process and is updated in place

@@ -23,7 +23,10 @@ from fog_learning.training.ops import train
 
 OUTER_STREAM: Final = "outer"
 HESSIAN_STREAM: Final = "curved"
-"""The names of the random streams from which the batches D' and D'' of `train_meta` are drawn."""
+"""The names of the random streams from which the batches D' and D'' of `train_meta` are drawn.
+
+The strings only serve as seeds, so changing one changes the batches.
+"""
 
 
 def train_meta(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
@@ -49,7 +52,10 @@ def train_meta(backend: TensorBackend, task: str, inputs: dict[str, Any], params
     def gradient_at_offset(
         direction: Gradients, factor: float, x: Tensor, y: Tensor, *seed_parts: int | str
     ) -> tuple[Tensor, Gradients]:
-        """Return the loss and gradients at w + factor * direction, and restore the weights w bit for bit."""
+        """Return the loss and gradients at w + factor * direction, and restore the weights w bit for bit.
+
+        `seed_parts` seed the model's own random numbers, such as its dropout.
+        """
         parameters = list(backend.models.tensors(module).trainable.values())
         with torch.no_grad():
             original_parameters = [parameter.clone() for parameter in parameters]

@@ -47,7 +47,10 @@ class LearnerState(Struct):
 
     @classmethod
     def from_job(cls, job: JobFile, rounds: int = MAX_SPOOLED_PER_TYPE) -> LearnerState | UnsetType:
-        """Return UNSET for a job without a Learner. By default it can undo as many rounds as can be resent."""
+        """Return an empty state that can undo `rounds` rounds, or UNSET for a job without a Learner.
+
+        The default is the number of messages of one type that a task keeps for resending.
+        """
         return UNSET if job.learner is UNSET else cls(rounds)
 
     @property

@@ -43,7 +43,7 @@ class EpisodeSums(NamedTuple):
 def iterate_steps(environment: Environment, policy: ActingPolicy, seeds: Sequence[int]) -> Iterator[Stepped]:
     """Play one episode for each seed, and yield each step until all have ended."""
     observed = environment.reset(seeds)
-    for _ in range(environment.spaces.steps):
+    for _ in range(environment.spaces.steps):  # the length of the longest episode
         step_result = environment.step(policy(observed.observations))
         yield step_result
         if (step_result.terminated | step_result.truncated).all():
@@ -55,6 +55,7 @@ def sum_episodes(steps: Iterable[Stepped], env_slice: slice = slice(None)) -> Ep
     """Sum the team's reward and the requests of the episodes in `env_slice`. There must be at least one step."""
     sums: list[Any] = [0.0] * 3  # in the order of the fields of EpisodeSums
     for step_result in steps:
+        # `team` is the reward. The other two are None in an environment without requests.
         for index, values in enumerate((step_result.team, step_result.served, step_result.asked)):
             per_episode = np.zeros_like(step_result.team) if values is None else values
             sums[index] += per_episode[env_slice].astype(np.float64)

@@ -46,6 +46,7 @@ def calibration_and_test_rows(
 
     def to_raw_rows(x: Array, y: Array, ids: Array | None) -> RawRows:
         assert ids is not None
+        # The last three arguments seed the view's random transform.
         rows_by_view = {name: apply_view(x, ids, view, "view", job.seed, name) for name, view in views.items()}
         if card.sources:
             return RawRows(rows_by_view, y)
@@ -114,18 +115,20 @@ def _check_dataset_matches(dataset: Dataset, views: list[View], signature: Signa
         if signature.columns:
             shape = (len(signature.columns),)
         else:
+            # The model has either one input for each view, or one for all.
             shape = signature.inputs[min(view_index, len(signature.inputs) - 1)].shape[1:]
         if view.mismatch_reason(dataset.input_shape) or view.shape(dataset.input_shape) != shape:
             raise mismatch_error("examples of shape", dataset.input_shape, shape)
-    features = views[0].select_channels(dataset.features)
-    if features != signature.features:
-        raise mismatch_error("the columns", features, signature.features)
-    word_columns = [column.name for column in dataset.columns if column.kind == "word" and column.name in features]
+    column_names = views[0].select_channels(dataset.features)
+    if column_names != signature.features:
+        raise mismatch_error("the columns", column_names, signature.features)
+    word_columns = [column.name for column in dataset.columns if column.kind == "word" and column.name in column_names]
     expected_word_columns = [column.name for column in signature.columns or () if column.kind == "word"]
     if word_columns != expected_word_columns:
         raise mismatch_error("words in the columns", word_columns, expected_word_columns)
     if dataset.class_names != signature.classes[: len(dataset.class_names)]:
         raise mismatch_error("the classes", dataset.class_names, signature.classes)
+    # `dataset.classes` counts the classes or regression targets. It may be too low only if the classes have names.
     outputs = signature.outputs[0].shape[-1]
     if dataset.classes > outputs or (dataset.classes < outputs and not signature.classes):
         raise mismatch_error("a number of classes or targets of", dataset.classes, outputs)

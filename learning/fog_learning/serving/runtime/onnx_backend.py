@@ -31,7 +31,9 @@ class OnnxBackend(SessionBackend):
     def open(self, content: bytes, export: Export, run_bytes: int) -> Runnable:
         """Load an ONNX file, and check its inputs against the signature in `export`, the file's description.
 
-        If requests decide how much memory a run takes, the session may use `run_bytes` more than its estimate.
+        If the memory of an inference depends on more than its number of rows, as with dynamic axes, the session is
+        limited to the export's estimated memory plus `run_bytes`.
+
         `export.whole` is the stored file, whose size stands in for the FLOPs if those are unknown.
         """
         memory_limit = export.memory_bytes + run_bytes if has_varying_cost(export.signature) else 0
@@ -46,6 +48,7 @@ class OnnxBackend(SessionBackend):
         for spec in export.signature.inputs:
             if spec.name not in shapes:
                 raise OpError(f"it has no input {spec.name!r}, which the signature names")
+            # An input for which the graph gives no dimensions is not checked.
             if shapes[spec.name] and not shape_matches(spec.shape, shapes[spec.name]):
                 raise OpError(
                     f"its input {spec.name!r} has shape {shapes[spec.name]}, the signature says {list(spec.shape)}"

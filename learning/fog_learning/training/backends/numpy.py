@@ -86,6 +86,7 @@ class PlainBackend(BackendDefaults):
         For a user's own torch module, `model.weights` must name a file that the command `fogctl models init` has
         written. Raises ConfigError if that file is missing.
         """
+        # Only such a file lists the `untrained` tensors, which no optimiser changes.
         return not is_custom_model(self.job.model) or (
             self._stored_weights is not None and self._stored_weights.untrained is not None
         )
@@ -120,6 +121,7 @@ class PlainBackend(BackendDefaults):
         if op_spec.engine == "plain" and "torch" not in self._engines and MODEL_GROUP_PARAM not in params:
             omits_frozen_base = self._frozen_base.omitted_names(self._job_inputs)
             base = self._frozen_base if omits_frozen_base else NO_FROZEN_BASE
+            # Training may have unfrozen some tensors of the base. `run_aligned` first gives all inputs the same ones.
             return run_aligned(self, base, op_spec, task, inputs, params)
         engine_name: Engine = "torch" if op_spec.engine == "plain" else op_spec.engine
         return self._engine(engine_name).run(op, task, inputs, params)
@@ -203,6 +205,7 @@ class PlainBackend(BackendDefaults):
 
     @property
     def _encoded_spec(self) -> ModelSpec:
+        """The architecture for a table's encoded columns (one-hot, say), which may be wider than the raw row."""
         return encoded_spec(self.job, self._spec, self._job_inputs)
 
     @cached_property
@@ -219,7 +222,10 @@ class PlainBackend(BackendDefaults):
         return data.view(slot).shape(dataset.input_shape), dataset.classes
 
     def _check_model(self) -> list[str]:
-        """Return the model's problems, and record its frozen base and the digests of its weights file and layout."""
+        """Return the model's problems, and record its frozen base and two digests.
+
+        `weights` is the digest of the weights file, and `layout` that of the tensors' names, types and shapes.
+        """
         if not self.knows_model:
             return [
                 (
@@ -234,14 +240,16 @@ class PlainBackend(BackendDefaults):
                 self._build_initial_weights(),
                 self._stored_weights.frozen & self.untrained_tensors & self._stored_weights.arrays.keys(),
             )
-        # If no task of the method is `light` (able to run without torch), this node only hands checkpoints over.
+        # If no task of the method is `light` (able to run without torch), this worker only passes checkpoints on
+        # to other nodes.
         if not any(role.light for role in self._method.roles):
             return []
         if self._stored_weights is None:
             shapes = self._spec.parameter_shapes()
         else:
             shapes = {name: array.shape for name, array in self._build_initial_weights().items()}
-        # A model that is split into segments, or a result with other tensors, is checked by the workers with torch.
+        # The workers with torch check a model that is split across nodes (`segments`), and a job whose result has other
+        # tensors than the model (`op.result`).
         if self._method.segments is not None or any(op.result for op in self._method.ops):
             return []
         self.layout = shared_layout(

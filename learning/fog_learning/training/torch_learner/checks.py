@@ -117,7 +117,10 @@ def record_input_shapes(model: nn.Module) -> Iterator[list[tuple[int, ...]]]:
 
 
 def check_input(batch: Any, shapes: Sequence[tuple[int, ...]]) -> None:
-    """Warn if the training loop gives the model a different shape from the loader's, which the ONNX export uses."""
+    """Warn if the training loop gives the model a different shape from the loader's, which the ONNX export uses.
+
+    The TorchLearner's arguments `image` and `sound` say how a photo or a recording becomes the served model's input.
+    """
     if not isinstance(batch, Tensor) or not shapes:
         return
     loader_shape = tuple(batch.shape[1:])

@@ -27,7 +27,8 @@ def count_correct(model: nn.Module, loader: Any, loss: Loss | None) -> tuple[int
     The model gets one row at a time, because it or the loader's `collate_fn` may mix the rows of a batch.
 
     Raises:
-        ConfigError: The loader is not a plain one, the model is not a classifier, or its forward pass changes it.
+        ConfigError: The loader is not a DataLoader that reads each row once, the model is not a classifier, or its
+            forward pass changes it.
     """
     if not reads_each_row_once(loader):
         raise ConfigError(

@@ -39,7 +39,8 @@ class QNetwork:
     """The job's model, computing directly on the tensors in `weights`.
 
     `trained_parameters` are those among them that get gradients, as leaves of a graph. A plain stack of linear layers
-    and ReLUs runs as a DenseNetwork, which computes its gradients without autograd.
+    and ReLUs runs as a DenseNetwork, which computes its gradients without autograd. Any other model runs with autograd,
+    through the forward and backward passes of the split-learning module `segments`.
     """
 
     def __init__(
@@ -79,7 +80,10 @@ class QNetwork:
 
 
 class AgentUpdateSession(UpdateSession):
-    """An agent's updates in one round. It takes the params of UpdateSession, and the agent's `slot`."""
+    """An agent's updates in one round. It takes the params of UpdateSession, and the agent's `slot`.
+
+    `plan` has the method's settings. `backend.models.untrained` names the tensors that the optimiser leaves alone.
+    """
 
     def __init__(self, backend: TensorBackend, inputs: dict[str, Any], params: Arguments) -> None:
         super().__init__(backend, inputs, params, backend.models.untrained)
@@ -176,7 +180,7 @@ def act(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Argum
     slot and the round.
     """
     job = backend.job
-    spec = backend.models.spec
+    spec = backend.models.spec  # its `classes`, the number of outputs, is the number of actions
     trajectory = inputs["lived"]
     if not params["step"]:
         plan = team_plan(job)
@@ -187,6 +191,7 @@ def act(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Argum
             epsilon=plan.epsilon(round_number, job.train.rounds),
             rng=stream("explore", job.seed, int(params["slot"]), round_number),
         )
+    # The "world" is the participant that runs the environment.
     observations = unpack_array(
         inputs["argument"],
         np.float32,
