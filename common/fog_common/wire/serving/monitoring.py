@@ -67,7 +67,7 @@ class LabelCounts(Struct, frozen=True):
 
 class MonitorState(Struct, frozen=True):
     drift: DriftState | None = None
-    """It is None if drift is not measured, or is withheld."""
+    """It is None if drift is not measured, or if the node's policy forbids reporting it."""
     capture: CaptureState | None = None
     """It is None if the node's policy does not allow capture."""
     label_counts: LabelCounts | None = field(default=None, name="compared")
