@@ -45,6 +45,7 @@ def ensure_export(
     details = client.ask(ReadModel(model))
     version = details.version
     card = version.card
+    # `pending` has the exports that the coordinator is still writing or checking.
     if card is None or precision in (*version.exports, *details.pending):
         return version.ref
     if precision != "float32" or card.learner is not UNSET or needs_torch_to_export(card.model):
@@ -71,7 +72,7 @@ def export_job(
     says that the caller will name a data set. Raises ConfigError if data is needed and none is known.
     """
     spec = export_job_spec(version, precision, has_named_data)
-    # If each node scaled its inputs differently, `scales` is keyed by the nodes that trained the version.
+    # If each node normalised its inputs differently, `scales` is keyed by the nodes that trained the version.
     nodes = list(version.card.scales if version.card else ()) or _training_nodes(client, version)
     if choose_node:
         online_nodes = {node.node for node in client.ask(ListNodes()).nodes if node.state == ONLINE}
@@ -113,6 +114,7 @@ def run_export(client: Client, spec: dict[str, Any], log: Callable[[str], None],
             return True
         if timeout_s is not None and time.monotonic() - started_at >= timeout_s:
             raise TimedOut(f"no export after {timeout_s:g} s ({status.line}); {still_running_hint}")
+        # Do not log a status again if only its numbers or paths have changed.
         if (text := mask_paths_and_numbers(status.line)) not in logged:
             logged.add(text)
             log(f"{job}: {status.line}")

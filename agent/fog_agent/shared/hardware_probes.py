@@ -82,11 +82,12 @@ def measure_profile(
         insecure=config.broker.insecure,
         certificate=_read_certificate(config),
         **(msgspec.structs.asdict(speed) if speed else {}),
+        # Lets the coordinator see which agents run on one computer, and so share its cores.
         machine=machine_id(root) if config.shares_machine else "",
         # The energy model: watts when idle, watts for each busy core, and joules for each byte sent or received.
         idle_w=None if config.energy.idle_w is None else power.board.idle_w,
         core_w=power.board.core_w,
-        byte_j=power.radio.end_to_end_j_per_byte / 2,
+        byte_j=power.radio.end_to_end_j_per_byte / 2,  # the mean of sending and receiving
     )
 
 
@@ -111,6 +112,7 @@ def save_speed(folder: Path, speed: NodeSpeed) -> None:
 
     The file is not synced to disk. Raises OSError if the disk is full.
     """
+    # The round trip through `gauges`, the metrics that a worker reports, leaves only the measured fields.
     speed = msgspec.structs.replace(saved_speed(folder) or speed, **speed_facts(speed.gauges()))
     temporary = folder / f"{SPEED_FILE}.{os.getpid()}"
     temporary.write_bytes(encode_state(speed))

@@ -259,6 +259,7 @@ class CheckpointStore:
         # The job's root (its aggregating task) may roll all tasks back to about `root_safe_label`, so those stay too.
         kept_labels = labels_to_keep(labels.values(), record.label, record.root_safe_label)
         for name, label in labels.items():
+            # The new record also replaces the other file of its label: a .save replaces a .replica, and vice versa.
             is_superseded = label not in kept_labels or label == record.label
             if name != record_name and is_superseded:
                 record_folder.recycle(name)
@@ -267,7 +268,7 @@ class CheckpointStore:
 
     def _check_free_space(self, size_bytes: int) -> None:
         """Raise OSError if a replica of this size would leave too little disk space for local checkpoints."""
-        if size_bytes > spare_disk_bytes(self._blobs_dir):
+        if size_bytes > spare_disk_bytes(self._blobs_dir):  # the free space minus a reserve
             raise OSError(
                 errno.ENOSPC,
                 f"no room for a replica of {size_bytes >> 20} MB: "

@@ -26,7 +26,7 @@ class DigestCheck:
     def step(self) -> bool | None:
         """Hash the next part of the file.
 
-        Return None if more remains, and otherwise whether it is readable and matches.
+        Return None if more remains, and otherwise whether the file is readable and matches its digest.
         """
         try:
             content = self._store.read(self.name, self.read_bytes, STEP_BYTES)

@@ -104,6 +104,7 @@ class NodeFacts(NodeLink, frozen=True, gc=True):
     """Power at rest, as configured for the energy model."""
     datasets: Texts = ()
     labels: Annotated[dict[Text, Text], Meta(max_length=MAX_ITEMS)] = {}
+    """Free-form labels, such as `{room: "12"}`, by which a job can select nodes."""
     links: Annotated[dict[Id, Link], Meta(max_length=MAX_FLEET_ITEMS)] = {}
     """The direct links to other nodes, by node. They are listed only where the path through the broker does not apply.
     """

@@ -43,6 +43,11 @@ class ReadOnlyExchange(Exchange):
         publish: Callable[[str, bytes], None],
         space: LargeBlobSpace | None = None,
     ) -> None:
+        """Take the same arguments as `Exchange`.
+
+        `fleet` is the deployment's name, `incarnation` grows with each start of the coordinator, and `space` stores
+        large incoming blobs.
+        """
         super().__init__(fleet, core, incarnation, publish, space)
         self._unknown_nodes = UnknownNodes(core.rules.resend_s)
         self._next_sweep_at: float | None = None
@@ -64,6 +69,7 @@ class ReadOnlyExchange(Exchange):
         super().on_bus(now, event)
         if isinstance(event, Connected):
             self._next_sweep_at = now
+            # Tell the manager of the broker's user accounts the opposite, so that it changes no account.
             self._core.broker_users.on_disconnected()
             for node in self._core.node_table:
                 if not node.revoked:
@@ -87,11 +93,13 @@ class ReadOnlyExchange(Exchange):
                 elif not node_table.is_current_connection(message):
                     self._request_announcement(now, message.node, message.site)
             case HeartbeatDelta() if route.kind == topics.CONTROL:  # a heartbeat relative to the last full one
+                # Empty `data` only says "alive". Changes are not applied here, so the node must report in full.
                 if not node_table.mark_alive(now, route.sender) or message.data:
                     self._request_announcement(now, route.sender, message.site)
             case Goodbye() if route.kind == topics.CONTROL:
                 pass  # the node's next heartbeat also says that it is leaving
             case EnrolRequest() if route.kind == topics.ENROL:
+                # A new node asks to join, and is refused. Its later note that it has its certificate needs no answer.
                 if not message.certificate_stored:
                     answer = EnrolAnswer(message.public_key, "cannot_store")
                     self._effects.append(SendToNode(route.sender, message.site, answer, topics.ENROL))
@@ -107,6 +115,7 @@ class ReadOnlyExchange(Exchange):
 
 
 def _is_read_only_effect(effect: Effect) -> bool:
+    """Whether the effect is a reply, a question to a node, or offers a job's result for download (`ShareResult`)."""
     return isinstance(effect, SendReply | ShareResult) or (
         isinstance(effect, SendToNode) and isinstance(effect.message, Identify | LogQuery | StatsQuery | EnrolAnswer)
     )

@@ -19,7 +19,10 @@ from fog_coordinator.state.timeouts import Rules
 
 
 def update_replica_holders(now: float, job: Job, node_table: NodeTable, rules: Rules) -> None:
-    """Bring `job.replica_holders` up to date. They stay as they are while no task runs."""
+    """Bring `job.replica_holders` up to date. They stay as they are while no task runs.
+
+    A node counts as lost only after it has been absent for `rules.move_after_s`.
+    """
 
     def is_running(assignment: Assignment) -> bool:
         return assignment.incarnation > 0 and (
@@ -35,7 +38,7 @@ def update_replica_holders(now: float, job: Job, node_table: NodeTable, rules: R
         node = node_table.get(name)
         return (node.profile.bandwidth_bytes_s or 0.0) if node else 0.0
 
-    # A holder that has only just gone or returned is kept for now.
+    # A holder that has only just gone or returned is kept for now. `since` is when the node entered its state.
     recently_changed = {
         name
         for name in job.replica_holders.values()
@@ -60,7 +63,7 @@ def choose_replica_holders(
     bandwidth: Callable[[str], float] = lambda node: 0.0,
     disk_rank: Callable[[str], int] = lambda node: 0,
 ) -> dict[str, str]:
-    """Choose, for each stateful task, another node of the job to hold a replica of its checkpoints.
+    """Choose, for each task that writes checkpoints (is "stateful"), another node of the job to hold their replica.
 
     A current holder stays for as long as it is usable. Otherwise nodes of the same site are preferred, and then those
     with the best `disk_rank`, the same tier and the fewest replicas. For the root task, which makes each round
@@ -104,7 +107,7 @@ def choose_replica_holders(
                 if candidate.node != assignment.node and candidate.node not in refusing_nodes
             ]
             if assignment.task == job.root and all(disk_rank(candidate.node) for candidate in candidates):
-                # The root writes the most, so a better disk is worth a transfer to another site.
+                # No disk at this site has the best rank, 0. The root writes the most, so look at other sites too.
                 candidates = []
             candidates = candidates or [
                 candidate for site in sites.values() for candidate in site if candidate.node != assignment.node

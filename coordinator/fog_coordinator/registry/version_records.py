@@ -30,6 +30,7 @@ class VersionRecord(Struct, frozen=True):
     version: ModelVersion | None
     """The version, or None if it was removed. Its number is never reused."""
     format: int = FORMAT
+    """The number of the storage format. The default is the current one."""
 
 
 def record_row(name: str, number: int, record: VersionRecord | None) -> JournalRow:
@@ -58,6 +59,7 @@ def load_records(tables: JournalTables) -> Iterator[tuple[str, int, VersionRecor
 
 
 def _decode_record(body: bytes, ref: str) -> VersionRecord | None:
+    """Return the record in the current format, or None if it is damaged or is not that of the version `ref`."""
     check_json_format(f"the record of model {ref}", body)
     try:
         record = msgspec.json.decode(body, type=VersionRecord)

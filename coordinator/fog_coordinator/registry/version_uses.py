@@ -20,6 +20,7 @@ def model_uses(job_table: JobTable, nodes: NodeTable, models: ModelRegistry) -> 
     """Return the uses of each version, by `NAME:N`.
 
     Jobs that have not ended count as uses. A module or base weights are also used by the versions trained with them.
+    The purpose is "code" for a module, and "input" for weights that a job starts from.
     """
     uses: dict[str, tuple[ModelUse, ...]] = {}
 
@@ -37,6 +38,8 @@ def model_uses(job_table: JobTable, nodes: NodeTable, models: ModelRegistry) -> 
             add_uses(module_pin.reference, ModelUse(job=job.id, purpose="code"))
         for base_reference in job_base_weights(job.spec):
             add_uses(base_reference, ModelUse(job=job.id, purpose="input"))
+    # A trained version names its module by name and `code_identity`: the file's digest and the function in it that
+    # builds the model.
     uses_by_module: dict[tuple[str, ...], list[ModelUse]] = {}
     for version in models:
         for base_reference in result_base_weights(version):

@@ -10,8 +10,8 @@ from fog_common.wire.api.access_control import OPERATOR_ROLES, OperatorRole
 class Operators:
     """The role of each operator, and what it allows.
 
-    In rising order, "read" may look, "submit" may also add jobs and models and change its own, and "admin" may do
-    everything.
+    In rising order, "read" may look, "submit" may also add jobs and models and change those that the same
+    operator has added, and "admin" may do everything.
     """
 
     def __init__(self, roles: Mapping[str, OperatorRole] | None) -> None:

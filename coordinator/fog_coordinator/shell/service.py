@@ -70,7 +70,7 @@ from fog_coordinator.state.leader_term import LeaderTerm
 log = logging.getLogger(__name__)
 
 PERSIST_INTERVAL_S: Final = 60.0
-"""The longest time between two writes of the counters to the journal."""
+"""The longest time between two writes of the counters (the running totals behind the metrics) to the journal."""
 SCRAPED_PERSIST_INTERVAL_S: Final = 1.0
 """The time between two partial writes of the counters, which replace the full ones while metrics are served."""
 BATCH_S: Final = 0.05
@@ -149,8 +149,9 @@ class Service:
     ) -> None:
         """Set up the service, in read-only mode if the journal cannot be written.
 
-        `make_core` builds a new core from the journal's tables. `start_model_check` starts a check whose outcome
-        arrives in the inbox. `offset_s` returns the wall clock's time minus `clock`.
+        `fleet` is the name of the deployment. `make_core` builds a new core from the journal's tables.
+        `start_model_check` starts a check of a model whose outcome arrives in the inbox. `offset_s` returns the wall
+        clock's time minus `clock`.
         """
         self._fleet = fleet
         self._serves_metrics = serves_metrics
@@ -201,6 +202,7 @@ class Service:
             LeaseLost: Another coordinator has taken over.
         """
         self._bus.subscribe(*inbox_filters(self._fleet), qos=1)
+        # If the coordinator manages mosquitto's user accounts, the broker answers its commands on this topic.
         if self._core.broker_users.managed and self._rabbitmq_users is None:
             self._bus.subscribe(RESPONSE_TOPIC)
         self._bus.start()
@@ -224,8 +226,8 @@ class Service:
             self._handle(item, now)
             self._collect_effects(now)
             now = self._clock()
-            # A fault in a later message could drop the pending effects. Of what is sent, only messages to nodes would
-            # be repeated, so anything else ends the batch.
+            # A fault in a later message could drop the pending effects. A dropped message to a node is sent again
+            # later, but a reply to an operator, for example, is not. Such an effect therefore ends the batch.
             must_commit_now = bool(self._pending_effects) and not isinstance(
                 self._pending_effects[-1], SendToNode | JournalRecord
             )
@@ -506,7 +508,7 @@ class Service:
                         self._store_result(now, received, files)
                     case ResultRefused(job, node, reason):
                         log.warning("result refused job=%s node=%s reason=%s", job, node, reason)
-                    case DesiredTooLarge(node, unsent_reason):
+                    case DesiredTooLarge(node, unsent_reason):  # `Desired` is the message that lists a node's tasks
                         log.error("a node cannot be sent its tasks node=%s why=%s", node, unsent_reason)
                     case _:
                         self._pending_effects.append(effect)
@@ -569,7 +571,10 @@ class Service:
         self._results.save(result.job, received.weights, metadata, stored_weights_digest)
 
     def _share_result(self, effect: ShareResult) -> None:
-        """Link a result's weights into the file store, from which operators download them."""
+        """Link a result's weights into the file store, from which operators download them.
+
+        "Share" here means to hand out, and has nothing to do with the store that several coordinators share.
+        """
         try:
             self._results.link_into_store(effect.job, effect.round, effect.digest)
         except (OSError, ValueError) as error:

@@ -150,6 +150,7 @@ class SharedFiles(FolderFileStore):
     def sync(self) -> None:
         """Make the folder and the store equal. Downloads are put off when a new local file waits to be uploaded."""
         self.refresh()
+        # If `catch_up` was called during the listing, that may be outdated, so let it wait for the next one.
         if not self._wake.is_set():
             self._listing_done.set()
         now = time.monotonic()
@@ -161,7 +162,7 @@ class SharedFiles(FolderFileStore):
             if not self._is_leader():
                 self._local.delete(digest)
         if self._is_leader():
-            self.push(filter(is_digest, reversed(self.names())))
+            self.push(filter(is_digest, reversed(self.names())))  # the newest first
         self.pull(digest for digest in stored if not self._wake.is_set())
 
     def _sync_forever(self, on_synced: Callable[[StoreSynced], None]) -> None:

@@ -1,10 +1,10 @@
 """Attributes the energy that a node used between two heartbeats to the jobs with a worker there. It does no I/O.
 
-Every joule has a source, which says how it was obtained (measured, fitted from a sensor with a correction, or
-modelled), and a use (what it was spent on). Energy for computing is divided among the jobs by their workers' CPU
-seconds, and energy for sending and receiving by their bytes. Idle energy and energy of unknown use are divided equally.
-Within a worker, energy for computing is divided among its roles (such as `server` and `trainer`) by their computing
-time, and the rest equally.
+Every joule has a source, which says how it was obtained ("measured" by a sensor, "fitted" if a linear fit corrects the
+sensor, or "modelled"), and a use (what it was spent on). Energy for computing is divided among the jobs by their
+workers' CPU seconds, and energy for sending and receiving by their bytes. Idle energy and energy of unknown use are
+divided equally. Within a worker, energy for computing is divided among its roles (such as `server` and `trainer`) by
+their computing time, and the rest equally.
 
 Work before a worker's first task, and idle energy before the job runs, get the use PREPARE_USE. Idle energy from before
 the job was placed on nodes or after it ended belongs to no job. A reading is a snapshot of the cumulative counters of a
@@ -88,7 +88,7 @@ def share_energy(
             placed_role_seconds = {role: role_s for role, role_s in role_seconds.items() if role in roles}
             compute_shares = _normalise(placed_role_seconds) or even_shares
         for source, growth in _growth(before.joules, current.joules, before.process == current.process).items():
-            if growth > MAX_PLAUSIBLE_W * (seconds + 1.0):
+            if growth > MAX_PLAUSIBLE_W * (seconds + 1.0):  # one second of slack
                 continue  # implausible, so it is treated as unknown
             joules_by_use = {
                 use: growth * ratio * job_shares.get(use, 1 / len(jobs))
@@ -125,7 +125,7 @@ def _work_shares(work: Mapping[str, tuple[float, ...]]) -> dict[str, dict[str, f
 
 def _node_reading(heartbeat_at: float, heartbeat: Heartbeat) -> EnergyReading:
     return EnergyReading(
-        process=heartbeat.nonce,
+        process=heartbeat.nonce,  # identifies the process of the node's agent
         joules={
             source: value
             for source, value in heartbeat.energy_j.items()
@@ -206,6 +206,7 @@ def _phase_fractions(job: Job, start: float, end: float) -> tuple[float, float]:
 
 
 def _total_bytes(traffic: BytesByPlane) -> float:
+    """Return the bytes of all kinds of traffic, including control messages."""
     return float(min(traffic.with_control, MAX_SAFE_INTEGER))
 
 

@@ -1,4 +1,4 @@
-"""Draws the tree of a job's tasks, or of a fleet's nodes, as text, Graphviz or SVG.
+"""Draws the tree of a job's tasks, or of all nodes, as text, Graphviz or SVG.
 
 Each entry of the tree is a node, or a task: one participant of a job, such as a trainer or an aggregator, placed on a
 node. Entries are coloured by the node's tier, its kind from "thing" (a small device) up to "cloud". A site is a group
@@ -16,7 +16,7 @@ from fog_common.wire.api.states import ONLINE
 from fog_common.wire.text import printable
 
 MAX_UNFOLDED_LEAVES: Final = 12
-"""The most similar leaves under one parent that are listed one by one. A larger group is folded into one line."""
+"""Up to this many similar leaves under one parent are listed one by one. A larger group is folded into one line."""
 TIER_COLOURS: Final = {"cloud": "#cfe2f3", "fog": "#d9ead3", "edge": "#fff2cc", "thing": "#f4f4f4"}
 # The layout of the SVG, in pixels.
 ROW_HEIGHT: Final = 26
@@ -176,7 +176,7 @@ def render_svg(entries: Sequence[TreeEntry], title: str) -> str:
 
 
 def escape_svg(text: str) -> str:
-    """Escape text, which may come from other nodes, for use in SVG."""
+    """Escape text, which may come from other nodes, for use in SVG. Control characters are replaced."""
     return escape_html(printable(text))
 
 

@@ -47,13 +47,14 @@ class StandinBlocks:
 
         def content(name: str) -> bytes:
             marker = flaw if name == flawed_block else ""
-            version_tag = True if name == "b2" else rng.random()
+            version_tag = True if name == "b2" else rng.random()  # any constant keeps b2 the same
             return f"standin:{marker} {name} {version_tag}".encode().ljust(BLOCK_BYTES)
 
         self.full_model = content("whole")
         self.blocks = {name: content(name) for name in CUT_POINTS}
         self.exit_heads = {name: content(f"{name}-exit") for name in EXITS}
         # Made-up calibration results for each set of enabled exits: a third of 6000 rows leaves at each exit.
+        # The zeros say that the exits turn no right answer into a wrong one, and no wrong one into a right one.
         counts = tuple(ExitCounts(blocks, ((2000,),) * len(blocks), (0,), (0,)) for blocks in exit_sets(EXITS))
         self.export = Export(
             "float32",
@@ -61,7 +62,7 @@ class StandinBlocks:
             Signature((INPUT,), (OUTPUT,), classes=("a", "b", "c")),
             flops=sum(cut_point.flops for cut_point in CUT_POINTS.values()),
             blocks={name: stored_file(block) for name, block in self.blocks.items()},
-            borders=CUT_POINTS,
+            borders=CUT_POINTS,  # where the model can be cut
             exits={name: ExitHead(stored_file(head), 1e3) for name, head in self.exit_heads.items()},
             exit_table=ExitTable(6000, (EXIT_THRESHOLD,), counts),
         )

@@ -147,6 +147,7 @@ class RoundLog(Struct):
         # An anomaly detector's histogram of scores is replaced by the threshold that follows from it.
         metrics = with_threshold(metrics, self.evaluation.false_alarm_share)
         if self.metrics is not UNSET:
+            # Read the counts from the metrics, in one form: a confusion matrix, or else per-class totals.
             class_counts = canonical_class_counts(extract_counts(metrics))
             is_newest_with_counts = self.classes is UNSET or round_number >= self.classes[0]
             if class_counts and round_number in self.unrated and is_newest_with_counts:
@@ -161,7 +162,7 @@ class RoundLog(Struct):
         metric_reports: list[Command] = [
             ReportMetric(name, metrics[name]) for name in sorted(without_breakdowns(metrics))
         ]
-        # A ReportMetric becomes a gauge, and a user's own code (a Learner) must not choose the names of gauges.
+        # A ReportMetric becomes a monitoring gauge, whose name a user's own code (a Learner) must not choose.
         if metric_reports and self.metrics is not UNSET and self.metrics.has_learner:
             metric_reports = [ReportMetric("evaluated_round", float(round_number))]
         return [*self._add_complete_record(replace(record, numbers={**record.numbers, **metrics})), *metric_reports]
@@ -208,6 +209,7 @@ class RoundLog(Struct):
             counts = {CLASS_COUNTS_ROUND: float(counts_round), **with_count_prefix(class_counts)}
             configured_values = {}
             if self.metrics is not UNSET:
+                # `formulas` is keyed by the names of the metrics that the job has chosen.
                 configured_values = {name: metrics[name] for name in self.metrics.formulas if name in metrics}
             # A message holds only MAX_ITEMS values, so the metrics that the job has chosen go first.
             by_priority = configured_values | without_breakdowns(metrics)
@@ -247,6 +249,7 @@ class RoundLog(Struct):
         if self.newest is None or record.round >= self.newest.round:
             self.newest = record
         self.rated[record.round] = record
+        # If no round awaits an evaluation, the default is higher than any round, so all of them leave.
         oldest_pending_round = min(self.unrated, default=record.round + self.rounds + 1)
         complete_rounds = sorted(round_number for round_number in self.rated if round_number < oldest_pending_round)
         return [CloseRound(self.rated.pop(round_number)) for round_number in complete_rounds]

@@ -21,6 +21,7 @@ Array = np.ndarray[Any, Any]
 DEFAULT_ID_COLUMN: Final = "id"
 """Column or array that holds the ids unless the job names another."""
 _INTEGER_PATTERN: Final = re.compile(r"([+-]?[0-9]{1,19})(\.0*)?")
+"""Also matches "7.0", so that an id is the same on a node that stores it as a float."""
 
 
 def try_parse_ids(location: object, values: Sequence[str] | Array, required: bool) -> tuple[Array | None, str | None]:
@@ -39,7 +40,7 @@ def try_parse_ids(location: object, values: Sequence[str] | Array, required: boo
 def parse_ids(location: object, values: Sequence[str] | Array) -> Array:
     """Convert one value per row to int64 ids.
 
-    An integer that fits is used as it is. Any other text is replaced by 63 bits of its BLAKE3 hash.
+    An integer that fits is kept. Any other text is replaced by 63 bits of its BLAKE3 hash, a non-negative int64.
 
     Raises:
         DataError: An id is missing or appears twice.
@@ -56,6 +57,7 @@ def parse_ids(location: object, values: Sequence[str] | Array) -> Array:
     if len(duplicates):
         one, other = (texts[row][:40] for row in order[duplicates[0] : duplicates[0] + 2])
         raise DataError(
+            # A `Problem` holds both messages. It keeps the quoted ids out of every form that may leave the node.
             Problem(
                 f"{location}: id {one} appears twice{'' if one == other else f', once as {other}'}; "
                 "each row needs a unique id",

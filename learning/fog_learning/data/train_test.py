@@ -130,6 +130,7 @@ class LabelledRows:
                 f"{self.location} has rows of shape {self.x.shape[1:]}, which hold no features",
                 "its rows hold no features",
             )
+        # `Labels.index` has each row's class number.
         labels = self.y.index if isinstance(self.y, Labels) else self.y
         label_count = len(self.x) if labels is None else len(labels)
         if len(self.x) != label_count:
@@ -137,7 +138,7 @@ class LabelledRows:
                 f"{self.location} has {len(self.x)} rows, but {label_count} labels",
                 "the numbers of rows and of labels differ",
             )
-        if not self.columns and not isinstance(self.x, LazyRows):
+        if not self.columns and not isinstance(self.x, LazyRows):  # lazy rows have not been read yet
             check_fits_float32(f"{self.location}: x", self.x)
 
 
@@ -174,7 +175,7 @@ def assemble_dataset(
     if test is None:
         if hold_out_test:
             rows, held_out = _split_train_test(name, train_y, train.groups, ids)
-        else:
+        else:  # a fraction of 0 leaves all rows for training
             rows, held_out = stratified_split(placeholder_labels(len(train_y)), 0.0, "split")
         train_x, test_x = split_rows_in_place(train_x, rows, held_out)
         train_y, test_y = train_y[rows], train_y[held_out]
@@ -211,6 +212,7 @@ def _split_train_test(name: str, y: Array, groups: Array | None, ids: Array | No
         if is_uci_har:
             held_out = np.array(UCI_HAR_TEST_SUBJECTS)
         else:
+            # `stream` is a random generator that is seeded by its arguments.
             held_out = stream("split", name).permutation(group_ids)[: max(1, len(group_ids) // 5)]
         is_test = np.isin(groups, held_out)
         return np.flatnonzero(~is_test), np.flatnonzero(is_test)

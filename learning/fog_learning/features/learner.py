@@ -29,10 +29,11 @@ _BUILT_IN_LOOP_METHOD_KEYS: Final = ("local_steps", "prox_mu", "layers", "deep",
 
 def _check_code_and_method(job: JobFile) -> None:
     assert job.learner is not UNSET
+    # `factory` is the key `import`, and `flower` names a client app of the Flower framework.
     if bool(job.learner.factory) == bool(job.learner.flower):
         raise ConfigError('learner: give exactly one of `import: "module:Learner"` and `flower: "module:app"`')
     method, _ = plan_of(job)
-    if not method.learners:
+    if not method.learners:  # the method does not support Learners
         supporting_methods = ", ".join(name for name in METHODS if METHODS[name].learners)
         raise ConfigError(
             f"method.name: {method.name} depends on the built-in training loop, so it cannot run a Learner; "
@@ -41,6 +42,7 @@ def _check_code_and_method(job: JobFile) -> None:
 
 
 def _overrides_plan_default(key: str, job: JobFile) -> bool:
+    """Whether the job sets this key of `method` to another value than its default, which `method.plan()` has."""
     if key not in job.method:
         return False
     method, plan = plan_of(job)
@@ -83,7 +85,7 @@ FEATURE: Final = Feature(
     "learner",
     "Learner",
     name="learner",
-    error_template=BLAME_SETTING,
+    error_template=BLAME_SETTING,  # an error begins with the conflicting key
     resolve_paths=_with_project,
     rules=(
         _check_code_and_method,

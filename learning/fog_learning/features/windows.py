@@ -19,7 +19,8 @@ from fog_learning.job.sections import JobFile
 def _with_forecast(job: JobFile) -> JobFile:
     """Check the columns that order the rows, and give the model an output for each value of a forecast.
 
-    The key `model.classes` is the number of outputs, even in a regression.
+    `group` is the column that tells several series in one table apart. The key `model.classes` is the number of
+    outputs, even in a regression.
     """
     data = job.data
     windows = data.windows
@@ -33,7 +34,7 @@ def _with_forecast(job: JobFile) -> JobFile:
                 f"data.windows.{key}: {name} orders the rows, "
                 f"so it cannot be {'the label' if name == data.label else 'a feature'} too"
             )
-    if windows.forecast is None or "registry" in job.model:
+    if windows.forecast is None or "registry" in job.model:  # a model from the registry already has its outputs
         return job
     if not job.regression or data.label is None:
         raise ConfigError(
@@ -51,15 +52,19 @@ FEATURE: Final = Feature(
     "Time series",
     error_template="{key}: this does not work with {feature} ({reason})",
     rules=(
+        # With views, each node (a "source") sees all examples, but through its own transform.
         Conflict("data.views", "sources do not see windows; choose columns with data.features"),
+        # Public data is a set of unlabelled examples that every node has, for distillation.
         Conflict("data.public", "public windows would overlap those that are held out"),
         Conflict(
+            # Examples arrive while the job runs. With "live" they are read from files that grow.
             "data.arrive",
             "as the files grow, windows that were held out would come to train",
             lambda job: has_setting(job, "data.arrive.rate: live"),
         ),
         Conflict("data.columns", "the columns of windows are known by their names"),
         conflict_unless_default("data.id", "a window is known by its group and time"),
+        # This key declares the types of columns, such as `word` or `time`.
         Conflict("data.kinds", "windows hold only numbers and booleans"),
         Conflict(
             "data.missing",

@@ -59,6 +59,7 @@ class Runner:
         finished_count = reused = len(labels) - len(missing)
 
         def report(running: dict[str, float]) -> None:
+            """Report the progress. `running` has the completed fraction of each run that is under way."""
             if labels:
                 under_way = tuple((labels[key], fraction) for key, fraction in running.items())
                 self.on_progress(RunsProgress(title, finished_count, len(labels), reused, under_way))

@@ -49,7 +49,7 @@ class HttpFrontend:
             app = InferenceApp(self._worker, self._config)
             self._server = HttpServer(app, self._config, app.count_error)
         except (ConfigError, ImportError) as error:
-            reason = printable(str(error), 900)
+            reason = printable(str(error), 900)  # one line of at most 900 characters
             if reason != self._no_server_reason:
                 log.warning("no HTTP: %s", reason)
             self._no_server_reason = reason
@@ -65,14 +65,14 @@ class HttpFrontend:
         url = self._server.url if self._server is not None else ""
 
         def with_url(task: TaskState) -> TaskState:
-            if not task.serving:
+            if not task.serving:  # this part of the worker serves no model
                 return task
             return replace(task, serving=replace(task.serving, url=url, no_url_reason=self._no_server_reason or ""))
 
         tasks = tuple(map(with_url, state.tasks))
         merged_counters = {
             name: state.counters.get(name, 0.0) + value
-            for name, value in self._counters.copy().items()
+            for name, value in self._counters.copy().items()  # a copy, because the server's thread changes them
             if metrics or name in ALWAYS_REPORTED_COUNTERS
         }
         return replace(state, tasks=tasks, counters=state.counters | merged_counters)

@@ -2,7 +2,7 @@
 
 A task is one participant of a job, such as its server or a trainer. Its logic is a pure state machine (`task.machine`),
 whose step takes one event and returns commands. The host, which runs a job's tasks on one node, makes every step
-through this module.
+through this module. `task.peer` has the task's name (`peer.task`), role and node.
 
 After an exception, the machine is rebuilt as it was before the step, by replaying its earlier events. What happens next
 depends on the event:
@@ -41,6 +41,7 @@ class MachineStepper:
         `now` is the host's time. The machine gets job time instead, a clock that is stored in its checkpoints.
         """
         job_now = task.job_now(now)
+        # `program` describes the job's learning method.
         if self._host_state.program.collection_policy is not None and self._step_collection(now, task, event):
             return
         try:
@@ -58,7 +59,7 @@ class MachineStepper:
     def fail(self, now: float, task: RunningTask, reason: str) -> None:
         """End the task, and with it the job, for this reason."""
         task.held_commands = []  # they wait for a checkpoint that may never be written
-        task.writes_done = task.writes_begun
+        task.writes_done = task.writes_begun  # so that the barrier does not hold back Finish for a checkpoint write
         task.pending_writes.clear()
         self._barrier.perform(now, task, [Finish(why=f"{task.peer.task} cannot continue: {reason}")])
 

@@ -35,7 +35,7 @@ class Replication:
     - Normally only the newest checkpoint is sent next. In a *lockstep* learning method, all tasks must resume from the
       same label, so every checkpoint is sent, oldest first.
     - A holder that refuses a replica or makes no progress (see `replicas.timeouts`) is no longer waited for. It is
-      still offered replicas, after a refusal only from the next view on. The first one that it stores makes it count
+      still offered replicas, after a refusal only from the next view on. Once it stores one, it is waited for
       again.
 
     None of this state is durable. After a crash the host enqueues the checkpoint that it restores.
@@ -43,6 +43,7 @@ class Replication:
 
     def __init__(self, outbox: HostOutbox, blobs: BlobTable, checkpoint_index: CheckpointIndex) -> None:
         self._outbox = outbox
+        """Sends the messages. Its `endpoint` transfers their blobs, and counts the acknowledged bytes."""
         self._blobs = blobs
         self._checkpoint_index = checkpoint_index
         self._last_confirmed: dict[str, tuple[str, CheckpointRecord]] = {}
@@ -56,7 +57,8 @@ class Replication:
     def enqueue(self, record: CheckpointRecord) -> None:
         """Remember a checkpoint whose replica may not have arrived.
 
-        It is offered again with the next table, or when the host has finished asking other nodes for a checkpoint.
+        It is sent later: when the next placement table arrives, or when the host has finished asking other nodes for
+        a checkpoint to resume from.
         """
         self._waiting[record.task] = record
 
@@ -116,7 +118,8 @@ class Replication:
     def on_delta_refused(self, key: MessageKey) -> bool:
         """Queue the full replica after the holder could not apply a delta. Return False if the message was no delta."""
         record = self._in_flight.get(key)
-        if record is None or record.replica_machine is None:  # only records that have this field are sent as deltas
+        # Only tasks that offer a smaller state for their replicas (`replica_machine`) send deltas.
+        if record is None or record.replica_machine is None:
             return False
         delta_base = self._last_confirmed.pop(record.task, None)
         if delta_base is None:
@@ -132,7 +135,10 @@ class Replication:
         return expired
 
     def refusing_holders(self, task: str) -> tuple[str, ...]:
-        """Return the nodes that should have stored replicas of the task, but refused or timed out."""
+        """Return the nodes that should have stored replicas of the task, but refused or timed out.
+
+        At most MAX_ITEMS are returned, the limit for a list in a message.
+        """
         return tuple(self._refusing_holders.get(task, ()))[-MAX_ITEMS:]
 
     def send_waiting(self, now: float, table: PlacementTable) -> list[CheckpointRecord]:
@@ -171,7 +177,7 @@ class Replication:
             record = older
         else:
             del self._waiting[task]
-        record = replica_of(record)
+        record = replica_of(record)  # leaves out the state that only this node needs
         if self._blobs.pin(record.blobs):  # otherwise a newer checkpoint has already replaced it on the disk
             message, blobs = build_replica_message(record, self._last_replica_at(replica_holder, task))
             key = self._outbox.send_to_host(now, address, message, blobs)

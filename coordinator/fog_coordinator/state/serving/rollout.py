@@ -24,8 +24,8 @@ These rules always hold:
   takes `load_timeout_s`.
 - A lost canary is replaced. If its replacement is lost too, the version may be taking nodes down, and is rolled back.
 - A node that misses the switch is *lagging*. It keeps its version as a fallback until it answers with the stable one.
-  If it fails to, it is *stuck*: it keeps its version while the others keep theirs, and enters the next rollout with
-  that as its old version.
+  If it fails to, it is *stuck*: it goes on answering with the fallback, without causing a rollback of the others, and
+  enters the next rollout with that as its old version.
 - Only reports of the current `attempt` count, a number that rises with each retry, and only the shadowed requests of
   canaries.
 
@@ -71,11 +71,11 @@ class NodeReport(NamedTuple):
     """What the coordinator knows about one node of the job."""
 
     available: bool
-    """Whether the node is neither offline nor draining."""
+    """Whether the node is neither offline nor draining (preparing to leave)."""
     state: ServingState | None = None
     """The report of the node's task, or None if no task reports from there."""
     recent_requests: float = 0.0
-    """The number of requests since the last step."""
+    """The number of requests since the last call of `Rollout.step`."""
     requests: float = 0.0
     """The number of requests since its worker started."""
     silent: bool = False
@@ -89,7 +89,7 @@ class NodeReport(NamedTuple):
 
 
 class VersionAssignment(NamedTuple):
-    """Which version a node answers with and which it loads beside it. This is a `Deployment` in version numbers."""
+    """Which version a node answers with and which it loads beside it."""
 
     active: int
     standby: int | None = None
@@ -455,6 +455,7 @@ class Rollout(Struct):
         )
 
     def _shadow_counts_of(self, report: NodeReport, age_s: float) -> ShadowCounts:
+        """Return a canary's counts, or zeros if they are outdated, or impossible in a rollout that is `age_s` old."""
         state = self._current_state(report)
         if report.available and state is not None and is_plausible(state.shadow, age_s):
             return state.shadow
@@ -538,6 +539,7 @@ class Rollout(Struct):
             unfinished = None in node_counts or counts.pending or len(node_counts) < self._canary_count(reports)
             if counts.rows < gate.min_labels or (unfinished and self.quiet_s < self.policy.load_timeout_s):
                 return
+            # The sign test compares the numbers of rows that only the new and only the old version gets right.
             sign_test = label_gate_results(gate, counts)[-1]
             self.label_gate_passed = sign_test.passed
             self.rejected = not sign_test.passed
@@ -550,12 +552,13 @@ class Rollout(Struct):
             self._enter_phase("loading")
 
     def _canary_count(self, reports: Mapping[str, NodeReport]) -> int:
-        """Return how many canaries there should be."""
+        """Return how many canaries there should be. `policy.canary` is their fraction of the available nodes."""
         available_nodes = sum(report.available for report in reports.values())
         # Rounding first keeps a floating-point error from adding a canary.
         return max(1, ceil(round(self.policy.canary * available_nodes, 6)))
 
     def _apply_gates(self, age_s: float, reports: Mapping[str, NodeReport]) -> None:
+        """Roll back or go on to loading, once the label gate (`policy.labels`) or the other gates can decide."""
         if self.policy.labels:
             self._apply_label_gate(self.policy.labels, reports)
             return
@@ -563,6 +566,7 @@ class Rollout(Struct):
         if counts != self.shadow_counts:
             self.shadow_counts = counts
             self.quiet_s = 0.0
+        # The result is None while there are too few requests to decide, and empty if all gates are passed.
         if failed := failed_gates(self.policy, counts):
             gate_summary = "; ".join(f"{result.gate} {result.measured}, needed {result.needed}" for result in failed)
             self.roll_back(f"{gate_summary} ({counts.requests} shadowed requests)")

@@ -26,7 +26,7 @@ from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.backend import OpResult
 from fog_learning.core.evaluation_sums import regression_partial_result
 from fog_learning.job.sections import JobFile
-from fog_sim.standins.shares_ops import examples
+from fog_sim.standins.shares_ops import examples  # the made-up number of examples of a slot
 
 Trainings = tuple[tuple[int, int], ...]
 CLASSES: Final = 4
@@ -44,8 +44,10 @@ class DistillationOracle(VectorOracle):
     """Serves as the job's backend, and records which updates went into each consensus."""
 
     outputs = CLASSES
+    """The number of values that the model outputs for one example."""
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
+        """`slots` has the slot of each task, and `roster_size` is the number of nodes with data."""
         super().__init__(job, slots, roster_size)
         self._updates: dict[int, OutputsUpdate] = {}
         self._sums: dict[int, tuple[OutputsUpdate, ...]] = {0: ()}
@@ -73,6 +75,7 @@ class DistillationOracle(VectorOracle):
                     scores = {"accuracy": 1 - error}
                 return {}, {**scores, "loss": 1.0, "examples": 100.0}
         outputs, metrics = run_numpy_op(self, self.method.op(op), task, inputs, params)
+        # "add_outputs" adds the update "add" to a running sum. In "next_consensus", "before" is the last consensus.
         if op == "add_outputs":
             earlier_updates = self._sums[checksums.get("sum", 0)]
             self._sums[_checksum(outputs["sum"])] = (*earlier_updates, self._updates[checksums["add"]])
@@ -124,7 +127,8 @@ class DistillationOracle(VectorOracle):
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
         """Trace the last consensus back through the history.
 
-        If the update of a node's model was counted, all later models of that node must descend from it.
+        If the update of a node's model was counted, all later models of that node must descend from it. The
+        verdict has the violations, whether every round counted every slot, and the counted (slot, round) pairs.
         """
         violations = list(self.violations)
         checksum = _checksum(self.decode(weights))

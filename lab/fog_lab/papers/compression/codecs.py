@@ -37,12 +37,12 @@ SURVEY_SAVING: Final = 2000
 ACCURACY_TOLERANCE: Final = 0.01
 SIMULATION_NOTES: Final = [
     (
-        "Training, codecs, state machines, transfer and messages are those of a fleet; "
+        "Training, codecs, protocol logic, transfer and messages run the code of a real deployment; "
         "the network is simulated, and loses nothing."
     ),
     "Bytes on the wire include all frames with their topics and MQTT headers, "
-    "and the replicas of the root's checkpoints on one trainer's node (the column `copies of Saves`). "
-    "They exclude TCP, TLS, sealing, heartbeats and the result.",
+    "and the replicas of the server's checkpoints on one trainer's node (the column `copies of Saves`). "
+    "They exclude TCP, TLS, end-to-end encryption, heartbeats and the delivery of the final model.",
 ]
 
 
@@ -71,7 +71,7 @@ class CodecComparison(Struct, frozen=True):
 
 
 TCS: Final = CodecPair("tcs 0.011", "union")
-"""Time-correlated sparsification (TCS) with the setting of Ozfatura et al. 2021."""
+"""Time-correlated sparsification (TCS) with the setting of Ozfatura et al. 2021: 1.1 % of the values are sent."""
 SPARSE_TCS: Final = CodecPair("tcs 0.002", "union")
 SPARSE_TOPK: Final = CodecPair("topk 0.0005", "union")
 COMPARISONS: Final = (
@@ -125,7 +125,8 @@ def run(
 ) -> ExperimentOutcome:
     """Run each codec once to its target accuracy and once for all rounds.
 
-    The full-length runs use only the first seed, unless `--seeds` is given.
+    `fleet` is the setup that all runs start from: the data, model, number of nodes and training parameters. The
+    full-length runs use only the first seed, unless `--seeds` is given.
     """
     if settings.quick:
         comparisons = [
@@ -199,6 +200,7 @@ def _report_runs_to_target(
     """
     dense = histories[DENSE]
     cells = []
+    # For the table of all bytes by purpose, which a history has in `parts`.
     byte_use_rows = []
     savings = {}
     for codecs, runs in histories.items():
@@ -264,7 +266,7 @@ def _report_full_runs(
     histories: Mapping[CodecPair, Sequence[RunHistory]],
     survey_codecs: Sequence[CodecPair],
 ) -> None:
-    """Add the table, plot and verdicts of the full-length runs."""
+    """Add the table, plot and verdicts of the full-length runs. "Points" are percentage points of accuracy."""
     dense = histories[DENSE]
     accuracy = {codecs: fmean(history.accuracies[-1] or 0.0 for history in runs) for codecs, runs in histories.items()}
     saving = {
@@ -363,19 +365,20 @@ def _setting(fleet: CompressionSetup) -> dict[str, object]:
 
 def _assumptions(cifar_setup: CompressionSetup | None) -> list[str]:
     return [
-        "`dense` is the uncompressed run. The column `paper` has the figures of a prototype in plain scripts. "
+        "`dense` is the uncompressed run. The column `paper` has the figures of a standalone prototype. "
         "Learning rate, momentum and batch size were chosen on seeds 100 to 102, so that dense needs about as many "
         "rounds as the prototype. All codecs use the same settings, and error feedback.",
-        "Inputs are standardised. In `shards-unshifted` they are only divided, which sparse codecs need on shards; "
+        "Inputs are standardised. In `shards-unshifted` they are only divided by a constant, "
+        "which sparse codecs need on shards; "
         "its savings are against dense with standardised inputs, which is the steadier one. "
         "This variant and ternary 1/200 were chosen on seeds 100 and 101.",
         (
-            "Bytes are counted until the root has the model that reaches the target. "
+            "Bytes are counted until the server has the model that reaches the target. "
             "Dense includes the broadcast of the initial model."
         ),
         (
             "A saving per local step compares with a dense update after every step, as Ozfatura et al. do; "
-            "dense rounds have that factor too."
+            "the dense runs here, which also send only once a round, have the same extra factor."
         ),
         f"CIFAR-10: {_setting(cifar_setup)}." if cifar_setup else "CIFAR-10 was not run.",
     ]

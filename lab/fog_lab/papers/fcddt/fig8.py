@@ -54,15 +54,15 @@ def run(
         steps=100 if settings.quick else 400,
         lr=0.05,
         momentum=0.9,
-        spread=0.5,
-        redraw_s=0.005,
+        spread=0.5,  # the nodes' speeds are multiplied by random factors within 1 ± spread
+        redraw_s=0.005,  # the time after which these factors are drawn again
     )
     outcome = ExperimentOutcome(
-        setting=base.setting(seeds, "p"),
+        setting=base.setting(seeds, "p"),  # the report's list of parameters, with the number of nodes as "p"
         assumptions=[
             *COMMON_ASSUMPTIONS[:1],
             f'p = {base.nodes}: not given in the paper; "even with four FNs" at rate 0.8 fits 20. '
-            "At rate a the cloud continues with the first ceil((1 - a) p).",
+            "At straggler rate a, the cloud continues with the first ceil((1 - a) p) nodes that answer.",
             "The batch is that of all nodes together (each node takes batch / p images): "
             "1,000 from each of 20 nodes would be the whole training set in three steps.",
             "The paper's figure is VGG-16 on CIFAR-10 on a GPU; here the model is LeNet-5, which a CPU can do.",
@@ -71,12 +71,13 @@ def run(
                 f"virtual time, from 1 ± {base.spread:g}."
             ),
             "All points take the same number of steps.",
-            "Formula of the bytes: all p nodes get the weights and send activations, "
-            "of which those of the last floor(a p) are discarded; only the first get an answer and send gradients.",
+            "The formula for the bytes assumes that all p nodes get the weights and send activations. "
+            "Those of the last floor(a p) nodes are discarded; only the other nodes get an answer and send gradients.",
         ],
         simulated=[*SIMULATION_NOTES, "Simulated speeds and links decide which nodes answer first in a step."],
     )
     accuracy: dict[tuple[int, float], float] = {}
+    # Compares the measured bytes per step with a formula. The arguments are the headings of its first columns.
     byte_table = ByteTable("batch", "straggler rate")
     row_count = count_training_rows(base.data, settings)
     setups = {

@@ -6,7 +6,8 @@ layer J merges their features before layer F1 or F2. SL is split learning, gFL i
 layers only, and "transfer images" is centralised training.
 
 No message is sent. The real ops of each job, the tensor computations that `backend.run` executes by name, run one after
-another in one process. Each returns its outputs and its metrics.
+another in one process. The arguments are the op, the calling task (here none, ""), the inputs and the scalar params.
+Each op returns its outputs and its metrics.
 """
 
 from __future__ import annotations
@@ -164,8 +165,10 @@ class JointModel:
             ]
             features = {f"features{slot}": outputs["features"] for slot, outputs in enumerate(forward)}
             segment_inputs = {**self._segment, **features, "rows": self._rows}
+            # This op trains the shared segment, and returns the gradient for the features of each source.
             backward, _ = run("segment_loss", "", segment_inputs, {"segment": 0, "step": step})
             self._segment = {name: backward[name] for name in ("weights", "opt")}
+            # "segment_step" also trains a branch: it backpropagates through the autograd graph of its forward pass.
             for slot, outputs in enumerate(forward):
                 inputs = {**self._branches[slot], "graph": outputs["graph"], "gradient": backward[f"gradient{slot}"]}
                 self._branches[slot] = run("segment_step", "", inputs, {"slot": slot})[0]
@@ -207,6 +210,7 @@ class SeparateModels:
                 "train", "", inputs, {**self._params, "slot": slot, "first_step": steps.start, "steps": len(steps)}
             )
             self._local_weights[slot] = trained["own"]
+            # Add the weights to the running sum, weighted by the number of examples, "n".
             accumulated, _ = run(
                 "accumulate", "", {"sum": total, "add": trained["weights"]}, {"n": metrics["examples"]}
             )
@@ -231,6 +235,7 @@ class CentralisedModel:
 
     def train(self, steps: range) -> None:
         params = {"round": steps.start // len(steps) + 1, "steps": len(steps)}
+        # Each step of this op trains on the union of the sources' batches.
         self._model = self._backend.run("train_union", "", {**self._model, **self._samples}, params)[0]
 
     def evaluate(self) -> ViewEvaluation:

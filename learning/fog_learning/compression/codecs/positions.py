@@ -20,7 +20,7 @@ RICE: Final = 2
 
 
 def write_positions(positions: Array, size: int) -> bytes:
-    """Encode ascending positions below `size` as their count, a format id, and the fields of that format."""
+    """Encode ascending positions below `size` as their count, a format id, and the data in that format."""
     if len(positions) in (0, size):
         return write_varint(len(positions))
     gaps = np.diff(positions, prepend=-1) - 1
@@ -34,9 +34,11 @@ def bytes_by_format(gaps: Array, size: int) -> dict[int, int]:
     """Return the encoded length in each format worth trying. A gap is the number of positions skipped before one."""
     count = len(gaps)
     mean_gap_bits = int(gaps.mean()).bit_length()
+    # Each gap takes one byte, and one more for each further 7 bits.
     varint_bytes = count + sum(
         int(np.count_nonzero(gaps >> shift)) for shift in range(7, int(gaps.max()).bit_length(), 7)
     )
+    # -(-bits // 8) is bits / 8 rounded up.
     lengths = {BITMAP: -(-size // 8), VARINTS: len(write_varint(varint_bytes)) + varint_bytes}
     for low_bits in range(max(0, mean_gap_bits - 2), mean_gap_bits + 1):
         unary_bytes = -(-(int((gaps >> low_bits).sum()) + count) // 8)
@@ -59,6 +61,7 @@ def _write_gaps(gaps: Array, format_id: int) -> bytes:
         content = (shifted[:, :-1] & 127 | (shifted[:, 1:] > 0) * 128)[used].astype(np.uint8).tobytes()
         return write_varint(len(content)) + content
     low_bits = format_id - RICE
+    # In unary, the high part n of a gap is n zeros and a one. These are the positions of the ones.
     ends = np.cumsum((gaps >> low_bits) + 1) - 1
     unary = _write_bitmap(ends, int(ends[-1]) + 1)
     return write_varint(len(unary)) + unary + write_bit_fields(gaps & ((1 << low_bits) - 1), low_bits)
@@ -91,7 +94,7 @@ def _positions_of_ones(bits: Array, count: int) -> Array:
 def _read_varint_gaps(reader: FieldReader, count: int, size: int) -> Array:
     max_width = len(write_varint(size))
     content = reader.read_array("u1", reader.read_varint("the length of the gaps", count * max_width))
-    ends = _positions_of_ones(content < 128, count)
+    ends = _positions_of_ones(content < 128, count)  # the last byte of a varint has its top bit clear
     widths = np.diff(ends, prepend=-1)
     if widths.max() > max_width or ends[-1] != len(content) - 1:
         raise WireError("compressed values: a gap is too long or has no end")

@@ -19,13 +19,13 @@ Rows = np.ndarray[Any, Any]
 
 def arrival_counts(rows: int, arrivals: Arrivals, seed: int, slot: int) -> Rows:
     """Return how many of the slot's rows arrive in each interval. Rows arrive only once, so they may run out early."""
-    rng = stream("arrivals", seed, slot)
+    rng = stream("arrivals", seed, slot)  # a random generator that is seeded by these values
     mean = rows * arrivals.part / arrivals.intervals
-    if arrivals.rate == "uniform":
+    if arrivals.rate == "uniform":  # between 0 and about twice the mean
         counts = np.floor(rng.random_sample(arrivals.intervals) * (2.0 * mean + 1.0))
     elif arrivals.rate == "poisson":
         counts = rng.poisson(mean, arrivals.intervals)
-    else:  # a steady rate
+    else:  # a steady rate; 1e-9 keeps a floating-point error from rounding a whole number down
         counts = np.diff(np.floor(np.arange(arrivals.intervals + 1) * mean + 1e-9))
     return np.diff(np.minimum(np.cumsum(counts), rows), prepend=0).astype(np.int64)
 

@@ -1,9 +1,9 @@
 """Leads an average consensus, in which a cluster's members average among themselves (Hosseinalipour et al. 2020).
 
 This runs in the cluster's head, which assigns links and iterations ("turns" in job files), measures the error, and
-fetches the result. Member i holds a value y_i, initially its weights times its examples, and a mass m_i, initially its
-examples, so that y_i/m_i approaches the weighted mean. An *epoch* is one run with fixed members and links (see
-`consensus_member.py`).
+fetches the result. Member i holds a value y_i, initially its model times its example count, and a mass m_i,
+initially that count, so that y_i/m_i approaches the weighted mean. An *epoch* is one run with fixed members and links
+(see `consensus_member.py`).
 
 The methods return commands and do no I/O. They request tensor work as ops, named computations whose params are in
 `RunOp.numbers` and whose results come back with the tag of the request. This op measures the error:
@@ -206,12 +206,12 @@ class ConsensusLeader(Struct):
         self.epoch_count += 1
         self.epoch = (*lineage, self.epoch_count, round_number)
         mixing_weights = metropolis_weights(graph)
-        max_examples = max(examples[name] for name in names)
+        max_examples = max(examples[name] for name in names)  # lets a member recognise an implausible mass
         commands: list[Command] = []
         for i, name in enumerate(names):
             link_weights = {names[j]: mixing_weights[i][j] for j in graph[i]}
             start = StartConsensus(self.epoch, self.iterations, link_weights, max_examples)
-            commands.append(Send(name, start, latest=True))
+            commands.append(Send(name, start, latest=True))  # `latest` makes older StartConsensus messages obsolete
         return commands
 
     def record_done(self, name: str, message: ConsensusDone) -> bool:
@@ -234,7 +234,8 @@ class ConsensusLeader(Struct):
         """Return the ops that measure the error. With `turns: auto` they also measure the length of the mean update.
 
         That length is the distance of the mean from `template`, the weights with which the round began.
-        `excluded_blocks` names the layers that are not averaged, and ops get it as the param "without".
+        `excluded_blocks` names the layers that are not averaged, and ops get it as the param "without". The param
+        "base" says that the last sketch is that of `template`.
         """
         error_op = self.error_op()
         if self.settings.turns != "auto":
@@ -246,6 +247,7 @@ class ConsensusLeader(Struct):
             "without": excluded_blocks,
         }
         return [
+            # ("based",) is the tag of this op. The next op reads its output through the handle.
             RunOp("sketch", {"value": template}, ("based",), sketch_params, {"sketch": base_sketch}),
             replace(
                 error_op,

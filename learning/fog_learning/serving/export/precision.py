@@ -51,8 +51,8 @@ def with_int8(model: BlockModel, batches: Iterable[Mapping[str, Array]]) -> Bloc
     rounded outward to powers of two, because the exact ends would reveal values of individual rows.
 
     Weights use 7 bits. With 8, x86 processors without the VNNI instructions saturate and would answer differently from
-    the machine that evaluated the model. Linear layers output float32, so that scores are not rounded to 256 steps. A
-    quantised cut point is UINT8.
+    the machine that evaluated the model. Linear layers output float32, so that scores are not rounded to the 256
+    values of a byte. A quantised cut point is UINT8.
 
     Raises ConfigError if the quantiser fails.
     """
@@ -67,6 +67,7 @@ def with_int8(model: BlockModel, batches: Iterable[Mapping[str, Array]]) -> Bloc
         source.write_bytes(model.proto.SerializeToString())
         try:
             calibrator = create_calibrator(source, operators, str(Path(folder, "calibration.onnx")))
+            # Any object with `get_next` serves as a CalibrationDataReader.
             calibrator.collect_data(SimpleNamespace(get_next=lambda: next(feeds, None)))
             ranges = calibrator.compute_data()
             for name in ranges:
@@ -90,6 +91,7 @@ def with_int8(model: BlockModel, batches: Iterable[Mapping[str, Array]]) -> Bloc
             raise ConfigError(f"onnxruntime cannot quantise the model: {error}") from None
     graph = quantiser.model.model.graph
     proto = deepcopy(model.proto)
+    # Take only the operators and weights of the quantised graph, and keep everything else as in the original.
     del proto.graph.node[:], proto.graph.initializer[:]
     proto.graph.node.extend(graph.node)
     proto.graph.initializer.extend(graph.initializer)

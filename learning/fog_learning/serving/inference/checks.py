@@ -77,7 +77,7 @@ def request_problem(request: InferRequest, signature: Signature) -> str | None:
                 tensor.datatype == "BYTES"
                 and spec.datatype != "BYTES"
                 and len(tensors_by_name) == 1
-                and not signature.features
+                and not signature.features  # a model with named input columns takes a table
             )
             return f"input {spec.name!r} {problem}" + (f"; {HOW_TO_DECLARE}" if may_be_files else "")
     if pads_outputs and request.inputs[0].shape[0] > MAX_MEDIA_ITEMS:
@@ -160,13 +160,16 @@ def _format_names(tensors: Sequence[InferTensor | TensorSpec]) -> str:
 
 
 def has_free_axes(signature: Signature) -> bool:
-    """Whether a request decides the size of a run by more than its number of rows."""
+    """Whether an input has a free axis, other than that of the rows of a batch."""
     first_checked_axis = 1 if signature.batches else 0
     return any(-1 in spec.shape[first_checked_axis:] for spec in signature.inputs)
 
 
 def has_varying_cost(signature: Signature) -> bool:
-    """Whether the sizes or the values of a request decide the size of a run, by more than its number of rows."""
+    """Whether the time and memory that a request takes depend on more than its number of rows.
+
+    That is so with free input axes, and if the values of the inputs may decide the size of an output.
+    """
     return has_free_axes(signature) or (not signature.batches and any(-1 in spec.shape for spec in signature.outputs))
 
 
@@ -185,6 +188,7 @@ def labelling_problem(signature: Signature) -> str | None:
     """Return why a model's requests cannot be stored and labelled for retraining, or None if they can."""
     if not is_classifier(signature):
         return "labels need a classifier with named classes (a Learner names them in its attribute `classes`)"
+    # A model that takes texts (`signature.text`) may have free axes.
     if not has_independent_rows(signature) or (has_free_axes(signature) and not signature.text):
         return "labels need a model whose examples are independent and of one size"
     return None

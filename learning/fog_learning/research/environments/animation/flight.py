@@ -47,7 +47,7 @@ def record_flight(
 ) -> FlightRecord:
     """Play and record the episode with this seed. With `joint`, the policy is that of one agent that acts for all."""
     environment = UavField(settings, agents)
-    environment.reset([seed])
+    environment.reset([seed])  # for the initial positions; `iterate_steps` resets it to the same state again
     initial_state = FlightStep(
         _to_points(environment.positions[0]),
         airborne=(True,) * agents,
@@ -57,7 +57,7 @@ def record_flight(
     charges_before_step = environment.charges[0]
     for step, _ in enumerate(iterate_steps(JointAgent(environment) if joint else environment, policy, [seed])):
         requesting_users = _true_indices(environment.requests[0])
-        served_users = _true_indices(environment.serving[0].any(0))
+        served_users = _true_indices(environment.serving[0].any(0))  # served by any UAV
         steps.append(
             FlightStep(
                 _to_points(environment.positions[0]),
