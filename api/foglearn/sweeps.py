@@ -86,6 +86,7 @@ class SweepRun(msgspec.Struct, frozen=True, kw_only=True):
         fields = {name: getattr(self, name) for name in ("rounds", "wall_s", "sent_bytes", "digest", "job", "error")}
         leading_columns = {**self.values, "seed": self.seed}
         # Nodes choose the names of metrics, so the fixed fields come last and cannot be overwritten.
+        # `leading_columns` appears twice: first to set the order of the columns, then to restore their values.
         return leading_columns | self.metrics | leading_columns | fields
 
 
@@ -132,7 +133,7 @@ def sweep(
 
     Raises:
         ConfigError: An argument or one of the jobs is wrong.
-        Refused: A worker has other source code.
+        Refused: A process that performs runs has other source code.
         JobFailed: The executor broke, or a run's process died twice.
     """
     methods = load_settings(os.environ.get("FOGLEARN_CONFIG")).methods if methods is None else tuple(methods)
@@ -205,7 +206,7 @@ def sweep_on_fleet(
         if progress is not None:
             progress(len(runs), len(points))
         (values, spec), job = running.popleft()
-        read_without_history = ReadJob(job, after=1 << 30)
+        read_without_history = ReadJob(job, after=1 << 30)  # only the rounds after this one are returned
         status = poll(client, read_without_history, lambda status: status.state in ENDED_STATES)
         if status.state == FINISHED:
             run = _finished_run(status, ask_with_retry(client, FetchResult(job)).digest)
@@ -226,7 +227,8 @@ def grid_points(
 ) -> list[GridPoint]:
     """Return all runs of a sweep, with the seeds of one combination next to each other.
 
-    Every job is validated here, so a ConfigError is raised before any run begins.
+    Every job is validated here, so a ConfigError is raised before any run begins. `is_single_site` says that all nodes
+    are alike and on one local network, which affects only the warnings.
     """
     axes = {}
     for key, values in (grid or {}).items():
@@ -256,10 +258,10 @@ def _simulate(setting: SimSetting, methods: tuple[str, ...], expected_digest: st
     with _simulation_lock:
         METHODS.allow(methods)
         try:
-            world, status, _ = run_simulation(setting, lambda *_: None, try_export=False)
+            simulation, status, _ = run_simulation(setting, lambda *_: None, try_export=False)
         except (JobFailed, TimedOut) as error:
             return SweepRun(error=str(error))
-    run = _finished_run(status, world.coordinator.ask(FetchResult(status.job)).digest)
+    run = _finished_run(status, simulation.coordinator.ask(FetchResult(status.job)).digest)
     return replace(run, wall_s=None, sent_bytes=None) if setting.local else run
 
 
@@ -303,7 +305,7 @@ def _input_files(setting: SimSetting, points: Sequence[GridPoint]) -> list[Path]
         *_strings_in([spec for _, spec in points]),
         *(module.origin or "" for module in modules if module),
     }
-    # The links file may name a file with recorded movements of the nodes.
+    # `fleet` loads the simulated network, which may name a file with recorded movements of the nodes.
     if (mobility := fleet(setting.links).mobility) is not None and mobility.trace:
         named_paths.add(mobility.trace)
     dataset_names = {spec.get("data", {}).get("name", "") for _, spec in points}

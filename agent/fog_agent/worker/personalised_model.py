@@ -48,7 +48,7 @@ def store_personalised_model(
 ) -> OpResult:
     """Pack a task's personalised weights into a file, with a model card that describes their inputs and outputs.
 
-    The task requests this like a tensor computation, as the op KEEP_MODEL_OP. Any failure is raised as OpError.
+    The task requests this in the way that it requests a tensor computation. Any failure is raised as OpError.
 
     Args:
         host: The runtime of the job's tasks on this node. It holds the values to which `compute.refs` refer.
@@ -71,12 +71,15 @@ def store_personalised_model(
         if backend.examples is not None and backend.examples.moments is not None:
             # The mean and variance of this node's features determine how the model's inputs are normalised.
             card = replace(card, scales={node: scale_from_moments(backend.examples.moments)})
+        # A task without data has a negative slot.
         node_by_slot = {task.slot: node for task in host.table.peers.values() if task.node == node and task.slot >= 0}
+        # The node's name for its first slot, and "slot-N" for the others.
         owner = owner_names(node_by_slot)[this_task.slot]
         name = desired.job if owner == node else f"{desired.job}.{owner}"
         model = job_for_group(job, this_task.model or "").model  # groups of nodes may train different architectures
         write(name, pack_personalised_model(card, node, model, contents["own"], contents.get("shared")))
     except Exception as error:
+        # This code reads no training data (rows), so the text of the error may leave the node.
         raise OpError(
             wrap_problem("the node's personalised model cannot be stored: ", problem_of(error, reads_rows=False))
         ) from error

@@ -79,6 +79,7 @@ class UnopenedFrames:
 
     def keep(self, now: float, route: Route, payload: Payload, max_bytes: int) -> bool:
         """Keep a frame whose key may come with the coordinator's next update. Return False if there is no space."""
+        # View 0 is a placeholder. With None, the buffer would take the frame for a chunk, and might refuse it.
         kept = self._waiting.keep(route, payload, 0, max_bytes)
         if kept:
             self.drop_at = min(self.drop_at, now + MAX_KEY_WAIT_S)
@@ -124,7 +125,8 @@ MAX_COUNTED_NODES: Final = 256
 BENIGN_DROP_REASONS: Final = frozenset({"dead_incarnation", "full", "overtaken", "unknown_blob", OLD_KEY, UNKNOWN_KEY})
 """Reasons that say nothing against the sender.
 
-An example is a frame that was in flight while a process or the job table was replaced.
+An example is a frame that was in flight while a process or the job table was replaced, or that a later frame has
+overtaken.
 """
 
 
@@ -209,7 +211,8 @@ class Endpoint:
         """Counts of events.
 
         The keys are repaired_chunks, repeated_letters (offers sent again), casts_repaired (frames broadcast again),
-        probes, repeated_offers (offers received again), duplicate_chunks and idle_dropped.
+        probes, repeated_offers (offers received again), duplicate_chunks and idle_dropped (incoming messages that
+        stopped making progress).
         """
         self.rejected: dict[str, int] = {}
         """The number of dropped frames for each reason."""
@@ -276,7 +279,7 @@ class Endpoint:
             scope=scope,
             group=topics.broadcast_group(self.job, role),
             sender=self.me.node,
-            kind=self.me.kind,
+            kind=self.me.kind,  # the topic's last level, which tells a node's inboxes apart
         )
         self._sender.broadcast(topic, f"{scope}/{role}", members, content, key)
 
@@ -315,7 +318,7 @@ class Endpoint:
 
     @property
     def link_is_slow(self) -> bool:
-        """Whether this node's own link is slow in either direction."""
+        """Whether this node's own link is slow in either direction. A rate of 0 means fast or unknown."""
         return bool(self._sender.outbox.up_bytes_per_s or self._receiver.acks.down_bytes_per_s)
 
     def transfers(self) -> list[TransferProgress]:
@@ -383,6 +386,7 @@ class Endpoint:
         self._now = now
         self._online = True
         if self._sealer is not None:
+            # Each connection gets a new salt, and so a new derived key.
             self._sealer.renew_salt()
         self._sender.connected(now)
         self._receiver.reconnected(senders)
@@ -529,7 +533,7 @@ class Endpoint:
             frame = sealer.open(now, route, payload)
         except WireError as error:
             is_known_sender = self._receiver.is_known_sender(route.sender)
-            # A name with this separator is a client's session, and only the failures of nodes are reported.
+            # A name with this separator is a session of an inference client. Only the failures of nodes are reported.
             if is_known_sender and topics.SESSION_SEPARATOR not in route.sender:
                 self._unopened.record_failure(now, route.sender, error.reason)
             key_may_follow = error.reason == UNKNOWN_KEY and (

@@ -30,8 +30,8 @@ CHECKPOINT_BYTES_COUNTER: Final = "saved_bytes"
 class BytesByPlane(Struct, frozen=True):
     """The payload bytes since the process started, by plane.
 
-    A plane is a kind of route. `up` and `down` run between tiers, `d2d` (device to device) stays within a site, `cast`
-    is for broadcasts, and `ctl` is for control messages.
+    A plane is a kind of route. `up` and `down` run towards and away from the cloud, `d2d` (device to device) stays
+    within a local network, `cast` is for broadcasts, and `ctl` is for control messages.
     """
 
     up: NonNegativeInt = 0
@@ -52,4 +52,5 @@ class BytesByPlane(Struct, frozen=True):
 
     def __add__(self, other: BytesByPlane) -> BytesByPlane:
         pairs = zip(msgspec.structs.astuple(self), msgspec.structs.astuple(other), strict=True)
+        # The cap is the largest value that NonNegativeInt accepts when the sum is decoded.
         return BytesByPlane(*(min(left + right, MAX_SAFE_INTEGER) for left, right in pairs))

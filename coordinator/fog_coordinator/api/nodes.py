@@ -31,7 +31,7 @@ def node_summary(core: Core, now: float, node: Node) -> NodeSummary:
         _state_note(core, now, node),
         *node_problems(core, now, node),
         _clock_warning(core, node),
-        core.refused_senders.problem_of(now, node.node),
+        core.refused_senders.problem_of(now, node.node),  # if the coordinator has refused messages from it
     ]
     return NodeSummary(
         node=node.node,
@@ -58,7 +58,11 @@ def node_summary(core: Core, now: float, node: Node) -> NodeSummary:
 
 
 def node_problems(core: Core, now: float, node: Node) -> list[str]:
-    """Return the node's problems, including an agent that is too old for sealed (end-to-end encrypted) jobs."""
+    """Return the node's problems.
+
+    They include those of its certificate (`enrolments`), and an agent too old for sealed (end-to-end encrypted) jobs.
+    """
+    # A node with an `exclusion_reason` is given no jobs, so its version does not matter.
     must_seal = core.credentials.seals_jobs and not node.exclusion_reason
     version_problem = sealing_refusal(node.profile.version) if must_seal else None
     version_problems = [version_problem] if version_problem else []
@@ -95,6 +99,7 @@ def node_details(core: Core, now: float, node: Node) -> NodeDetails:
                 incarnation=worker.incarnation,
                 view=worker.view,
                 problems=worker.problems,
+                # `since_view` is 0 for a task that no longer runs here and has only left checkpoints.
                 tasks=tuple(state.task for state in worker.tasks if state.since_view),
                 gauges=worker.gauges,
                 counters=worker.counters,
@@ -160,11 +165,15 @@ def _state_note(core: Core, now: float, node: Node) -> str:
             if tasks
         ]
         return f"draining: {'; '.join(remaining)}" if remaining else "drained: nothing of any job runs here"
+    # Jobs that the node runs or stores, but that the coordinator has not recovered (adopted) from it.
     return "; ".join(core.adoption.describe_unknown_jobs(node))
 
 
 def _finishing_tasks_on(core: Core, name: str) -> list[str]:
-    """Return the tasks that still run on the node and cannot move, because their data is there."""
+    """Return the tasks that still run on the node and cannot move, because their data is there.
+
+    An assignment's `incarnation` is 0 while no worker runs its task.
+    """
     return _matching_tasks(
         core, name, lambda assignment: not assignment.movable and assignment.node == name and assignment.incarnation > 0
     )

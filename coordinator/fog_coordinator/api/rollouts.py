@@ -72,6 +72,7 @@ def _resolve_serving_job(core: Core, request: ReadRollout) -> Job:
         jobs = [_require_serving_job(core, request.job)]
     else:
         jobs = [entry.job for entry in core.job_table.live if entry.job.serves]
+    # `pinned_model` is the (name, version) with which the job was submitted.
     jobs_by_model = {job.pinned_model[0]: job for job in jobs if job.pinned_model is not None}
     if request.model in jobs_by_model or (not request.model and len(jobs_by_model) == 1):
         return jobs_by_model[request.model or next(iter(jobs_by_model))]
@@ -97,6 +98,7 @@ def _start_or_update(core: Core, now: float, user: str, request_id: str, job: Jo
     if version.name != serving.model:
         raise ConfigError(f"{job.id} serves {serving.model}, not {version.name}")
     if last_rollout is not None and not last_rollout.settled:
+        # FORWARD_PHASES are those of a rollout that is under way and is not being rolled back.
         if last_rollout.new_version != version.number or last_rollout.phase not in FORWARD_PHASES:
             raise Refused(
                 f"{rollout_line(serving.model, last_rollout)}; "
@@ -134,6 +136,7 @@ def _start_or_update(core: Core, now: float, user: str, request_id: str, job: Jo
 
 def _parse_policy(keys: dict[str, Any]) -> RolloutPolicy:
     policy = config.convert(keys, RolloutPolicy)
+    # `breaking` allows the new version to have other inputs, outputs or classes.
     if policy.labels and policy.breaking:
         raise ConfigError(
             "--breaking: labels cannot compare versions with different inputs or outputs; leave --gate out"
@@ -151,8 +154,8 @@ def _apply_action(core: Core, now: float, user: str, job: Job, action: str) -> N
     model = serving.model
     if rollout is None:
         raise Refused(f"{job.id} has had no rollout; `fogctl rollout {model}:N` starts one")
-    is_rolled_back = rollout.phase not in (*FORWARD_PHASES, "done")
-    if action == "promote" and is_rolled_back:
+    is_rolling_or_rolled_back = rollout.phase not in (*FORWARD_PHASES, "done")
+    if action == "promote" and is_rolling_or_rolled_back:
         raise Refused(
             f"{rollout_line(model, rollout)}; "
             f"`fogctl rollout {model}:{rollout.new_version} --canary 0%` repeats it without the gates"
@@ -163,7 +166,7 @@ def _apply_action(core: Core, now: float, user: str, job: Job, action: str) -> N
         action == "rollback"
         and rollout.phase == "rolled_back"
         and rollout.previous_version
-        and not rollout.not_rolled_back
+        and not rollout.not_rolled_back  # no node is stuck with the new version
     ):
         raise Refused(
             f"{model}:{rollout.new_version} was rolled back already; {earlier_version_advice(model, rollout)}"
@@ -173,9 +176,10 @@ def _apply_action(core: Core, now: float, user: str, job: Job, action: str) -> N
         log_line = f"{user} promotes {model}:{rollout.new_version}{gates_suffix}"
         with core.rollout_controller.edit_rollout(now, job, log_line):
             rollout.promote()
-    elif action != "promote" and not is_rolled_back:
+    elif action != "promote" and not is_rolling_or_rolled_back:
         with core.rollout_controller.edit_rollout(now, job):
-            rollout.rejected = True
+            rollout.rejected = True  # the version is turned down, as opposed to a node having failed
+            # If the rollout was done, these nodes keep the new version until they have loaded the old one.
             rollout.roll_back(
                 f"{user} asked for it",
                 [node for node in job.roster if not node_report(job, core.node_table.get(node)).crashing],
@@ -208,6 +212,7 @@ def _rollout_status(core: Core, now: float, job: Job, unchanged: bool = False) -
         new=stable_version,
         line=f"{job.id} serves {model}:{stable_version}{' already' if unchanged else ', and has had no rollout'}",
         answering=dict(sorted(nodes_per_version.items())),
+        # A lagging node's `reason` says why its switch has failed, and is empty if it has not.
         behind={
             node: transition.reason and f"stays with {model}:{transition.fallback}: {transition.reason}"
             for node, transition in lagging.items()

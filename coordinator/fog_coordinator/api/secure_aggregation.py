@@ -46,7 +46,7 @@ def _clipping_problems(entry: JobEntry, bound: float) -> list[str]:
     reported_counts = (
         closed_round.record.numbers.get(CLIPPED_COUNT_METRIC, 0.0) for closed_round in entry.history.rounds.values()
     )
-    counts = [count for count in reported_counts if is_plausible(count, 1.0)]
+    counts = [count for count in reported_counts if is_plausible(count, 1.0)]  # at least 1, and not absurdly large
     if not counts:
         return []
     return [
@@ -64,8 +64,8 @@ def _exposure_problems(entry: JobEntry) -> list[str]:
         size = group_size(entry.file, len(row_counts))
         if not row_counts[0] or size < MIN_GROUP_SIZE:  # a node has not reported its row count yet
             continue
-        # The size - 1 others in a typical group lie at even steps through the sorted row counts.
-        # If the cluster is one group, these are all of them.
+        # Estimate a node's size - 1 fellow group members: cut the other nodes' sorted row counts into that many equal
+        # ranges, and take the middle of each. If the cluster is one group, this picks all the other nodes.
         sample_indices = [(2 * index + 1) * (len(row_counts) - 1) // (2 * (size - 1)) for index in range(size - 1)]
         for rank, assignment in enumerate(sorted(cluster, key=lambda assignment: assignment.examples)):
             # The indices count the other nodes only, so those from this node's rank on move up by one.
@@ -83,7 +83,7 @@ def _exposure_problems(entry: JobEntry) -> list[str]:
 
 
 def _hidden_metric_problems(entry: JobEntry) -> list[str]:
-    """Warn about evaluation metrics that no round has.
+    """Warn about evaluation metrics that no round has, although the first evaluation should have been reported.
 
     Jobs with a Learner, the user's own training code, are covered by `primary_metrics.missing_metric_problems`.
     """
@@ -96,6 +96,7 @@ def _hidden_metric_problems(entry: JobEntry) -> list[str]:
     ):
         return []
     metrics = evaluation_metrics_of(file)
+    # If the job names no metrics, only the first of the default ones is expected.
     expected_metrics = metrics if file.evaluation.metrics else metrics[:1]
     names = [metric.name for metric in expected_metrics if metric.name not in history.metric_names]
     if not names:

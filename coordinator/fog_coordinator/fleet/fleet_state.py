@@ -40,7 +40,7 @@ from fog_coordinator.state.problem_texts import truncate_text
 from fog_coordinator.state.timeouts import Rules
 
 PERSISTED_PER_S: Final = 500
-"""How many nodes, and how many workers of each job, have their counter totals written per second."""
+"""How many nodes, and how many workers of each job, have their telemetry counters written to the journal per second."""
 IDLE_PERSIST_INTERVAL_S: Final = 60.0
 """The time between two writes of the nodes' counter totals while no job runs.
 
@@ -70,7 +70,7 @@ class FleetState:
     - Rows and messages pass through one queue, `effects`, so a row is durable before any later message leaves.
     - Only changes that no node is told about may be written late, with `write_job_soon`.
     - Only placed jobs are scheduled for reconciliation, and ending a job cancels its reconciliation.
-    - A sealed (end-to-end encrypted) job never has two keys granted under one view.
+    - A sealed (end-to-end encrypted) job never hands two different keys to its nodes under one view.
 
     **After a crash** the constructor rebuilds the tables from the journal. Schedules and deferred writes are lost, so
     the core schedules all placed jobs at its first event.
@@ -97,6 +97,7 @@ class FleetState:
         self.credentials = credentials
         self.effects = EffectQueue()
         self.broker_users = BrokerUsers(
+            # The coordinator can manage users through Mosquitto's dynamic security plugin, or RabbitMQ's API.
             credentials.dynamic_security or credentials.rabbitmq,
             nonce,
             self.effects,
@@ -110,7 +111,7 @@ class FleetState:
         records = OperatorRecords(
             nodes, {str(node): body for (node, *_), body in tables.get("records", [])}, self.revocations, labels
         )
-        keys = {str(node): body for (node, *_), body in tables.get("keys", [])}
+        public_keys = {str(node): body for (node, *_), body in tables.get("keys", [])}
         for name in records.inference_clients():
             record = records.get(name)
             if record is None:
@@ -124,7 +125,7 @@ class FleetState:
             [body for _, body in tables.get("nodes", [])],
             records,
             credentials,
-            keys,
+            public_keys,
             rules.slow_offline_after_s,
         )
         self.job_table = JobTable(check_job, tables)
@@ -145,7 +146,7 @@ class FleetState:
         self._idle_at = 0.0  # time from which the fleet counts as idle, unless a job runs again
         for job in self.job_table.jobs:
             self.desired_state.reindex_job(job)
-        for job in self.job_table.unreadable:
+        for job in self.job_table.unreadable:  # these have just failed, because their job file cannot be read
             self.write_job(job)
 
     def occupied_by_others(self, job: Job) -> Mapping[str, str]:
@@ -176,7 +177,7 @@ class FleetState:
         if not record.device:
             return
         if "infer" in record.effective_rights:
-            self.broker_users.remove(name)
+            self.broker_users.remove(name)  # lifts the block
         else:
             self.broker_users.block(name)
 
@@ -229,6 +230,7 @@ class FleetState:
         for name in list(islice(self._unconfirmed, MAX_RESENDS_PER_SWEEP)):
             del self._unconfirmed[name]
             node = self.node_table.get(name)
+            # `desired_number` is 0 if this coordinator has sent the node nothing yet.
             if node is not None and node.online and node.desired_number and self.desired_state.is_unconfirmed(node):
                 self.desired_state.mark_changed(name)
                 self._unconfirmed[name] = None
@@ -263,11 +265,12 @@ class FleetState:
     def reindex_job(self, now: float, job: Job) -> None:
         """Update the indexes and desired states after a job's assignments, state or view have changed.
 
-        If a sealed job gets a new key, it also gets a view under which no earlier key was granted.
+        If a sealed job gets a new key, it also gets a view under which no earlier key was granted (sent to a node).
         """
         self.job_table[job.id].invalidate_index()
         old_key = self.desired_state.job_keys.epoch_of(job)
         lost_members = self.desired_state.reindex_job(job)
+        # `lost_members` are nodes that must lose access. `wrapped_keys` has an entry for each node that got the key.
         if lost_members and old_key is not None and old_key.wrapped_keys:
             job.view = max(job.view, old_key.last_granted_view + 1)
             self.log(

@@ -1,4 +1,4 @@
-"""Pauses and resumes a job in the coordinator. ADR 20 gives the reasons for the design.
+"""Pauses and resumes a job in the coordinator. Design record 20 in docs/adr gives the reasons.
 
     running --pause--> paused --resume--> queued --nodes are free--> preparing --workers are ready--> running
 
@@ -50,11 +50,12 @@ def mark_paused(now: float, job: Job, reason: str) -> None:
     # All current workers become stale, so that one that misses a short pause is replaced like the others.
     job.stale_incarnations = dict(job.max_incarnations)
     for assignment in job.assignments:
-        assignment.incarnation = 0
+        assignment.incarnation = 0  # no worker runs the task
+        # Drop any planned move to another node, and the timers of an absent or draining node.
         assignment.successor = ""
         assignment.preferred_node = ""
         assignment.away_since = assignment.gone_since = assignment.drain_round = None
-        if assignment.checkpoint_fetched:
+        if assignment.checkpoint_fetched:  # a move is complete, so the old node's checkpoint is not needed
             assignment.checkpoint_source = ""
             assignment.checkpoint_fetched = False
 
@@ -85,12 +86,12 @@ def continue_if_ready(now: float, job: Job, fleet_state: FleetState) -> None:
     job.state = RUNNING
     job.since = now
     job.reason = ""
-    if job.cancel_by is not None:
+    if job.cancel_by is not None:  # a cancellation is pending, and its deadline starts anew
         job.cancel_by = now + fleet_state.rules.cancel_s
     # If the coordinator recovered the job from its nodes during the pause, no worker has yet reported the layout of the
     # model (the names, types and shapes of its tensors).
     if not job.layout:
-        fix_shared_facts(job, fleet_state.node_table)
+        fix_shared_facts(job, fleet_state.node_table)  # record what the workers report, including the layout
         recompute_layout(fleet_state.job_table[job.id])
     fleet_state.log(now, job, "training resumes")
     fleet_state.write_job(job)
@@ -105,11 +106,13 @@ def _is_awaited(now: float, job: Job, name: str, is_root_node: bool, node_table:
     node = node_table.get(name)
     if node is None or node.state == OFFLINE:
         return is_root_node or now < job.since + rules.return_s
+    # A node that is being drained or shut down matters only if a task must still move away from it.
     if node.leaving and not any(assignment.movable and assignment.node == name for assignment in job.assignments):
         return False
     worker = node.workers.get(job.id)
     wait_reason = wait_reason_of(job, node)
-    # The wait reason "worker" with a ready worker means that its data does not match the job's.
+    # "refused" means that the worker cannot run the job. "worker" with a ready worker means that its data does not
+    # match the job's.
     cannot_take_part = wait_reason == "refused" or (
         wait_reason == "worker" and worker is not None and worker.phase == READY
     )

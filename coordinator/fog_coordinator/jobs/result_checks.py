@@ -33,6 +33,7 @@ def sender_refusal(entry: JobEntry | None, task: str, node: str) -> str | None:
     if entry.job.state in ENDED_STATES:
         return ""
     root = entry.job.assignment_of(entry.job.root)
+    # A job is `under_way` from its start to its end, even while paused.
     is_expected = entry.job.under_way and root is not None and (root.task, root.node) == (task, node)
     return None if is_expected else "not_placed"
 
@@ -76,6 +77,7 @@ def _rounds_problem(now: float, entry: JobEntry, reported_rounds: set[int], ran_
     newest = entry.history.newest_round
     if out_of_range := [round_number for round_number in reported_rounds if not 0 <= round_number <= job.rounds]:
         return f"it completes round {out_of_range[0]} of {job.rounds}"
+    # `last_round` can exceed `newest`, because it also counts the round stored on the nodes of a paused job.
     last = max([entry.last_round, *reported_rounds])
     if ran_all_rounds and last < job.rounds:
         return f"it ends after round {last} of {job.rounds}"
@@ -115,6 +117,7 @@ def _metrics_problem(entry: JobEntry, all_metrics: Iterable[Mapping[str, float]]
 
 def _models_problem(entry: JobEntry, models: Mapping[int, Buffer | None]) -> str | None:
     """Describe the first model whose tensors differ in name, shape or type from those that the workers have built."""
+    # A layout is a digest of the tensors' names, shapes and types. Some methods' results are not such a model.
     expected_layout = entry.job.layout if entry.method.gives_model else ""
     if not expected_layout:
         return None

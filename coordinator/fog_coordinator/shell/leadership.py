@@ -100,6 +100,7 @@ class CoordinatorProcess:
             else contextlib.nullcontext()
         ):
             if self._shared_files is not None:
+                # Add the results of earlier jobs to the file store, which is shared with the other coordinators.
                 self._results.link_all_into_store()
                 self._shared_files.start(self._inbox.put)
             if self._lease is None:
@@ -152,8 +153,10 @@ class CoordinatorProcess:
         """Build a core from the journal, and run the service for one term."""
         config, credentials, shared_files = self._config, self._credentials, self._shared_files
         if shared_files is not None:
-            shared_files.catch_up()
+            shared_files.catch_up()  # list the object store again, to see the former leader's last files
         journal = open_journal(config, self._folder, self._lease)
+        # The coordinator's clock never goes back, so it starts no earlier than the journal's last time. `wall_clock`
+        # holds its offsets from Unix time, now and in earlier runs.
         clock = Clock(journal.clock)
         wall_clock = WallClock(clock(), journal.offsets)
         wall_clock.update_offset(clock.offset_s())
@@ -165,7 +168,7 @@ class CoordinatorProcess:
 
         def make_core(tables: JournalTables) -> Core:
             core = Core(
-                secrets.token_hex(6),
+                secrets.token_hex(6),  # a nonce that identifies this core
                 tables,
                 config.rules,
                 version=version(),
@@ -177,13 +180,13 @@ class CoordinatorProcess:
                 wall=wall_clock,
             )
             core.files.shared_store = shared_files
-            # A claim protects files from garbage collection.
+            # `claims` are functions that name the files which garbage collection must keep.
             core.files.claims.append(lambda: self._results.claimed_digests(core.job_table, shared_files is not None))
             return core
 
         core = make_core({} if journal.problem else journal.load())  # on a full disk, the service reads what it can
-        # Claiming the connection makes an older coordinator disconnect. That is left out with a lease, because a
-        # deposed leader that reconnects would disconnect the new one.
+        # A message on this topic makes a coordinator that connected earlier disconnect. With a lease it is not sent,
+        # because a deposed leader that reconnects would disconnect the new one.
         claim_topic = topics.connection_claim(config.fleet, COORDINATOR) if self._lease is None else ""
         # The send queue has room for a message to every node, which a change to a job's placement may need.
         bus = MqttBus(

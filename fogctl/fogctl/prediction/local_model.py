@@ -42,10 +42,11 @@ class LocalModel:
 
         self.route = _Route(name)
         self.signature = files.export.signature
-        self.notes = files.export.notes or ()
-        if self.signature.text:
+        self.notes = files.export.notes or ()  # remarks on the file, for the user
+        if self.signature.text:  # the model takes texts, which need a tokeniser
             raise ConfigError(f"{name} is the export of a text model; give the job's .safetensors file")
         graph = CpuGraph(runtime_session(files.full_model_bytes))
+        # A Release is one version of a model, as a node runs it.
         self._session = ModelSession(graph, Release(version=1, export=files.export), DEFAULT_MAX_BATCH)
 
     def signature_of(self, version: int) -> Signature:
@@ -62,6 +63,7 @@ class LocalModel:
 
         if problem := request_problem(InferRequest(tuple(inputs)), self.signature):
             raise ConfigError(problem)
+        # `begin_batch` takes any number that identifies the batch, and returns its run options.
         outputs = run_requests(self._session, [tuple(inputs)], self._session.begin_batch(1))[0]
         if isinstance(outputs, InferRefusal):
             if outputs.reason == "failed":

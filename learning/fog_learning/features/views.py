@@ -3,7 +3,8 @@ as in vertical federated learning.
 
 A source is a node with data, and its view is what it sees, such as some columns or a transformed image. The sources are
 numbered, and such a number is called a slot. In a method with `branches`, each source runs its own branch of one joint
-model, so views may differ in shape. With `data.local`, each node reads its own files.
+model, so views may differ in shape. A model is a sequence of blocks (top-level layers), and a branch is the first few.
+With `data.local`, each node reads its own files.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ def _check_sources(job: JobFile) -> None:
             raise ConfigError(
                 f"{key_path}.data: all sources see {data.name} unless they name another data set; remove the key"
             )
-        if view.model and method.models_differ:
+        if view.model and method.models_differ:  # each node may train a separate model of its own architecture
             raise ConfigError(
                 f"{key_path}.model: this key is for the sources of one joint model; "
                 "give a node a whole model in the section `models`"
@@ -90,7 +91,7 @@ def _check_sources(job: JobFile) -> None:
 
 def _check_views(job: JobFile) -> None:
     data = job.data
-    slots = job.stated_slots
+    slots = job.stated_slots  # the number of nodes with data that the job file asks for
     method = method_of(job)
     if slots != len(data.views):
         raise ConfigError(
@@ -124,10 +125,11 @@ def _check_views(job: JobFile) -> None:
 FEATURE: Final = Feature(
     "data.views",
     "Views",
-    error_template=BLAME_SETTING,
+    error_template=BLAME_SETTING,  # an error begins with the conflicting key, not with data.views
     rules=(
         _check_sources,
         conflict_unless_default("data.partition", "with data.views every node has all examples; remove the section"),
         _check_views,
     ),
 )
+"""The rules for a job that sets `data.views`, and their heading in the generated reference."""

@@ -52,7 +52,7 @@ def takes_integer_inputs(module: nn.Module) -> bool:
 
 
 def _run_first_forward(module: nn.Module, input_shape: Shape) -> None:
-    """Run the module on zeros. If it accepts only integers, install a hook that casts all its future inputs.
+    """Run the module on two all-zero examples. If it accepts only integers, install a hook that casts future inputs.
 
     Raise `ConfigError` if it accepts neither floats nor integers.
     """

@@ -9,9 +9,9 @@ Guarantees:
 - Rounds are reported oldest first until the coordinator acknowledges them, and are then forgotten.
 - A checkpoint of the root carries all unacknowledged rounds that were closed by then. A root that restarts, or moves to
   its replica holder, therefore still reports them.
-- The size of a checkpoint depends on its round, and not on when an acknowledgement arrived. Acknowledged rounds are
-  pruned `PRUNE_STEP_ROUNDS` at a time, so a simulated run moves the same bytes as a live one as long as the coordinator
-  is at most `MAX_ACK_LAG_ROUNDS` rounds behind.
+- The size of a checkpoint depends on its round, and not on when an acknowledgement arrived. To that end, the newest
+  `MAX_ACK_LAG_ROUNDS` rounds stay even if acknowledged, and older ones are pruned `PRUNE_STEP_ROUNDS` at a time. A
+  simulated run thus moves the same bytes as a live one, unless the coordinator lags by over `MAX_ACK_LAG_ROUNDS`.
 - A checkpoint stays small, because its record holds fewer than `ROUNDS_PER_PAGE` rounds. Older rounds are packed into
   *pages*. A page is an immutable blob that becomes durable with the first checkpoint that refers to it, is replicated
   like any other blob, and is deleted once no checkpoint refers to it.
@@ -80,7 +80,7 @@ class _RowsWithOrders(_Rows, frozen=True):
 
 
 class _RowsWithPairs(_RowsWithOrders, frozen=True):
-    """Rows with the value that a method reports for each pair of slots. It is used only if some round has any."""
+    """Rows with a value, such as a similarity, for each pair of slots. It is used only if some round has any."""
 
     pairs: Annotated[tuple[PackedPairs, ...], Meta(max_length=1 << 20)] = ()
 
@@ -220,7 +220,10 @@ def encode_rounds(records: list[RoundRecord]) -> bytes:
 
 
 def _record_bytes(record: RoundRecord) -> int:
-    """Estimate the packed size of a round."""
+    """Estimate the packed size of a round.
+
+    It allows 24 bytes for the scalar fields, 10 for each entry of the arrival order, and 9 for each metric's float.
+    """
     bitmap_bytes = len(record.slots) + len(record.unchosen) + len(record.pairs)
     return 24 + bitmap_bytes + 10 * len(record.order) + sum(9 + len(name) for name in record.numbers)
 

@@ -1,4 +1,4 @@
-"""What a node keeps about jobs that have no worker on it, such as paused or ended ones (ADR 55).
+"""What a node keeps about jobs that have no worker on it, such as paused or ended ones (docs/adr, no. 55).
 
 A coordinator that has lost its database recovers these jobs from the nodes. Each node stores a job's placement table,
 which says where the job's tasks run, either in full or only the part that it needs. `submitted_at` distinguishes
@@ -33,14 +33,14 @@ class PauseRecord(Struct, frozen=True):
     """The last round that was closed."""
     reason: Text = field(default="", name="why")
     sealed: bool = False
-    """The job is encrypted end to end. Its table carries no key while it is paused."""
+    """The job is encrypted end to end. While it is paused, its table omits the encryption key."""
     age_s: NonNegativeFloat = 0.0
     """The seconds for which the job had run when it was paused."""
     stale_incarnations: Annotated[dict[Id, NonNegativeInt], Meta(max_length=MAX_FLEET_ITEMS)] = field(
         default={}, name="stale"
     )
-    """The incarnation (the sequence number) of each node's last worker process before the pause. Only a full table has
-    this and `checkpoints`.
+    """The incarnation (the sequence number) of each node's last worker process before the pause. Workers up to that
+    number are outdated. Only a full table has this and `checkpoints`.
     """
     checkpoints: Annotated[
         dict[Task, Annotated[dict[Id, CheckpointLabels], Meta(max_length=MAX_FLEET_ITEMS)]],

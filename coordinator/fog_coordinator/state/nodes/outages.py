@@ -28,6 +28,7 @@ class OutageTracker(Struct):
         """Handle a heartbeat's link report. `listening_since` is when the coordinator last connected to the broker."""
         if link.reconnections != self._reconnections:
             self._reconnections = link.reconnections
+            # The outage has just ended, so it began about `recent_outage_s` ago.
             self.node_at_fault = now - (link.recent_outage_s or 0.0) > listening_since
 
     def on_offline(self, link: LinkReport, workers: Iterable[WorkerState]) -> None:

@@ -34,14 +34,15 @@ def run(settings: ExperimentSettings, setup: FiveSourceSetup | None = None) -> E
     outcome = new_outcome(results)
     outcome.simulated.append(NETWORK_NOTE)
     outcome.assumptions += [
-        "Energy is that of training (see `fogctl docs energy`): the ops of every node, "
-        "and the bytes and connected power of the sources' LTE. Idle power and the radios' tails, "
-        "which grow with the seconds of fpl-fig6, are left out. The paper's is that of a server.",
+        "Energy is that of training (see `fogctl docs energy`): the computation of every node, "
+        "and what the sources' LTE radios spend per byte and during transfers. Idle power and the power of radios "
+        "that stay awake after a transfer are left out; they grow with the training time in fpl-fig6. "
+        "The paper's energy is that of a server.",
         (
             f"Grams are joules / 3.6e6 x {GRAMS_PER_KWH:g} g/kWh, the factor that the paper names. "
-            "Its own grams are 340 to 352 per kWh of its table."
+            "The values in its table imply 340 to 352 g/kWh."
         ),
-        "The paper trains on other amounts of data: compare the column `to SL`.",
+        "The paper trains on other amounts of data: compare the column `energy to SL`, the ratio to split learning.",
     ]
     costs = {
         arm: [cost.total_for_epochs(curve.epochs) for cost, curve in zip(seed_costs, results.curves[arm], strict=True)]

@@ -62,8 +62,8 @@ EVALUATION_NOTE: Final = (
     "in episodes that were neither learned from nor evaluated before. Intervals are 95 % by Student's t over the seeds."
 )
 LOCAL_MODE_NOTE: Final = (
-    "Learning is real (torch, CPU), by the state machines and ops of the method in the local mode. "
-    "The UAVs and their users are a model."
+    "Learning is real (torch, CPU), by the method's own code, run in one process without a network. "
+    "The UAVs and their users are simulated."
 )
 
 
@@ -144,8 +144,8 @@ class UavTeam(Struct, frozen=True, kw_only=True):
         assert isinstance(run.backend, TorchBackend)
         # `run.own` holds each agent's final weights by its number, and a round's `numbers` are its metrics.
         networks = [run.backend.models.build_module() for _ in run.own]
-        for slot, network in enumerate(networks):
-            network.load_state_dict(run.own[slot])
+        for agent, network in enumerate(networks):
+            network.load_state_dict(run.own[agent])
         policy = greedy_policy(networks)
         seeds = self._unseen_episode_seeds(seed)
         totals = play_episodes(open_environment(UAV_SETTINGS, self.agents, has_joint_actions), policy, seeds)
@@ -176,18 +176,20 @@ class UavTeam(Struct, frozen=True, kw_only=True):
         """
         spec = replace(self, rounds=1).spec(learners, 0)
         fixed_fleet = FixedFleet(
-            spec, [*star_tasks(spec, job_from(spec).nodes.count or self.agents), FixedTask("world", "world")]
+            spec,
+            [*star_tasks(spec, job_from(spec).nodes.count or self.agents), FixedTask("world", "world")],  # name, role
         )
         # For each round, the bytes sent up to its end, by purpose (payload, headers and so on).
         sent: dict[int, dict[ByteUse, int]] = {}
         fixed_fleet.on_round = lambda round_number: sent.update({round_number: fixed_fleet.results_so_far().parts})
         history = fixed_fleet.run().history
-        method, plan = resolve_method(fixed_fleet.job)
+        method, method_settings = resolve_method(fixed_fleet.job)
         assert method.traffic is not None
         traffic = method.traffic(
-            fixed_fleet.job, plan, resolve_model(fixed_fleet.job.model, None, None, None), history[1:], None
+            fixed_fleet.job, method_settings, resolve_model(fixed_fleet.job.model, None, None, None), history[1:], None
         )
         assert traffic is not None
+        # `traffic.steps` is the number of updates in round 2.
         bytes_by_use = {use: (size - sent[1][use]) / traffic.steps for use, size in sent[2].items()}
         return UpdateBytes(
             sum(bytes_by_use.values()),
@@ -197,10 +199,10 @@ class UavTeam(Struct, frozen=True, kw_only=True):
 
     def setting(self, seeds: Sequence[int]) -> dict[str, Any]:
         """Return the parameters to list in the report."""
-        plan = to_builtins(team_plan(job_from(self.spec(TEAM_REWARD, 0))))
+        method_settings = to_builtins(team_plan(job_from(self.spec(TEAM_REWARD, 0))))
         # `rated_episodes` is the number of evaluation episodes in a round.
         keys = ("episodes", "rated_episodes", "discount", "target_every", "replay", "explore")
-        return asdict(self) | {key: plan[key] for key in keys} | {"seeds": list(seeds)}
+        return asdict(self) | {key: method_settings[key] for key in keys} | {"seeds": list(seeds)}
 
     def _unseen_episode_seeds(self, seed: int) -> list[int]:
         return list(map(int, stream("unseen episodes", seed).randint(2**31, size=self.unseen_episodes)))
@@ -208,6 +210,7 @@ class UavTeam(Struct, frozen=True, kw_only=True):
 
 def format_with_interval(values: Sequence[float], format_spec: str = ".3f") -> str:
     """The mean, and its 95 % interval if there are several values."""
+    # The differences from zero are the values themselves.
     mean, low, high = paired_difference(values, [0.0] * len(values))
     if len(values) > 1:
         return f"{mean:{format_spec}} ({low:{format_spec}} to {high:{format_spec}})"

@@ -41,7 +41,7 @@ DISCARD_COST_FACTOR: Final = 1.4
 
 
 def run(settings: ExperimentSettings, fleet: OffloadingFleet | None = None) -> ExperimentOutcome:
-    """Run the experiment. Tests override `fleet`."""
+    """Run the experiment. `fleet` holds the number of nodes and intervals and the data set, and tests override it."""
     fleet = fleet or OffloadingFleet(nodes=30)
     outcome = ExperimentOutcome(simulated=[SYNTHETIC_COSTS_NOTE])
     processing_ms = _processing_ms(fleet.data)
@@ -56,13 +56,14 @@ def run(settings: ExperimentSettings, fleet: OffloadingFleet | None = None) -> E
     }
     outcome.assumptions = [
         "The paper's traces are not public. Links: an example's bytes up from the sender and down to the receiver, "
-        "at the rates of the simulator's presets, and each node's rates vary as they do there (see `fogctl docs "
+        "at the rates of the simulator's presets, which differ from node to node as in the simulator (see `fogctl docs "
         "simulate`). Latency is left out, because a node sends many points at once.",
         "Processing: the CNN's FLOPs on the simulator's node, a board of the Raspberry Pi's kind. "
-        "A node's mean is U(0, 2) times that, and varies by half of itself from interval to interval. "
+        "A node's mean time is U(0, 2) times that, and its time in an interval is U(0.5, 1.5) times its mean. "
         f"A discarded point costs {DISCARD_COST_FACTOR} times the mean, as in table III.",
         f"{fleet.nodes} nodes. Social: Watts and Strogatz, n/5 neighbours, "
-        f"{REWIRE_PROBABILITY:.0%} of the links rewired. Hierarchical: the cheapest third, each with two others.",
+        f"{REWIRE_PROBABILITY:.0%} of the links rewired. "
+        "Hierarchical: each node in the third with the lowest processing cost is linked to two of the others.",
     ]
     costs = {
         medium: sweep_costs(
@@ -83,6 +84,7 @@ def _processing_ms(data: str) -> float:
     shape = known_shape(data)
     assert shape is not None
     forward_flops = float(resolve_model(MODELS["CNN"], *shape).flops)
+    # The simulator's `Fleet` describes links and hardware. Only its default node is needed here.
     default_node = Fleet(link=PRESETS["lan"].link).node
     return 3 * 1000 * forward_flops / default_node.flops
 
@@ -102,11 +104,13 @@ def _plan_on_topology(
     """Draw a problem whose costs are the times on this medium and topology, and return it with its cheapest plan."""
     preset = PRESETS[MEDIA[medium]]
     up_ms, down_ms = _transfer_ms(preset, fleet.data)
-    rng = np.random.default_rng((seed, fleet.nodes, 8))
+    rng = np.random.default_rng((seed, fleet.nodes, 8))  # any constant that sets this stream apart
     mean_compute_ms = rng.uniform(0, 2 * _processing_ms(fleet.data), fleet.nodes)
+    # Factors on the preset's link rates, by which the nodes differ.
     up_speeds, down_speeds = rng.uniform(1 - preset.spread, 1 + preset.spread, (2, fleet.nodes))
+    # The extra interval processes the points that were sent in the last one.
     compute_ms = mean_compute_ms * rng.uniform(0.5, 1.5, (fleet.intervals + 1, fleet.nodes))
-    links = _topology_links(topology, mean_compute_ms, seed)
+    links = _topology_links(topology, mean_compute_ms, seed)  # (sender, receiver) for each edge of the graph
     problem = fleet.draw_problem(seed, links)
     senders = links[:, 0]
     receivers = links[:, 1]

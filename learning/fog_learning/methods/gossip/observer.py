@@ -93,7 +93,7 @@ class Observer(Machine):
     It closes a round and saves a checkpoint once all live peers have reported that round. It then measures the
     consensus error from the peers' sketches. If the round is due for evaluation, it asks a random peer for its model
     and evaluates that (the op tag "rated"). Until then the round's record, whose `numbers` are its metrics, stays in
-    `round_log.unrated`.
+    `round_log.unrated`, the rounds that are not yet evaluated.
 
     After the last round, `collector` averages the models of all peers. The job finishes when that result has been
     evaluated. After a crash, the observer repeats its open model requests and starts the final collection again.
@@ -115,6 +115,7 @@ class Observer(Machine):
     remote_evaluation: RemoteEvaluation | None = field(default=None, name="remote")
     """If another node runs the central evaluations, the requests to it."""
     wait_s: float = Plan().wait_s
+    """How long to wait for a peer's final model, or for its part of a federated evaluation."""
     peer_data: dict[str, PeerData] = field(default_factory=dict, name="owners")
     """What is known about the data of every peer so far."""
     instance_id: int = field(default=0, name="instance")
@@ -149,7 +150,7 @@ class Observer(Machine):
         self._start_final_collection(now)
         return [*reopen_commands, *self._advance_pending_work(now)]
 
-    @evaluated_remotely
+    @evaluated_remotely  # sends "evaluate" ops to a separate evaluator node, if the job has one
     def step(self, event: Event, now: float) -> list[Command]:
         if self.round_log.over:
             return []
@@ -203,6 +204,7 @@ class Observer(Machine):
                 self._record_report(sender, report)
                 if report.round > self.round:
                     peer_count = len(self.live_peer_progress)
+                    # The rounds ahead for which sketches are kept. On a ring, a peer can lead by half the peers.
                     max_lead = max(peer_count // 2, MAX_SKETCHES // peer_count)
                     is_far_ahead = report.round - self.round - 1 > max_lead
                     self.reports.setdefault(report.round, {}).setdefault(
@@ -307,6 +309,7 @@ class Observer(Machine):
         return max(self.round, self.progress_by_peer.get(name, 0))
 
     def _record_report(self, name: str, report: RoundReport) -> None:
+        # A peer that has skipped rounds sends one report for all of them.
         spans = sorted([*self.early_spans.get(name, ()), (report.first_skipped_round or report.round, report.round)])
         newest = self._reported_up_to(name)
         for first, last in spans:
@@ -341,7 +344,9 @@ class Observer(Machine):
                 }
                 # The op divides sketch i by the param m{i}. These sketches are of unscaled models, so that is 1.
                 params: dict[str, float | int | str] = {f"m{i}": 1 for i in range(len(sketched_reports))}
+                # A sketch is exact if the model is so small that the sketch is the model itself.
                 params["exact"] = int(all(report.is_exact for report in sketched_reports))
+                # The op "spread" estimates the consensus error.
                 commands.append(RunOp("spread", refs, ("spread", self.round), params))
             else:
                 commands += self._on_error_measured(self.round, None, now)
@@ -386,6 +391,7 @@ class Observer(Machine):
     def _start_final_collection(self, now: float) -> None:
         """Start collecting the result. Peers that finished the last round and then left are awaited for a while."""
         # A Learner is the user's training code. The observer can run it only if it evaluates on its own node.
+        # Otherwise it cannot build a model, and takes a peer's as the template against which the others are checked.
         has_learner = self.round_log.metrics is not UNSET and self.round_log.metrics.has_learner
         template_from_peer = has_learner and not self.round_log.evaluation.at_root
         self.collector = FinalModelCollector(self.round, self.wait_s, template_from_peer, now)

@@ -1,7 +1,7 @@
 """The points at which a server's round runs two optional features, so that the server need not test for them.
 
 With `local_steps: auto`, a StepChooser picks each round's number of local training steps. With `contributions`, a
-ContributionEstimator values each node's updates.
+ContributionEstimator estimates how much each node's updates improve the model.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class RoundHooks(NamedTuple):
         updates: Sequence[tuple[Ref, dict[int, int]]],
         examples: Sequence[int] = (),
     ) -> list[Command]:
-        """Return the command, if any, that values the round's individual updates before they are averaged.
+        """Return the command, if any, that estimates each update's contribution before the updates are averaged.
 
         Args:
             weights: A reference to the weights with which the round began.

@@ -23,7 +23,7 @@ The server and the trainers are state machines. They request tensor computations
 the data, and `gain` scales its update under importance sampling. `layers` is a comma-separated string, which is empty
 for all blocks. If it names some, `weights` holds only those and `own` holds the rest. Without `own`, the rest starts as
 `init` would create it for the full model. An evaluation also returns the metrics that go with the job's loss, such as
-accuracy. `strategies.commands` lists the ops that aggregate the updates.
+accuracy, and `norm` is the norm of the update. `strategies.commands` lists the ops that aggregate the updates.
 
 With a Learner (user code), `own` is its `round.state`, `loss` is optional, and `train` may report further metrics
 (`rounds.train_metrics`). A server that does not evaluate has no Learner, and gets `first`, the initial weights, from a
@@ -47,10 +47,10 @@ Some options change which trainers are called, that is, asked for an update:
 
 - With `participation`, only the chosen trainers are called, and only their updates count.
 - A trainer whose updates never count is left out of the rounds (`rounds.slow_members`).
-- With `participation.grants`, the radio link has the last word on who is called, and may corrupt updates
+- With `participation.grants`, a shared radio link may silence chosen trainers, and may corrupt updates
   (`rounds.link_grants`). If all updates are corrupted or no node may send, the round closes with unchanged weights.
-- With `adaptation`, a call after the last round makes each trainer run `evaluate_adapted`
-  (`fog_learning.training.adaptation`) once for each number of steps. Held-out trainers, which never train, take part in
+- With `adaptation`, a call after the last round makes each trainer fine-tune the model on its own data and evaluate it
+  (`evaluate_adapted`), once for each configured number of steps. Held-out trainers, which never train, take part in
   that call only.
 """
 
@@ -117,8 +117,8 @@ OPS: Final = ops_named(
     "combine",
     "server_opt",
     "aggregate",
-    "grant",
-    "value_updates",
+    "grant",  # asks the radio link which trainers may send
+    "value_updates",  # estimates the Shapley value of each update
 )
 
 
@@ -127,13 +127,13 @@ def build(job: JobFile, plan: StarSettings, peer: Peer, ops: TrainerOps | UnsetT
 
     Args:
         plan: The method's settings. Only the fields of StarSettings are kept, even if it is a subclass.
-        ops: The trainer's ops, in place of `train` and `evaluate_local`.
+        ops: The trainer's ops, in place of `train` and `evaluate_local`. Here and below, UNSET marks an unused option.
     """
     plan = StarSettings(**{name: getattr(plan, name) for name in StarSettings.__struct_fields__})
     if peer.role == EVALUATOR:
         return Evaluator()
     if peer.role == "server":
-        aggregation = job.root_averaging
+        aggregation = job.root_averaging  # the rule by which the server combines updates
         trainers = TrainerPool(
             ClientSampler.from_job(job), held_out=HeldOutTrainers(job.held_out) if job.held_out else UNSET
         )

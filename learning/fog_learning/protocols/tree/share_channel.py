@@ -21,7 +21,7 @@ nodes have, or at zero with an uncompressed first q.
 `value` is x_i, `public` is x̂_i, `pull` is s_i, and `sent` is the encoded q_i. `from0 …` are the neighbours' q_j, and
 `w0 …` their W_ij. A `scheme` is a codec with its parameter. `next` is the scheme of the following iteration, and is
 empty after the last. x_i starts at `before` + `gain` (`weights` - `before`), from the models before and after local
-training. `?` marks an optional input.
+training, so `gain` scales the change that training made. `?` marks an optional input.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ PLAIN_SHARE_CHANNEL: Final = ShareChannel()
 class PublicCopies(ShareChannel):
     """The channel that sends compressed changes of the node's public copy."""
 
-    first_op: ClassVar[str] = "first_reference"
+    first_op: ClassVar[str] = "first_reference"  # like `init`, but also returns the digest of the model
     is_stateless: ClassVar[bool] = False
 
     scheme: Scheme
@@ -145,7 +145,7 @@ class PublicCopies(ShareChannel):
             self.is_uncompressed = False
 
     def _current_scheme(self) -> str:
-        return str(Scheme() if self.is_uncompressed else self.scheme)
+        return str(Scheme() if self.is_uncompressed else self.scheme)  # the default Scheme does not compress
 
     def _state_refs(self) -> dict[str, Ref]:
         state = {"public": self.public_copy, "pull": self.disagreement}

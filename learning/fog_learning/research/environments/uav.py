@@ -42,11 +42,12 @@ class UavField:
         self.settings = settings
         self.spaces = settings.spaces(agents)
         self.cluster_of = np.repeat(np.arange(len(settings.clusters)), settings.clusters)
-        """(U,): the cluster of each user."""
+        """(U,): the cluster of each user. `settings.clusters` lists the number of users in each cluster."""
         self.centres, self.users = _generate_layout(settings, self.cluster_of)
         """(K, 2) and (U, 2): x and y, from 0 to `side` - 1."""
         self.busy = _busy_schedule(settings)
         """(T, K) bool: whether each cluster makes requests in each step."""
+        # `settings.requests` is the probability for a user of a busy cluster.
         self.request_probabilities = settings.requests * self.busy[:, self.cluster_of]
         """(T, U): the probability that each user makes a request in each step."""
         self.reset([])
@@ -73,7 +74,7 @@ class UavField:
         if settings.base is not None:
             self.positions[:] = settings.base
         self.charges: Array = np.full(shape, settings.battery or settings.steps)
-        """(E, n): the number of steps for which each UAV still has charge."""
+        """(E, n): the number of steps for which each UAV still has charge. Without `battery`, it lasts the episode."""
         self.requests: Array = np.zeros((episodes, len(self.users)), bool)
         """(E, U): the users that asked in the last step."""
         self.serving: Array = np.zeros((*shape, len(self.users)), bool)
@@ -84,6 +85,7 @@ class UavField:
     def step(self, actions: Array) -> Stepped:
         settings = self.settings
         airborne = self.charges > 0
+        # The actions are hovering and one move for each heading (direction).
         moves = MOVES[: HEADING_COUNTS[settings.space] + 1][np.asarray(actions, np.intp)]
         self.positions = np.clip(self.positions + moves * airborne[..., None], 0, settings.side - 1)
         self.charges = self.charges - airborne
@@ -124,31 +126,33 @@ class UavField:
             return squared_distances <= settings.radius**2
         # With Rayleigh fading, the power gain is exponentially distributed.
         fading = -np.log1p(-_draw_uniform(self._uav_rngs, len(self.users))).reshape(squared_distances.shape)
+        # The path loss relative to that at `radius`, whose mean SNR is the threshold. `path_loss` is the exponent.
         relative_path_loss: Array = (
             (squared_distances + settings.height**2) / (settings.radius**2 + settings.height**2)
         ) ** (settings.path_loss / 2)
         return relative_path_loss <= fading
 
     def _observe(self, served_per_uav: Array) -> Observed:
-        """Build the observations and the state.
+        """Build each UAV's observation, and the global state: all UAVs' positions and charges, and the time.
 
         In the state, positions and time range from -1 to 1, and charges from 0 to 1. Served requests are observed as a
         fraction of the largest cluster's users.
         """
         settings = self.settings
-        env_count, agents = served_per_uav.shape
+        episodes, agents = served_per_uav.shape
         uav_features = 2 * self.positions / (settings.side - 1) - 1
         if settings.battery is not None:
             uav_features = np.dstack([uav_features, self.charges / settings.battery])
         time = 2 * self._step / settings.steps - 1
         feature_count = uav_features.shape[2]
-        observations = np.empty((env_count, agents, *self.spaces.observation), np.float32)
+        observations = np.empty((episodes, agents, *self.spaces.observation), np.float32)
         observations[..., :feature_count] = OBSERVATION_SCALE * uav_features
         observations[..., feature_count] = served_per_uav / max(settings.clusters)
         observations[..., feature_count + 1] = OBSERVATION_SCALE * time
+        # The UAV's number, one-hot.
         observations[..., feature_count + 2 :] = np.eye(agents)
-        state = np.full((env_count, self.spaces.state), time, np.float32)
-        state[:, :-1] = uav_features.reshape(env_count, agents * feature_count)
+        state = np.full((episodes, self.spaces.state), time, np.float32)
+        state[:, :-1] = uav_features.reshape(episodes, agents * feature_count)
         return Observed(observations, state)
 
 
@@ -162,7 +166,7 @@ def _draw_uniform(rngs: Sequence[np.random.Generator], count: int) -> Array:
 
 def _generate_layout(settings: UavSettings, cluster_of: Array) -> tuple[Array, Array]:
     """Place the clusters' centres in cells away from the edge, and the users uniformly in a disc around them."""
-    rng = np.random.default_rng(settings.layout)
+    rng = np.random.default_rng(settings.layout)  # `layout` is the seed
     cells = 1 + np.floor(rng.random((len(settings.clusters), CENTRE_CANDIDATES, 2)) * (settings.side - 2))
     centres = cells[0, :1]
     for candidates in cells[1:]:

@@ -27,5 +27,6 @@ def check_learner_file(content: bytes) -> ExportFiles:
     signature = files.export.signature
     if not signature.classes:
         return files
+    # A ProbeSession runs the model on test inputs.
     signature = replace(signature, probabilities=gives_probabilities(proto, ProbeSession(content), signature))
     return replace(files, export=replace(files.export, signature=signature))

@@ -101,7 +101,7 @@ class ProviderSelector:
             *(f"{name}: loading" for name in loading),
         ]
         providers_in_use = tuple(name for name in (*ACCELERATORS, "cpu") if name in names)
-        return ProviderState(providers_in_use, printable("; ".join(notes), 990))
+        return ProviderState(providers_in_use, printable("; ".join(notes), 990))  # the note may have 1000 characters
 
     def wait_until_idle(self) -> None:
         """Wait until no provider is being tried."""
@@ -118,7 +118,7 @@ class ProviderSelector:
         while True:
             if (graph := self._waiting[0]()) is not None:
                 graph.choose_provider(self._new_remote_graph)
-            del graph
+            del graph  # this thread must not keep an unused graph alive
             with self._changed:
                 self._waiting.popleft()
                 if not self._waiting:
@@ -225,6 +225,7 @@ class AcceleratedGraph:
     def _load_and_compare(self, remote: RemoteGraph) -> str | None:
         """Load the graph on the provider and test it. Return why the provider cannot be used, or None."""
         read, export, max_batch, extra_inputs = self._source
+        # An empty list asks ONNX Runtime for all outputs.
         names = [spec.name for spec in export.signature.outputs] if len(export.signature.outputs) > 1 else []
 
         def on_cpu(feed: Feed) -> Outputs:

@@ -332,7 +332,7 @@ class FileRows:
             self._partition = None
             slots = ()
         retained_slots = {-1, *slots}
-        has_shared_views = bool(self._job.data.views) and not self._job.data.local
+        has_shared_views = bool(self._job.data.views) and not self._job.data.local  # all views are of one data set
         self._rows = {
             (part, slot): rows
             for (part, slot), rows in self._rows.items()
@@ -346,7 +346,7 @@ class FileRows:
         data = self._job.data
         if slots and self._partition is None and not (data.local or data.views):
             self._partition = partition(dataset.train_y, max(1, self._roster_size), data.partition, self._job.seed)
-        has_shared_views = bool(data.views) and not data.local
+        has_shared_views = bool(data.views) and not data.local  # all views are of one data set
         view_slots: Sequence[int]
         if test and not self._view_shape_mismatch():
             view_slots = range(len(data.views))
@@ -434,6 +434,7 @@ class FileRows:
         """Apply the slot's view to rows of the data set."""
         if ids is None:
             raise self._missing_ids_error()
+        # The last three arguments seed the view's random transform.
         return apply_view(x, ids, self._job.data.view(slot), "view", self._job.seed, list(self._job.data.views)[slot])
 
     def _split_train_holdout(self, slot: int, dataset: Dataset) -> tuple[Index, Index]:
@@ -446,7 +447,7 @@ class FileRows:
         rows = np.arange(len(dataset.train_y)) if self._partition is None else self._partition[slot]
         if not self._holds_out_rows:
             return rows, rows[:0]
-        if dataset.train_spans is not None:
+        if dataset.train_spans is not None:  # the examples are windows of time series
             return split_slot_by_time(dataset, rows, self._job.evaluation.holdout)
         holdout_count = min(len(rows) - 1, max(1, round(self._job.evaluation.holdout * len(rows))))
         # Under differential privacy, no row may influence which others are held out. The rows were therefore loaded
@@ -459,6 +460,7 @@ class FileRows:
     def _build_examples(self, x: Index, y: Index, slot: int) -> Examples:
         if not self._has_expected_columns():
             raise DataError(
+                # `public` here marks a text that reveals nothing of the data, so that it may leave the node.
                 public(
                     f"the columns of data set {self._job.data.name} are not of the kinds with which the job began: "
                     "either its files have changed, or the coordinator is too old for words, booleans, "
@@ -468,7 +470,7 @@ class FileRows:
         raw = x if self._columns and self._job_inputs is None else None
         if self._columns:
             if self._job_inputs is None:
-                x = dry_run_rows(self._columns, x)
+                x = dry_run_rows(self._columns, x)  # zeros in place of words, times and missing values
             else:
                 x = encode_raw_rows(self._job_inputs.columns or (), self._columns, x, x.dtype)
         inputs = x if isinstance(x, LazyRows) else _to_tensor(x)
@@ -493,6 +495,7 @@ class FileRows:
             shift, divide, target_scale = cached_scale
             return Examples(x, y, shift, divide, device.dtype, target_scale, device.torch_device)
         data = self._job.data
+        # Until the job's inputs arrive, derive them from this node's summary alone.
         job_inputs = self._job_inputs or derive_model_inputs(data, [replace(self.examples(), columns=UNSET)])
         scale = Scale(job_inputs.shift, job_inputs.divide) if job_inputs.shift else local_scale(self.examples())
         views = list(data.resolved_views.values()) if slot < 0 and data.views else [data.view(slot)]

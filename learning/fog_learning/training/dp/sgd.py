@@ -31,6 +31,7 @@ RowLosses = Callable[[Array], Tensor]
 
 def require_opacus() -> None:
     if find_spec("opacus") is None:
+        # `public` marks a text that reveals nothing of the data, so that it may leave the node.
         raise ConfigError(public("privacy.dp needs Opacus on each node with data: pip install 'foglearn[privacy]'"))
 
 
@@ -63,8 +64,8 @@ def noisy_gradients(
         row_count: The number of training rows on this node.
         mechanism: The number of `steps`, the sampling `rate`, the clipping norm `clip`, the noise multiplier `sigma`,
             and the secret `key` from which all randomness is derived.
-        separable: True if `compute_losses` calls the module once, and otherwise neither mixes rows nor uses a weight.
-            Only then can a batch be processed in one pass.
+        separable: True if `compute_losses` calls the module once, and otherwise neither mixes rows nor uses the
+            module's parameters. Only then can a batch be processed in one pass.
         loss: The user's loss object. Like the module, it is checked for state that it keeps from row to row.
 
     Raises:
@@ -76,9 +77,9 @@ def noisy_gradients(
     in_one_pass = separable and supports_ghost_clipping(module)
     needs_state_check = True
     noise_std = mechanism.sigma * mechanism.clip
-    expected_batch_size = mechanism.rate * row_count
+    expected_batch_size = mechanism.rate * row_count  # 0 on a node without rows
     for _ in range(mechanism.steps):
-        # With a public seed, one more row would shift the dropout and augmentation of the others.
+        # With a fixed, known seed, one more row would shift the dropout and augmentation of the others.
         seed_from_secret(stream.uniform(1).tobytes())
         batch = np.flatnonzero(stream.uniform(row_count) < mechanism.rate)
         totals = (
@@ -113,6 +114,7 @@ def _sum_row_by_row(
     parameters: list[Tensor], compute_losses: RowLosses, batch: Array, clip: float, restore_state: Callable[[], object]
 ) -> list[Tensor]:
     totals = [_to_full_precision(torch.zeros_like(parameter)) for parameter in parameters]
+    # Each `row` is a batch of one index.
     for row in batch[:, None]:
         gradients = _gradients(compute_losses(row).sum(), parameters)
         restore_state()

@@ -21,7 +21,7 @@ class ForwardSignature:
     def __init__(self, module: nn.Module) -> None:
         try:
             parameters = list(inspect.signature(module.forward).parameters.values())
-        except ValueError:  # compiled code has no signature
+        except ValueError:  # compiled code has no signature, so use the generic one, without `self`
             parameters = list(inspect.signature(nn.Module.__call__).parameters.values())[1:]
         self.positional = [
             parameter.name
@@ -54,9 +54,11 @@ def batch_inputs(module: nn.Module, batch: Any) -> Any:
         return batch_inputs(module, first)
     if isinstance(first, Tensor) and len(required) > 1:
         return tuple(batch[: len(required)])
-    has_an_entry_per_row = len(batch) > 1 and all(
+    is_equal_length_lists = len(batch) > 1 and all(
         isinstance(part, tuple | list) and len(part) == len(first) for part in batch
     )
-    if has_an_entry_per_row and len(required) == 1 and first and isinstance(first[0], Tensor):
-        return first[0][None]  # a detector's list of images, over which `forward` iterates as it does over a tensor
+    if is_equal_length_lists and len(required) == 1 and first and isinstance(first[0], Tensor):
+        # An object detector's batch is ([images], [targets]). Its `forward` iterates over the images, so a tensor that
+        # holds only the first image can stand in for the list.
+        return first[0][None]
     return first

@@ -57,6 +57,9 @@ class AsyncRoot(BufferServer, kw_only=True):
 
     A member is *parked* if it could not make an update that counts, because its cluster was empty or its update might
     have repeated a training. No round waits for a parked member, and `_invite_parked_members` calls it again later.
+
+    The base class keeps an update in `unchecked` while it is validated, and then in `buffer`. An update's `base` is the
+    model from which it was trained, `self.base` is the newest model, and `_is_open` says whether a round is open.
     """
 
     subtrees: SubtreeIndex = field(name="places")
@@ -89,7 +92,7 @@ class AsyncRoot(BufferServer, kw_only=True):
                 else:
                     self._remove_member(peer.task)  # it may have moved below a head
                     commands = self._repeat_calls_for_peer(peer)
-            case Left(peer, False):
+            case Left(peer, False):  # no new instance of the task is live
                 self.live_trainers.pop(peer.slot, None)
                 self._remove_member(peer.task)
             case Left():  # a new instance of the task is already live, and its Joined follows
@@ -157,6 +160,7 @@ class AsyncRoot(BufferServer, kw_only=True):
                 # Acknowledge the update, or its sender may send it again as part of the next one.
                 self.channel.count_update(member, update)
                 return [ReportMetric("updates", 1, "repeated")]
+            # Ignore values that are negative, NaN or absurdly large.
             error = message.consensus_error if is_plausible(message.consensus_error, 0.0) else None
             bound = message.consensus_bound if is_plausible(message.consensus_bound, 0.0) else None
             self.update_infos[member] = UpdateInfo(message.slots, version, error, bound or error or 0.0)
@@ -173,12 +177,13 @@ class AsyncRoot(BufferServer, kw_only=True):
         local_round = self.local_rounds.by_slot[member]
         if member not in self.local_rounds.training:
             return
+        # The report must answer the newest call, whose model is the last of `bases`.
         if (local_round_number, version) == (local_round.number, local_round.bases[-1].version):
             del self.local_rounds.training[member]
             self.parked_members[member] = version
 
     def _invite_parked_members(self) -> list[Command]:
-        """Call the parked members that have trainers, if there is a newer model.
+        """Invite (send a call to) the parked members that have trainers, if there is a newer model.
 
         If nothing else could close the round, call them once more with the same model.
         """
@@ -210,7 +215,7 @@ class AsyncRoot(BufferServer, kw_only=True):
     # -- rounds ----------------------------------------------------------------------------
 
     def _translate_for_strategy(self, command: Command) -> Command:
-        """Give the job's strategy slots in place of member indices, as the synchronous root does.
+        """Replace member indices by slots in a request to the job's strategy, the user's own aggregation code.
 
         An update that covers several slots gets the slot -1.
         """

@@ -55,6 +55,7 @@ def _shape_element(shape: SceneShape) -> str:
             dash_animation = _animation_element(
                 "stroke-dashoffset", [_format_number(lengths[-1] - length) for length in lengths], interpolate=True
             )
+            # The gap is longer than the line, so that no second dash appears.
             dash_and_gap = f"{_format_number(lengths[-1])} {_format_number(lengths[-1] + WIDTH)}"
             return f'{line} stroke-dasharray="{dash_and_gap}">{dash_animation}</polyline>'
         case Caption():
@@ -80,7 +81,7 @@ def _disc_element(disc: Disc) -> str:
 def _animation_element(attribute: str, track: Sequence[str], interpolate: bool = False) -> str:
     """Return the element that animates an attribute through `track`, which holds its value at each step.
 
-    The result is empty if the value never changes.
+    The last value stays for PAUSE_STEPS before the animation repeats. The result is empty if the value never changes.
     """
     if len(set(track)) == 1:
         return ""
@@ -90,6 +91,7 @@ def _animation_element(attribute: str, track: Sequence[str], interpolate: bool =
         value_attributes = f'values="{";".join([*track, *pause])}"'
     else:
         changes = [step for step, value in enumerate(track) if not step or value != track[step - 1]]
+        # A value switches halfway through the movement that leads to its step.
         times = ";".join(f"{max(step - 0.5, 0) / steps:.4g}" for step in changes)
         value_attributes = (
             f'calcMode="discrete" values="{";".join(track[step] for step in changes)}" keyTimes="{times}"'
