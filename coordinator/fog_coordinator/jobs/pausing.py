@@ -1,4 +1,4 @@
-"""Pauses and resumes a job in the coordinator. Design record 20 in docs/adr gives the reasons.
+"""Pauses and resumes a job in the coordinator. Design record 20 in docs/design/adr gives the reasons.
 
     running --pause--> paused --resume--> queued --nodes are free--> preparing --workers are ready--> running
 

@@ -1,8 +1,8 @@
-"""What a node keeps about jobs that have no worker on it, such as paused or ended ones (docs/adr, no. 55).
+"""What a node keeps about jobs that have no worker on it, such as paused or ended ones.
 
 A coordinator that has lost its database recovers these jobs from the nodes. Each node stores a job's placement table,
 which says where the job's tasks run, either in full or only the part that it needs. `submitted_at` distinguishes
-successive jobs with the same name.
+successive jobs with the same name. Design record 55 in docs/design/adr gives the reasons.
 """
 
 from __future__ import annotations
