@@ -46,17 +46,20 @@ def read_loop(document: config.Document, warn: Log = warnings.warn) -> LoopFile:
 
     # Make the section a document of its own, whose errors still point at the lines of the loop file.
     section = config.Document(
+        # The job as a cycle runs it, with the section `retrain`, which names the model to start from.
         file.cycle_job(file.model),
         document.source,
         within_job_section(document.lines),
         within_job_section(document.override_options),
-        (),
+        (),  # blank_keys
         within_job_section(document.number_literals),
     )
     _require_captured(section)
     job = job_from_document(section, require_startable=True)
+    # The nodes are not known here, so do not assume that they are all of one kind and at one site (flat).
     for text in collect_warnings(section, job, is_flat_fleet=False):
         warn(text)
+    # `retrain` was added only for the validation.
     return replace(file, job=job_spec(replace(job, retrain=UNSET)))
 
 

@@ -88,12 +88,14 @@ class _V1Checkpoint(Struct):
         )
         round_log.round = round_number
         round_log.newest = history[-1] if history else None
+        # `unrated` rounds await evaluation, and `rated` ones are complete but wait for an older one.
         round_log.unrated = {
             record.round: record
             for record in msgspec.convert([stored for stored in awaiting_evaluation if stored], list[RoundRecord])
         }
         first_pending_round = min(round_log.unrated, default=round_number + 1)
         round_log.rated = {record.round: record for record in history if record.round > first_pending_round}
+        # The job is over if the root was about to finish it.
         round_log.over = any(isinstance(command, Finish) for command in self.remaining_commands)
         self.closed_rounds = [record for record in history if record.round < first_pending_round]
 
@@ -119,7 +121,7 @@ def _convert_server(server: Server, old: _V1Checkpoint) -> None:
 
 
 def _convert_trainer(trainer: Trainer, old: _V1Checkpoint) -> None:
-    # "own" and "grown" are the trainer's local state before and after round "at".
+    # "newest" is the last round that the trainer began. "own" and "grown" are its state before and after round "at".
     old.copy_fields(trainer, "newest", "branch", "own", "grown", "at")
     old.drop_open_round()
 
@@ -159,7 +161,8 @@ def _convert_root(root: Root, old: _V1Checkpoint) -> None:
 
 def _convert_aggregator(aggregator: Aggregator, old: _V1Checkpoint) -> None:
     """Convert an inner node of a `fog` tree."""
-    # "base" is the full model, "basis" its round, and "saved" the label of the last checkpoint.
+    # "base" is the full model, "basis" its round, "period" the number of rounds within the cluster for each round of
+    # its parent, and "saved" the label of the last checkpoint.
     old.copy_fields(aggregator, "newest", "base", "basis", "period", "saved")
     aggregator.head.closing_policy.recent_arrivals = old.state["head"]["recent"]
     _keep_child_heads(aggregator.head, old)
@@ -174,6 +177,7 @@ def _keep_child_heads(head: ClusterHead, old: _V1Checkpoint) -> None:
 
 
 def _convert_leaf(leaf: LeafTrainer, old: _V1Checkpoint) -> None:
+    """Convert a trainer of a `fog` tree, whose fields mean the same as in the converters above."""
     old.copy_fields(leaf, "newest", "own", "grown", "at", "basis", "saved")
     old.drop_open_round()
 
@@ -232,7 +236,7 @@ def _stored_server_channel(job: JobFile, old: dict[str, Any], **extra_fields: An
     """Return the stored form of a server's channel that continues from the fields in `old`.
 
     "reference" is the approximation of the model that the clients hold, "trail" the log of its compressed changes, and
-    "down" the codec from server to clients.
+    "down" the codec from server to clients. "receipts" records which updates have been counted.
     """
     fresh_fields = _to_stored_fields(CompressedServerChannel.from_job(job))
     references = {} if old["reference"] is None else {str(msgspec.convert(old["down"], Scheme)): old["reference"]}
@@ -240,7 +244,11 @@ def _stored_server_channel(job: JobFile, old: dict[str, Any], **extra_fields: An
 
 
 def _stored_client_channel(job: JobFile, slot: int, **stored: Any) -> dict[str, Any]:
-    """Return the stored form of a new client channel, with the fields in `stored` replaced."""
+    """Return the stored form of a new client channel, with the fields in `stored` replaced.
+
+    "follower" tracks the server's model by applying its compressed changes, "residual" is the error feedback, and
+    "started" (formerly also "drawn") says that the task is done with making the first model.
+    """
     return {**_to_stored_fields(CompressedClientChannel.from_job(job, slot)), **stored}
 
 
@@ -266,13 +274,16 @@ def _convert_buffer_trainer(state: dict[str, Any], job: JobFile) -> None:
 def _convert_fog_channels(state: dict[str, Any], job: JobFile) -> None:
     """Convert the channel of a root, an aggregator or a leaf trainer of the method `fog`."""
     old = state["coding"]
+    # A head's "intake" receives its members' updates. It now has a list of allowed codecs, where "up" was the only one.
     if member_coding := state.get("head", {}).get("intake", {}).get("coding"):
         member_coding["allowed"] = [member_coding["up"]]
-    if "accounts" in old:  # the root
+    if "accounts" in old:  # the root, which keeps this record of the tasks that send compressed updates
         state["coding"] = _stored_server_channel(job, old, receipts=old["accounts"]["receipts"])
         state["senders"] = old["accounts"]
         return
+    # "member" is the side of the task that faces its head. See `_stored_client_channel` for its fields.
     member = old["member"]
+    # An aggregator has no slot, so a hash of its task id ("me") seeds its codec.
     slot = state["slot"] if "slot" in state else zlib.crc32(state["me"].encode())
     channel = _stored_client_channel(job, slot, follower=member["follower"], started=member["started"])
     if "slot" not in state:  # an aggregator
@@ -333,6 +344,7 @@ def convert_checkpoint(record: CheckpointRecord, job: JobFile, codebook: MethodC
     Raises:
         WireError: The record's fields match no known version.
     """
+    # A negative label marks a task that was rolled back to its start, so there is nothing to convert.
     if record.format >= codebook.format or record.label < 0:
         return record
     method, plan = resolve_method(job)

@@ -59,6 +59,7 @@ def replay(job: JobFile, backend: Backend, orders: Sequence[Sequence[Sequence[in
     # `settings.layers` are the personalised layers. Ditto, which trains a separate personalised model, does not count
     # as stateful, because its shared model does not depend on that one.
     stateful = bool(job.learner or settings.layers)
+    # For each model version, the last round with an update trained from it. After that the model can be freed.
     last_use = {base_version: version for version, order in enumerate(orders) for _, _, base_version in order}
     models = {0: backend.run("init", "", {}, ops.numbers)[0]["weights"]}
     states: dict[int, tuple[int, Any]] = {}  # slot -> (its last local round, its state after it)
@@ -88,6 +89,7 @@ def replay(job: JobFile, backend: Backend, orders: Sequence[Sequence[Sequence[in
             state_input = {} if state is None else {"own": state}
             trained, metrics = backend.run(ops.train, "", {"weights": models[base_version], **state_input}, params)
             has_state = state is not None or "own" in trained
+            # The message calls a local round a "turn".
             if stateful and local_round != last_local_round + 1 and has_state:
                 raise ConfigError(
                     f"turn {last_local_round + 1} of slot {slot} was refused, "
@@ -98,6 +100,7 @@ def replay(job: JobFile, backend: Backend, orders: Sequence[Sequence[Sequence[in
             values[change] = difference(trained["weights"], models[base_version])
             update = LocalRoundUpdate(local_round, ModelVersion(base_version, ""), change, int(metrics["examples"]))
             arrivals.append(SlotUpdate(slot, update))
+        # Aggregate the buffered changes into the next model. The job's server strategy, if any, then takes its step.
         output_refs = run_op(advance_op(job.averaging, job.rounds.server_lr, version, Handle("weights"), arrivals))
         if strategy:
             step_refs = run_op(strategy_op(strategy, version, Handle("weights"), output_refs, arrivals))

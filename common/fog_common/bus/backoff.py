@@ -56,8 +56,8 @@ class Backoff:
             self._takeover_count = 0
         self._no_link_count = self._no_link_count + 1 if end_kind == "no_link" else 0
         if end_kind == "no_link":
-            # If the link is up and the broker's machine is down, each attempt costs metered traffic. So after some
-            # minutes the attempts slowly become rarer.
+            # If the node's network works and only the broker's machine is down, each attempt costs metered traffic.
+            # So after 100 attempts, which take some minutes, the waits grow in proportion to their count.
             max_wait_s = min(self.max_s, self.no_link_s * max(1.0, self._no_link_count / 100))
             return self.uniform(max_wait_s / 2, max_wait_s)
         if end_kind == "taken_over":

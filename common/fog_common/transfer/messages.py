@@ -66,7 +66,7 @@ class TransferLimits(Struct, frozen=True, kw_only=True):
     window_chunks: int = 32
     """The maximum number of unacknowledged frames to one receiver."""
     inbox_messages: int = 900
-    """The maximum sum of the windows that this endpoint grants. Brokers drop messages once 1 000 are queued."""
+    """The most unacknowledged frames allowed to all senders together. Brokers drop messages once 1 000 queue up."""
     stall_s: float = 2.0
     """The silence after which the sender asks a receiver for its state. It doubles up to `stall_max_s`."""
     stall_max_s: float = 30.0
@@ -157,7 +157,10 @@ class PublishFrame(Struct, frozen=True):
     use: ByteUse = "acks"
     """The category under which the frame is counted in the traffic statistics."""
     blob_bytes: int = 0
-    """The bytes of blobs in the frame, which count under `use`. So does the rest, unless it is a task's message."""
+    """The bytes of blobs in the frame, which count under `use`.
+
+    The other bytes count as headers if the frame carries a task's message, and otherwise under `use` too.
+    """
 
 
 class TransferProgress(Struct, frozen=True):
@@ -176,14 +179,14 @@ class MessageArrived(Struct, frozen=True):
 
 
 class MessageAcked(Struct, frozen=True):
-    """Reports that the host on `node` has accepted the message."""
+    """Reports that the host on `node` has accepted the message that was sent under `key`."""
 
     key: Hashable
     node: str
 
 
 class MessageRefused(Struct, frozen=True):
-    """Reports that the host on `node` has refused the message.
+    """Reports that the host on `node` has refused the message that was sent under `key`.
 
     If the reason is `STALE_VIEW`, the endpoint keeps the message for the next view. Otherwise it forgets the message.
     """

@@ -36,7 +36,7 @@ GAUGES: Final = (
 def overview(core: Core, now: float) -> FleetOverview:
     """Return the nodes, sorted by name, and the recent jobs, newest first."""
     jobs = [job for job in core.job_table.jobs if job_status.is_recent(job, now)]
-    jobs.sort(key=lambda job: -job.order)
+    jobs.sort(key=lambda job: -job.order)  # the order of submission
     live_jobs = {entry.job.id for entry in core.job_table.live}
     return FleetOverview(
         now=now,
@@ -51,7 +51,8 @@ def ping(core: Core, now: float, user: str) -> Pong:
 
     `nonce` identifies the coordinator's process, `denied` lists its subscriptions that the broker has refused, and
     `unknown` warns of jobs that nodes run but the coordinator does not know. `open` says whether any node, or any
-    operator, is trusted without a check. `unreadable_rows` describes damage to the coordinator's journal.
+    operator, is trusted without a check. `unreadable_rows` describes damage to the coordinator's database.
+    `role` says what the asking user is allowed to do.
     """
     unrestricted = []
     if core.node_table.records.is_open_fleet:
@@ -116,6 +117,7 @@ def _overview_job(core: Core, now: float, job: Job) -> OverviewJob:
         history.rounds[round_number].record.numbers for round_number in sorted(history.rounds)[-PLOTTED_ROUNDS:]
     ]
     summary = job_status.summary(core, now, job)
+    # If privacy noise gives the accuracy an error bar, that is plotted too.
     names = names_with_error_bar((metric.name for metric in summary.headline), history.metric_names)
     return OverviewJob(
         **msgspec.structs.asdict(summary),

@@ -91,10 +91,10 @@ def add_serving(samples: Samples, entry: JobEntry, node_table: NodeTable, report
         add("fog_serving_version", version, node, serving.model)
         state = states[node]
         monitor = state.monitor if state and state.monitor else MonitorState()
-        if monitor.drift and monitor.drift.state != "learning":
+        if monitor.drift and monitor.drift.state != "learning":  # "learning" means that nothing was compared yet
             add("fog_serving_drift_ratio", monitor.drift.distance, node)
             add("fog_serving_drifting", monitor.drift.state == "drifting", node)
-        if capture := monitor.capture:
+        if capture := monitor.capture:  # the requests that the node stores for retraining
             add("fog_serving_captured_rows", capture.rows, node)
             add("fog_serving_labelled_rows", capture.labelled, node)
             if capture.accuracy is not None:
@@ -113,7 +113,8 @@ def _request_joules(entry: JobEntry) -> dict[tuple[str, str], float]:
     """Return the mean joules per request, by energy source and "work" or "idle", on nodes with known energy.
 
     The counters are keyed `role/source/use`: the kind of task, how the energy is known (such as measured or modelled),
-    and what it was spent on.
+    and what it was spent on. Computing, sending and receiving (TRAINING_USES) are work in a serving job too. Energy
+    that was spent before the tasks ran (PREPARE_USE) is left out.
     """
     requests = sum(count for node, count in entry.persisted_counters.requests.items() if node in entry.job.node_joules)
     means: dict[tuple[str, str], float] = {}
@@ -130,6 +131,7 @@ MAX_MISSED_REPORTS: Final = 3
 MAX_LEDGERS_PER_NODE: Final = 16
 """The number of a node's privacy ledgers (its spending for each data set) that get their own series."""
 WORKER_GAUGE_METRICS: Final = tuple(metric for metric in METRICS if metric.measured)
+"""The gauges of a job whose values its workers report."""
 
 
 class MetricsExporter:
@@ -200,6 +202,7 @@ class MetricsExporter:
     def _add_certificates_and_clocks(self, samples: Samples, now: float, nodes: list[Node]) -> None:
         """Add the expiry of the coordinator's certificate, and series for overdue renewals and skewed clocks."""
         core = self._core
+        # A renewal is overdue once less than a quarter of a certificate's lifetime remains.
         overdue_at = core.wall_clock.unix_time(now) + core.rules.certificate_s / 4
         certificate_holders = [
             node.certificate_holder
@@ -270,8 +273,9 @@ class MetricsExporter:
         else:
             add("fog_job_round", float(job_status.current_round(core, job)))
             add("fog_job_rounds", float(job.rounds))
+            # `job.since` is when the job entered its current state.
             progress_at = max(job.since, newest_round.received_at if newest_round is not None else 0.0)
-            # Rounds that wait for their checkpoint do not count as a stall.
+            # Rounds that wait for their checkpoint are no stall, so progress counts as ongoing for one such interval.
             checkpoint_interval_s = job.spec.get("checkpoint", {}).get("every_s", 0.0)
             add(
                 "fog_job_progress_timestamp_seconds",
@@ -283,7 +287,7 @@ class MetricsExporter:
                 "fog_job_round_seconds",
                 round_duration_s(newest_round.record, previous.record if previous is not None else None),
             )
-        if job.plan is not None:
+        if job.plan is not None:  # the placement's prediction of the time for one training step
             add("fog_job_predicted_step_seconds", job.plan.seconds)
             measured = plans.measure_step_costs(job, history)
             add("fog_job_step_seconds", measured.step_s if measured is not None else None)
@@ -377,6 +381,7 @@ class MetricsExporter:
             if values := [worker.gauges[name] for worker in source_workers if name in worker.gauges]:
                 samples.setdefault(metric.name, []).append(((job.id,), max(values)))
         if root is not None:
+            # The keys of ROUNDS_BY_SCHEME are the compression schemes among which a job can choose automatically.
             for codec, reason in product(map(str, ROUNDS_BY_SCHEME), get_args(CodecReason)):
                 if nodes := workers[root_node].gauges.get(codec_gauge(codec, reason)):
                     samples.setdefault("fog_job_codec_nodes", []).append(((job.id, codec, reason), nodes))

@@ -47,7 +47,7 @@ from fog_coordinator.state.timeouts import Rules
 class PausedTables:
     """The tables that nodes store for one paused job, so that a coordinator without its journal can adopt it (ADR 55).
 
-    They reflect the job's current row in the journal. They carry no key, even if the job is sealed.
+    They reflect the job as the journal now has it. They carry no key, even if the job is sealed.
     """
 
     def __init__(
@@ -65,7 +65,7 @@ class PausedTables:
         self._basic_pause = PauseRecord(
             entry.last_round, job.reason if job.state == PAUSED else "", job.sealed, job.age_s(job.since)
         )
-        # An inheritable task has data, but another node may take it over.
+        # A movable task has no data that binds it to its node. An inheritable one has, but may be taken over.
         movable_tasks = (
             assignment.task for assignment in job.assignments if assignment.movable or assignment.inheritable
         )
@@ -92,6 +92,7 @@ class PausedTables:
                 user=job.user,
                 files=job.files,
                 deployment=deployment_of(job, node),
+                # A partial excerpt may omit tasks. Only the whole table comes with the full record.
                 pause=self._basic_pause if excerpt.placement.partial else self._full_pause,
             )
             if job.serves or not excerpt.mac:
@@ -154,12 +155,12 @@ class DesiredStateTracker:
         # The devices (clients without an agent) that may send inference requests, when nodes were last marked dirty.
         self._devices = node_table.records.devices
         self._sent_devices: dict[str, DeviceTable] = {}  # node -> the devices in its last Desired
-        self._file_grants: dict[str, FileGrant] = {}  # node -> files that its last Desired names
+        self._file_grants: dict[str, FileGrant] = {}  # node -> files that it may download
         self._payload_limits: dict[str, int] = {}  # job -> longest message that passes all brokers on its way
         # job -> nodes whose last heartbeat showed more about it than the coordinator knows
         self._nodes_ahead: dict[str, set[str]] = {}
         self._paused_job_nodes: dict[str, set[str]] = {}  # job -> nodes that keep its checkpoints
-        self._paused_tables: dict[str, PausedTables] = {}  # by job, from their first use until its row is written again
+        self._paused_tables: dict[str, PausedTables] = {}  # by job, cached until the job is journalled again
         # node -> job -> table that the node stores without a worker, according to its last heartbeat
         self._stored_tables: dict[str, dict[str, RetainedJob]] = {}
         self.ended_jobs: dict[tuple[str, float], None] = {}
@@ -178,7 +179,7 @@ class DesiredStateTracker:
         """
         nodes = job.participants()
         lost_members: list[str] = []
-        # A draining node remains a member while it has a task, so that its restart does not force a new key.
+        # The members hold the key. A leaving node stays one while it has a task, so that its restart forces no new key.
         if job.sealed and job.state in PLACED_STATES:
             members = [
                 node
@@ -214,7 +215,7 @@ class DesiredStateTracker:
         return lost_members
 
     def on_job_written(self, job: Job) -> None:
-        """Drop the cached tables that nodes store while the job is paused, because its journal row has changed."""
+        """Drop the cached tables that nodes store while the job is paused, because its journal record has changed."""
         self._paused_tables.pop(job.id, None)
 
     def record_stored_tables(self, node: Node, stored_tables: Iterable[RetainedJob]) -> None:
@@ -261,6 +262,7 @@ class DesiredStateTracker:
         if (entry := self._job_table.get(report.job)) is None or entry.job.state in ENDED_STATES:
             return True
         knows_more = report.view > entry.job.view or self.lacks_assignment(entry.job, node.node)
+        # A node is distrusted if it has claimed a newer table but never sent it.
         return knows_more and node.node not in entry.distrusted_nodes
 
     def _has_ended(self, node: Node, report: WorkerState | RetainedJob) -> bool:
@@ -325,7 +327,7 @@ class DesiredStateTracker:
     def is_obsolete(self, node: Node, worker: WorkerState | RetainedJob) -> bool:
         """Whether a worker or a stored table belongs to a removed job, or to an earlier job of the same name.
 
-        Its reports are ignored.
+        Its reports are ignored. Jobs of one name differ in `submitted_at`, which is 0 if the node does not know it.
         """
         entry = self._job_table.get(worker.job)
         if entry is None:
@@ -343,11 +345,12 @@ class DesiredStateTracker:
         known_node = self._node_table.get(node)
         if known_node is None or not known_node.online:
             return FileGrant()
-        grant = self._file_grants.get(node, FileGrant())
-        return grant._replace(certificate_holder=known_node.certificate_holder)
+        readable_files = self._file_grants.get(node, FileGrant())
+        return readable_files._replace(certificate_holder=known_node.certificate_holder)
 
     def may_have_newer_table(self, job: Job) -> bool:
         """Whether some node may know a newer table of the job than the coordinator does."""
+        # A node that has once reported a known view is up to date, whatever it claims later.
         names = self._nodes_ahead.pop(job.id, set()) - self._job_table[job.id].up_to_date_nodes
         nodes_ahead = {
             name
@@ -593,7 +596,11 @@ class DesiredStateTracker:
         return node.workers[job.id].challenge if node is not None and job.id in node.workers else ""
 
     def _is_released(self, job: Job, name: str) -> bool:
-        """Whether a leaving node needs no worker of the job any more, because its tasks only wait for its return."""
+        """Whether a leaving node needs no worker of the job any more, because its tasks only wait for its return.
+
+        A node is leaving if it is being drained or has announced its shutdown. It is still needed while it has a task
+        that runs or could move elsewhere, or a checkpoint that another node has yet to fetch.
+        """
         node = self._node_table.get(name)
         if node is None or not node.leaving:
             return False

@@ -32,7 +32,8 @@ class _Parent(NamedTuple):
     file: Any = None
     """The digest and size of the weights file as the job's spec has them, or None if they need not match.
 
-    The card of an uploaded model may name a version in another fleet's registry, and only the file reveals that.
+    The card of an uploaded model may name a version in another fleet's registry, and only the file reveals that. If
+    the spec should describe the file but does not, this is {}, which matches no version.
     """
 
 
@@ -70,7 +71,7 @@ def inherited_account(spec: Mapping[str, Any], models: ModelRegistry) -> Lineage
                 parents.extend(grandparents)
             if not (card.privacy and card.privacy.unit):  # the unit is what DP protects, and is None without DP
                 accounts.append(LineageAccount(unprotected=(f"{name} (trained without DP)",)))
-            elif card.privacy.simulated:  # its secrets came from a seed
+            elif card.privacy.simulated:  # its DP noise came from a known seed, so it protects nothing
                 accounts.append(LineageAccount(unprotected=(f"{name} (simulated)",)))
     return combine_accounts(*accounts) if accounts else UNSET
 
@@ -115,7 +116,7 @@ def _parents(spec: Mapping[str, Any]) -> Iterator[_Parent]:
 
 def _find_version(parent: _Parent, models: ModelRegistry) -> ModelVersion | None:
     name, _, number = parent.reference.partition(":")
-    if not number.isdecimal() or len(number) >= 10:
+    if not number.isdecimal() or len(number) >= 10:  # too long for a version number
         return None
     version = models.get(name, int(number))
     if version is None or parent.file not in (None, msgspec.to_builtins(version.source)):

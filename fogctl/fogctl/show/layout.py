@@ -31,6 +31,7 @@ def fit_table(table: Cells, width: int, optional_columns: Sequence[str] = ()) ->
     columns = list(zip(*table, strict=True))
     # By column index. A column is dropped by removing it from here.
     widths = {i: max(map(len, column)) for i, column in enumerate(columns)}
+    # Shortening to width 0 gives the shortest form of a cell, which keeps only its first word.
     min_widths = {
         i: min(widths[i], max(MIN_PROSE_WIDTH, *(len(shorten_text(cell, 0)) for cell in columns[i]))) for i in widths
     }

@@ -87,6 +87,7 @@ class ResponseCache:
             self._responses = {key: task for key, task in self._responses.items() if not task.done()}
         if key not in self._responses:
             self._responses[key] = asyncio.create_task(fetch())
+        # Other requests may share this task, so it must go on if this request is cancelled.
         return await asyncio.shield(self._responses[key])
 
     def clear(self) -> None:
@@ -167,6 +168,7 @@ class WebApp:
     async def _run_operation(
         self, name: str, operation: Operation, arguments: msgspec.Struct, request: Request, cleanup_stack: ExitStack
     ) -> Response:
+        # The link that fogctl prints has a one-time code, which the page exchanges for the token.
         if isinstance(arguments, Login):
             if not self._access.redeem_code(arguments.code):
                 raise HttpError(
@@ -180,7 +182,7 @@ class WebApp:
                 return _json_response(_ok_envelope(self._server_info))
             return JSONResponse(openapi.openapi_document())
         context = OperationContext(self._gateway)
-        if operation.has_files:
+        if operation.has_files:  # an upload or a download
             folder = cleanup_stack.enter_context(tempfile.TemporaryDirectory(prefix="foglearn-ui-"))
             context = OperationContext(self._gateway, Path(folder))
         if operation.max_upload_bytes:

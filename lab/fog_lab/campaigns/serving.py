@@ -39,6 +39,7 @@ from fog_sim.world import START_S, Simulation
 NAME: Final = "serving"
 JOB: Final[dict[str, Any]] = read(Path(__file__).parent / "jobs" / "serving.yaml").root
 NODES: Final = tuple(nodes_of_groups([Group("edge", 2, 2)]))
+"""Two sites (local networks) with two edge nodes each."""
 LATE_NODE: Final = "late-1"
 _LOCAL_LINK: Final = LinkModel(up_bytes_s=1e6, down_bytes_s=1e6, latency_s=0.005)
 FLEET: Final = Fleet(
@@ -47,6 +48,7 @@ FLEET: Final = Fleet(
     bridge=LinkModel(up_bytes_s=1e5, down_bytes_s=1e5, latency_s=0.1),
     node=NodeModel(op_overhead_s=0.2),
 )
+"""The network and the hardware. `d2d` links a node to its site's broker, and `bridge` that broker to the cloud's."""
 FILE_BYTES: Final = 150_000
 """A file of this size takes several chunks and several seconds, so that faults hit its transfer."""
 ROLLOUT_POLICY: Final = {"canary": 0.5, "min_requests": 8}
@@ -69,6 +71,7 @@ HORIZON_S: Final = 60.0
 LIMIT_S: Final = 600.0
 """The virtual time within which a run must end."""
 MAX_HOST_BYTES: Final = 64_000
+"""The most bytes of blobs (stored tensors) that a node's runtime may hold."""
 
 
 def serving_schedule(seed: int) -> Schedule:
@@ -115,6 +118,7 @@ class ServingRun:
         self._faults = schedule.faults
         self._policy = policy
         world = self.world = self._new_world(seed, sealed)
+        # The kernel is the simulation's event loop in virtual time. Run it until the nodes have come online.
         world.kernel.run(START_S)
         later_flaws = ["", self._rng.choice(self.flaws), self._rng.choice(("", "", *self.flaws))]
         self._flaws = dict(enumerate(["", *self._rng.sample(later_flaws, len(later_flaws))], 1))
@@ -163,9 +167,9 @@ class ServingRun:
             self.name,
             tuple(self._faults),
             status["state"],
-            status["line"],
+            status["line"],  # the status as one line of text
             self._elapsed_s,
-            False,
+            False,  # whether every round counted all updates, which applies only to training
             violations,
             debug_trace,
             requests,
@@ -191,7 +195,7 @@ class ServingRun:
             yield problem
 
     def _retry_rollout(self) -> Iterator[str]:
-        """Roll the stable version out again if faults have left nodes behind, as the job's status advises a user."""
+        """Roll the stable version out again if faults kept nodes from switching, as the job's status advises a user."""
         if self._may_fail and any(self._rollout().behind.values()):
             yield from self._request_until_accepted("rollout.start", model=f"m:{self._stable_version()}")
 
@@ -217,6 +221,7 @@ class ServingRun:
 
     def _faults_explain_rollback(self, rollout: RolloutStatus) -> bool:
         """Whether the faults can explain why a good version was rolled back."""
+        # `rollout.line` is the text that says how the rollout ended.
         related_faults = sum(bool(fault.node) and fault.node in rollout.line for fault in self._faults)
         # Two faults can take a canary and then its replacement offline.
         return self._may_fail or (related_faults > 1 and "went offline" in rollout.line)
@@ -245,6 +250,7 @@ class ServingRun:
         for name, node in self.world.nodes.items():
             if node.profile.tier != "edge":
                 continue
+            # `core` is the state of the agent, the daemon that runs jobs on the node.
             agent_job = node.core.jobs.get(self._job) if node.core is not None and node.alive else None
             job_state = agent_job.state if agent_job is not None and agent_job.running else None
             tasks = job_state.tasks if job_state is not None else ()

@@ -29,8 +29,8 @@ class Aggregation(Struct, frozen=True, forbid_unknown_fields=True):
     tolerates fewer than half of the updates being hostile. `trimmed_mean` averages each value without its f largest and
     f smallest entries, where f is `byzantine`, and needs 2f + 1 updates. `krum` takes the update that is closest to its
     neighbours, and `multi_krum` averages the n - f - 2 closest of n updates. Both need 2f + 3 updates. The last four
-    rules ignore the numbers of examples. `each` is the mean too, but the server keeps each update so that the job's
-    `strategy` can iterate over them. All rules except `mean` need `stragglers.late: drop`.
+    rules ignore the numbers of examples. `each` is the mean too, but the server keeps each update so that your own
+    aggregation code (`strategy`) can iterate over them. All rules except `mean` need `stragglers.late: drop`.
     """
     byzantine: Annotated[int, Meta(ge=1)] | None = None
     """For `trimmed_mean`, `krum` and `multi_krum`, the number of hostile updates in a round that the rule tolerates. If
@@ -68,8 +68,9 @@ def byzantine_tolerance(rule: str, byzantine: int, updates: int) -> int | None:
     """
     if rule not in EXTRA_UPDATES_NEEDED:
         return 0
+    # The 1e-9 keeps a rounding error from pushing a whole number up to the next one.
     f = byzantine or ceil(DEFAULT_BYZANTINE_SHARE * updates - 1e-9)
     return f if updates >= 2 * f + EXTRA_UPDATES_NEEDED[rule] else None
 
 
-keep_old_names(__name__)
+keep_old_names(__name__)  # renamed or moved names can still be imported from here

@@ -120,15 +120,15 @@ class Assignment(Struct):
     last_instance: tuple[IdOrNone, NonNegativeInt] = field(default=("", 0), name="last")
     """The (node, incarnation) of the last live instance. If the same pair comes back, the instance is not new."""
     preferred_node: IdOrNone = field(default="", name="wanted")
-    """A better node to which the task is making an orderly move, or '' if there is none."""
+    """A better node to which the task is being handed over while the job runs, or '' if there is none."""
     successor: IdOrNone = ""
-    """The node that is being prepared to take the task in an orderly move, or '' if there is none."""
+    """The node that is being prepared to take the task in such a handover, or '' if there is none."""
     checkpoint_source: IdOrNone = field(default="", name="fetch")
     """The node from which the task fetches its newest checkpoint after a move."""
     checkpoint_fetched: bool = field(default=False, name="fetched")
     """Whether the task is running on its new node, so that the next view can drop `checkpoint_source`."""
     away_since: Finite | None = None
-    """The time since which the task's node has been gone."""
+    """The time since which the task's node has been offline or revoked."""
     live_link: NodeLink = NodeLink()
     """The quality of the node's link when this instance went live. Updating it would raise the view each time."""
     examples: NonNegativeInt = 0
@@ -138,12 +138,12 @@ class Assignment(Struct):
     live_at: Finite = 0.0
     """The time at which the last instance went live."""
     gone_since: Finite | None = None
-    """The time since which no worker is known to run this live task with data.
+    """The time since which no worker is known to run this task, which is live and bound to its node by its data.
 
     The task stays live for a while, because its update may still arrive.
     """
     drain_round: NonNegativeInt | None = field(default=None, name="leaves_in")
-    """The round that a live task with data was in when its node began to drain."""
+    """The round that a live task with data was in when its node began to drain (prepare to leave)."""
     left_reason: Text = field(default="", name="why_left")
     """Why the last instance stopped being live, as text for a user. It is empty while one is live."""
     model: ShortStr | UnsetType = UNSET

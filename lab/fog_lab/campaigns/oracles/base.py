@@ -103,7 +103,10 @@ class StarOracle(StandinBackend):
         return (*summed_updates, update)
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
-        """Trace a finished job's weights back through its means, and compare those with its history."""
+        """Trace a finished job's weights back through its means, and compare those with its history.
+
+        `examples(slot)` is the slot's made-up number of training examples.
+        """
         violations = list(self.violations)
         counted = set()
         weights_id = self.decode(weights).values[0]
@@ -159,14 +162,14 @@ class TreeOracle(SharesOracle):
     """Checks that each training starts from a mean in which each slot appears once, with its proper weight."""
 
     TOLERANCE = 1e-6
-    """The largest accepted error of a share, since consensus is only approximate (docs/methods/fog.md)."""
+    """The largest accepted error of a share, since averaging between peers is approximate (docs/methods/fog.md)."""
 
     def run(
         self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]
     ) -> tuple[dict[str, Any], Metrics]:
         if op == "train":
             self.trainings.add((int(params["slot"]), int(params.get("round", 0))))
-        if op == "train" and any(inputs["weights"][1:]):
+        if op == "train" and any(inputs["weights"][1:]):  # the initial weights have no shares yet
             self._check_shares(f"what {task} trains from in round {params.get('round', '?')}", inputs["weights"])
         return super().run(op, task, dict(inputs), dict(params))
 
@@ -211,7 +214,7 @@ class TreeOracle(SharesOracle):
         """Check that each evaluation counts its slots once and, where that is known, used its round's weights.
 
         The stand-in evaluation's accuracy identifies the slots, and its loss (`rated_loss`) is the model's parameter.
-        `result` is that parameter in the final weights.
+        `result` is that parameter in the final weights, and `slots` is the number of slots.
         """
         violations = []
         possible_accuracies = [
@@ -247,12 +250,13 @@ class RingOracle(SharesOracle):
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size)
         self._last_models = GossipResultOracle()
+        """Records the peers' newest models, to compare the job's result with them."""
 
     def run(
         self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]
     ) -> tuple[dict[str, Any], Metrics]:
         if op == "evaluate":
-            return {}, fingerprint_metrics(inputs["weights"])
+            return {}, fingerprint_metrics(inputs["weights"])  # made-up metrics that tell models apart
         if op == "train":
             self._check_shares(f"what {task} trains from in round {params['round']}", inputs["weights"])
         outputs, metrics = super().run(op, task, dict(inputs), dict(params))

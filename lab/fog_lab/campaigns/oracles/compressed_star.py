@@ -46,7 +46,8 @@ class RootStep(NamedTuple):
 class CodedStarOracle(VectorOracle):
     """Checks a job with error feedback and the plain mean.
 
-    For a method with other ops between sender and root, extend `_record_op`.
+    For a method with other ops between sender and root, extend `_record_op`. "Coded" means compressed. The
+    inherited `form` converts between a model's tensors and one flat vector.
     """
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
@@ -65,6 +66,7 @@ class CodedStarOracle(VectorOracle):
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         # Take the digests first, because an op may change its inputs.
         digests = {name: 0 if value is None else digest_of(value) for name, value in inputs.items()}
+        # Strip the tag tensor (CALL_TENSOR) that is added below.
         untagged_inputs = {
             name: value.only({CALL_TENSOR}, inside=False) if value and CALL_TENSOR in value else value
             for name, value in inputs.items()
@@ -72,7 +74,7 @@ class CodedStarOracle(VectorOracle):
         outputs, metrics = super().run(op, task, untagged_inputs, params)
         if op == "code_update":  # a trainer compresses its update
             if digests["weights"] == digests["reference"]:
-                # A trainer that skipped training may repeat its outputs. An extra tensor keeps their digests distinct.
+                # A trainer that skipped training may repeat its outputs. A tag tensor keeps their digests distinct.
                 outputs = {
                     name: Arrays({**value, CALL_TENSOR: np.array([params["round"], params["base"]])})
                     for name, value in outputs.items()
@@ -139,12 +141,13 @@ class CodedStarOracle(VectorOracle):
                     f"slots {on_time_slots} are in it"
                 )
             stalenesses = [record["round"] - update.round for update in updates]
-            shares = [
+            # Late updates are discounted. `stragglers.staleness` is the exponent of that discount.
+            update_weights = [
                 examples(self._slots[update.task]) * (1 + staleness) ** -self.job.stragglers.staleness
                 for update, staleness in zip(updates, stalenesses, strict=True)
             ]
             expected_change = expected_change + np.average(
-                [update.decoded for update in updates], axis=0, weights=shares
+                [update.decoded for update in updates], axis=0, weights=update_weights
             )
         total_change = (
             self.form.flatten(final).astype(np.float64)
@@ -157,9 +160,10 @@ class CodedStarOracle(VectorOracle):
         all_norms = (float(np.linalg.norm(step.dropped)) for step in steps)
         dropped_norms = [norm for norm in all_norms if norm > TOLERANCE]  # smaller ones are rounding errors
         ancestors = {step.previous_digest for step in steps}
-        bases = {digest for digest, source in self._references.items() if source in ancestors}
+        # Only those that the root sent on its way to the final weights, and none that a rollback has discarded.
+        sent_references = {digest for digest, source in self._references.items() if source in ancestors}
         counted = Counter(digest for digests in means for digest in digests)
-        violations += self.senders.verify(counted, bases, self.receipts, dropped_norms)
+        violations += self.senders.verify(counted, sent_references, self.receipts, dropped_norms)
         slot_count = len(list(slots))
         return Verdict(violations, all(len(digests) == slot_count for digests in means))
 

@@ -32,6 +32,7 @@ def sampling_violations(
         trained = [slot for slot in range(slots) if (slot, round_number) in trainings]
         if trained != sampled_slots:
             violations.append(f"round {round_number}: slots {trained} trained, the seed chooses {sampled_slots}")
+        # A slot that was merely not sampled must not be listed as absent.
         if record["absent"]:
             violations.append(
                 f"round {round_number}: slots {record['absent']} are shown as absent, though all were live"

@@ -104,7 +104,9 @@ class CellStudy(Struct, frozen=True, kw_only=True):
             "data": {"name": self.data, "train_limit": self.rows, "test_limit": 2000, "partition": partition},
             "train": {"rounds": rounds, "batch_size": 32, "lr": 0.1},
         }
+        # Dividing the cell's 20 MHz by 20 gives blocks of 1 MHz, of which `self.blocks` carry updates.
         cell = CellModel(blocks=20, speed_m_s=speed_m_s, scheduler=scheduler)
+        # `core_w` is the power of one busy CPU core, in watts.
         return CellRun(job=job | sections, nodes=self.nodes, cell=cell, node=NodeModel(core_w=0.1))
 
 
@@ -112,13 +114,13 @@ def run(settings: ExperimentSettings, study: CellStudy | None = None) -> Experim
     """Run the experiment. Tests override `study`."""
     study = study or CellStudy()
     seeds = settings.seed_range(full=10, quick=1)
-    fleets: dict[str, tuple[float, dict[str, Any]]] = {
+    conditions: dict[str, tuple[float, dict[str, Any]]] = {
         **{motion: (speed, NON_IID_PARTITION) for motion, speed in SPEEDS.items()},
         STANDING_IID: (0.0, {"kind": "iid"}),
     }
     rules = {
-        (motion, rule): partial(study.run_scheduler_study, rule, *fleet)
-        for motion, fleet in fleets.items()
+        (motion, rule): partial(study.run_scheduler_study, rule, *speed_and_partition)
+        for motion, speed_and_partition in conditions.items()
         for rule in get_args(BlockRule)
     }
     selections = {
@@ -139,20 +141,21 @@ def run(settings: ExperimentSettings, study: CellStudy | None = None) -> Experim
         assumptions=[
             (
                 "The cell and the model are those of the first study's code: "
-                "500 m, blocks of 1 MHz with 10 to 110 nW of interference, 10 mW, 50 units."
+                "a radius of 500 m, blocks of 1 MHz with 10 to 110 nW of interference, "
+                "a transmit power of 10 mW, and 50 hidden units."
             ),
             (
-                "Values have 32 bits and not 16, so its budgets of 0.5 s and 3 mJ are doubled; "
-                "about 1 mJ more is for training."
+                "Weights are sent with 32 bits and not 16, so that study's budgets of 0.5 s and 3 mJ are doubled; "
+                "about 1 mJ is added for training."
             ),
             (
-                "Nodes are uniform in the area. Rows are divided by Dirichlet(1), "
-                "so that the nodes differ in their number and labels."
+                "Nodes are placed uniformly in the cell. The examples are divided by Dirichlet(1), "
+                "so that the nodes differ in how many they have and in their labels."
             ),
-            "The second study also predicts the models of silent nodes by a neural network; that is not built.",
+            "The second study also predicts the models of unselected nodes by a neural network; we do not.",
             (
-                f"Loss and accuracy are those of held-out rows, in the mean of the last {FINAL_ROUNDS} rounds. "
-                "A run that misses the target counts with its end."
+                f"Loss and accuracy are those of held-out examples, averaged over the last {FINAL_ROUNDS} rounds. "
+                "A run that misses the target counts with all of its rounds, time and energy."
             ),
             (
                 "The target accuracy was chosen on the seed 100; nothing else was tuned. "
@@ -161,14 +164,14 @@ def run(settings: ExperimentSettings, study: CellStudy | None = None) -> Experim
             "The published figures are the largest over the papers' settings; ours are means in one setting.",
         ],
         simulated=[
-            "Training is real (torch, CPU), by the same state machines, transfer and messages as on a fleet.",
+            "Training is real (torch, CPU), with the same protocol code and messages as on real nodes.",
             (
                 "The cell, its errors, time and energy are modelled. "
-                "Energy is that of training and the radiated one, as in the papers."
+                "Energy covers training and radiated power, as in the papers."
             ),
         ],
     )
-    for motion in fleets:
+    for motion in conditions:
         for rule, published in PAPER_LOSS_REDUCTION.items():
             joint_losses = [_final_mean(run, "loss") for run in scheduler_runs[motion, "joint"]]
             other_losses = [_final_mean(run, "loss") for run in scheduler_runs[motion, rule]]

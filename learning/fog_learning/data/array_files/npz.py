@@ -41,6 +41,7 @@ def load_npz(name: str, path: Path, options: LoadOptions) -> Dataset | None:
     files = find_train_test_files(path, ".npz")
     if files is None:
         return None
+    # An npz file has no columns to select, but `label` and `id` are allowed, because here they name arrays.
     refuse_column_keys(path, replace(options, label=None, id=None))
     train_file, test_file = files
     train = _read_part(train_file, "train", options)
@@ -100,7 +101,11 @@ def _read_id_texts(file: Path, names: Sequence[str], array_name: str, rows: int)
 
 
 def _read_part(file: Path, part_name: str, options: LoadOptions) -> LabelledRows | None:
-    """Read `x_{part_name}` and `y_{part_name}`, or return None. The training part falls back to `x` and `y`."""
+    """Read `x_{part_name}` and `y_{part_name}`, or return None.
+
+    An empty `part_name` means plain `x` and `y`, to which the training part also falls back. `y` is read and required
+    only if `options.labelled` is set.
+    """
     label = options.label or "y"
     names = _array_names(file)
     stored_names = {name.lower(): name for name in names} | {name: name for name in names}

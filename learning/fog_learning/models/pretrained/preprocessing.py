@@ -31,7 +31,7 @@ def infer_preprocessing(processor: Any) -> Preprocessing:
     black, white, red = (run_processor(Image.new("RGB", (64, 64), colour)) for colour in ("black", "white", "red"))
     divide = 255 / (white - black)[:, :1, :1]
     shift = -black[:, :1, :1] * divide
-    bgr = bool(red[0, 0, 0] == black[0, 0, 0])
+    bgr = bool(red[0, 0, 0] == black[0, 0, 0])  # red leaves the first channel dark only if that is blue
     # A landscape and a portrait image of noise reveal how it resizes and crops.
     noise = Image.frombytes("RGB", (48, 48), np.random.RandomState(0).bytes(48 * 48 * 3))
     test_cases = []
@@ -54,9 +54,9 @@ def infer_preprocessing(processor: Any) -> Preprocessing:
 def _candidates(settings: dict[str, Any], height: int, width: int) -> Iterator[ImageInput]:
     """Yield the ways of resizing and cropping to height x width that the processor's `settings` may mean."""
     size = settings.get("size") or {}
-    resample = get_args(Resample)[int(settings.get("resample", 2))]
+    resample = get_args(Resample)[int(settings.get("resample", 2))]  # by Pillow's numbers, where 2 is bilinear
     resized_height, resized_width = (size.get(key) or size.get("shortest_edge") or 0 for key in ("height", "width"))
-    crop_fraction = settings.get("crop_pct") or 0.875
+    crop_fraction = settings.get("crop_pct") or 0.875  # the usual crop of 224 out of 256 pixels
     for resize in (
         None,
         (resized_height, resized_width),

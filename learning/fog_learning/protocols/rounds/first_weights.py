@@ -85,6 +85,7 @@ class FirstWeightsRequest(Struct):
     @classmethod
     def from_job(cls, job: JobFile) -> FirstWeightsRequest | UnsetType:
         """Return UNSET for a root that makes the first weights itself."""
+        # A root that evaluates the model itself runs the Learner anyway.
         return cls() if job.learner is not UNSET and not job.evaluation.at_root else UNSET
 
     def wrap_step(self, step: Callable[[Event], list[Command]], event: Event, now: float) -> list[Command]:
@@ -115,6 +116,7 @@ class FirstWeightsRequest(Struct):
         return [*commands, *self._ask_next_trainer(step, now)]
 
     def waiting(self) -> Waiting | None:
+        """Describe the wait for the job's status: the root has 0 of the 1 answer that it needs."""
         if self.answers:
             return None
         return Waiting(
@@ -154,6 +156,7 @@ class FirstWeightsRequest(Struct):
             return []
         self.awaited_trainers.append(min(candidates, key=self.live.__getitem__))
         self.asked_at = now
+        # `latest` makes an earlier message of this type to the same task obsolete.
         return [Send(self.awaited_trainers[-1], AskFirstWeights(), latest=True), SetTimer(now + ANSWER_TIMEOUT_S)]
 
 
@@ -168,7 +171,7 @@ def asks_first_weights(step: _Step) -> _Step:
         if isinstance(event, OpCompleted) and event.tag == INIT_TAG:
             root.first_weights = UNSET
         request: FirstWeightsRequest | UnsetType = root.first_weights
-        if request is UNSET or root.round_log.over:
+        if request is UNSET or root.round_log.over:  # `over` means that the job has ended
             return step(root, event, now)
         return request.wrap_step(lambda inner_event: step(root, inner_event, now), event, now)
 

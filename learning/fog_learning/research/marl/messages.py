@@ -80,7 +80,7 @@ def is_newer_attempt(attempt: Attempt, current: Attempt) -> bool:
 
 
 class PrepareRound(Struct, frozen=True, tag="Muster"):
-    """Mixer -> agents: go to the end of the cursor's round, and answer with AgentReady."""
+    """Mixer -> agents: roll back anything after the last closed round, which `cursor` names, and send AgentReady."""
 
     attempt: Attempt
     cursor: ReplayCursor
@@ -112,6 +112,8 @@ class StartUpdates(Struct, frozen=True, tag="Draw"):
     completed_updates: NonNegativeInt = field(name="done")
 
 
+# The acknowledgements of a FrequentMessage are batched, and the bytes of an InlineTensorMessage are counted as tensor
+# traffic. `Round` is a bounded non-negative integer, which also serves for indexes and counts.
 class QValues(FrequentMessage, InlineTensorMessage, frozen=True, tag="QValues"):
     """Agent -> mixer, for update `index`: what the mixer needs to compute the team's temporal-difference error.
 

@@ -8,7 +8,8 @@ is printed.
 
 # The docstring above is the text of --help. The coordinator runs this program on files that it does not trust, before
 # it serves them. A result is a job's trained weights, and its card describes the model and its inputs. An Export
-# describes the ONNX files of a model. The "trial" in the messages is a test run of the model on random inputs.
+# describes the ONNX files of a model. The "trial" in the messages is a test run of the model on random inputs. Exit
+# code 4 means that the model comes from user code, such as a custom torch module, which only a node may run.
 
 from __future__ import annotations
 

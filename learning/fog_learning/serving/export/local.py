@@ -41,6 +41,7 @@ def export_result(path: Path, section: LearnerSection, precision: Precision) -> 
         if not description["has_module"]:
             raise ConfigError(no_module_problem(flower=bool(section.flower)))
         check_base_digest(str(path), card, description["base"])
+        # `write` converts the Learner's model with these weights to an ONNX file.
         return write_and_check_export(partial(write, learner, weights), precision)
 
 

@@ -5,7 +5,7 @@ end converts regression outputs back to their original unit. Both compute in flo
 `fog_learning.load` do, because a shift rounded to float32 would move every row.
 
 `Inputs` describes the training data's shape, columns and scale. A column of the kind "word" is categorical. A `value`
-is the name of a tensor in the graph.
+is the name of a tensor in the graph. `writer.node` adds an ONNX operator, and returns the name of its output.
 """
 
 from __future__ import annotations
@@ -53,6 +53,7 @@ def write_columns(writer: GraphWriter, name: str, columns: Sequence[InputColumn]
         writer.proto.opset_import.append(helper.make_opsetid(ML_DOMAIN, ML_OPSET))
         writer.graph.input.append(batched_value_info(STRING_INPUT, TensorProto.STRING, (len(word_columns),)))
         parts += [_write_one_hot(writer, position, columns[index].words) for position, index in enumerate(word_columns)]
+    # A raw column's `width` is the number of columns into which it is encoded.
     origins += [index for index in (*time_columns, *word_columns) for _ in range(columns[index].width)]
     # Restore the order of the raw columns. Those with origin -1 sort first, and are skipped.
     order = np.argsort(origins, kind="stable")[len(time_columns) :]
@@ -109,7 +110,7 @@ SCALE_INPUTS: Final = ("shift", "divide")
 def write_scaled_input(writer: GraphWriter, name: str, scales: Sequence[Inputs], per_node_scale: bool = False) -> str:
     """Add an input of raw rows, and return the name of the scaled float32 rows.
 
-    `scales` has one entry, or one for each node with `per_node_scale`.
+    `scales` has one entry or, with `per_node_scale`, one for each machine that has scaled its data in its own way.
     """
     inputs = scales[0]
     if inputs.columns:

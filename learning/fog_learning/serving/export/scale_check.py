@@ -56,7 +56,7 @@ def _find_contradiction(declared: DeclaredImage | SoundInput, rows: Array, sourc
         evidence = "has far larger values"
     elif isinstance(declared, DeclaredImage):
         evidence = _photo_evidence(declared, values)
-    elif high > 1 and _look_like_normalised_audio(values):
+    elif high > 1 and _look_like_normalised_audio(values):  # declared as unnormalised samples
         evidence = "has samples from -1 to 1"
     if evidence is None:
         return None
@@ -72,6 +72,7 @@ def _photo_evidence(image: DeclaredImage, values: Array) -> str | None:
         return None
     if pixels.min() < -AUGMENTATION_MARGIN or pixels.max() > 255 + AUGMENTATION_MARGIN:
         return "has values well outside that range"
+    # Whole grey levels show that the declared scale undoes the real one.
     if _are_integers(pixels):
         return None
     if values.min() >= 0 and values.max() <= 1 and _are_integers(values * 255):
@@ -82,12 +83,12 @@ def _photo_evidence(image: DeclaredImage, values: Array) -> str | None:
 def _look_like_photos(pixels: Array) -> bool:
     """Whether neighbouring pixels in (rows, channels, height, width) are correlated as in a photo."""
     centred = pixels - pixels.mean((2, 3), keepdims=True)
-    energy = float(np.square(centred).sum())
+    sum_of_squares = float(np.square(centred).sum())
     enough_pixels = pixels[0, 0].size >= 64
     return (
         enough_pixels
-        and energy > 1e-6
-        and float((centred[..., 1:] * centred[..., :-1]).sum()) > MIN_CORRELATION * energy
+        and sum_of_squares > 1e-6
+        and float((centred[..., 1:] * centred[..., :-1]).sum()) > MIN_CORRELATION * sum_of_squares
     )
 
 

@@ -5,7 +5,7 @@ so it imports only parts of foglearn that need no more than numpy. A row is one 
 a free axis has variable length.
 
 The example may be private data. An error's text is therefore marked `public` (safe to leave the node), or is a
-`Problem`: the full text, a public form, and optionally a form for jobs that are not private.
+`Problem`: the full text, a public form, and optionally a fuller form that only a job without privacy may send.
 """
 
 from __future__ import annotations
@@ -311,19 +311,19 @@ def _select_only_input(module: nn.Module, example: Any, synthetic: bool = False)
 def _bind_arguments(forward: ForwardSignature, example: Any) -> tuple[dict[str, Any], ModuleCaller]:
     """Return the example's values by input name, and a function that passes such values to `forward`."""
     if isinstance(example, Mapping):
-        options = {str(key): value for key, value in example.items() if isinstance(value, bool | int | float | str)}
+        scalars = {str(key): value for key, value in example.items() if isinstance(value, bool | int | float | str)}
         tensors = {str(key): value for key, value in example.items() if isinstance(value, Tensor | np.ndarray)}
         if len(forward.required) == 1 and forward.required[0] not in example:  # it takes the whole dict
-            return tensors or dict(example), lambda module, inputs: module(options | inputs)
-        options = {key: value for key, value in options.items() if key in forward.keywords or forward.takes_any_keyword}
+            return tensors or dict(example), lambda module, inputs: module(scalars | inputs)
+        scalars = {key: value for key, value in scalars.items() if key in forward.keywords or forward.takes_any_keyword}
         arguments = {
             key: value
             for key, value in example.items()
-            if key in forward.keywords and key not in options and value is not None
+            if key in forward.keywords and key not in scalars and value is not None
         }
         accepted = arguments | (tensors if forward.takes_any_keyword else {})
         ordered = {key: accepted[key] for key in example if key in accepted}
-        return ordered, lambda module, inputs: module(**inputs, **options)
+        return ordered, lambda module, inputs: module(**inputs, **scalars)
     if not isinstance(example, tuple | list) or len(example) < 2:
         arguments = {"input": example[0] if isinstance(example, tuple | list) and example else example}
     elif len(forward.positional) == 1 and not forward.takes_any_position:  # it takes the whole tuple
@@ -384,6 +384,7 @@ def _randomised_inputs(flat_module: _FlatModule, inputs: Inputs, rows: int) -> I
         return None
     random_inputs = dict(zip(inputs, _repeat_rows(inputs, RANDOM_ROWS), strict=True))
     for index, key in enumerate(constant_inputs):
+        # Inputs of one size get the same random numbers, so rotate the rows to make them differ.
         random_inputs[key] = _random_like(random_inputs[key]).roll(index, 0)
     with suppress(Exception):  # the module may accept only certain values
         flat_module.raw_output(*_repeat_rows(random_inputs, rows))
@@ -492,7 +493,7 @@ def _sequence_inputs(inputs: Inputs) -> set[str]:
 def _build_test_cases(
     flat_module: _FlatModule, inputs: Inputs, random_inputs: Inputs | None, proto: Any, sizes: Sequence[int]
 ) -> dict[str, Arrays]:
-    """Return inputs and the module's outputs by title. `sizes` are the batch sizes, empty for a one-row model."""
+    """Return inputs and the module's outputs for each test case. `sizes` are batch sizes, empty for a one-row model."""
     batches = {f"a batch of {size}": _repeat_rows(inputs, size) for size in sizes}
     if sizes and random_inputs is not None:
         batches["a batch of random values"] = _repeat_rows(random_inputs, RANDOM_ROWS)
@@ -514,17 +515,17 @@ def _build_test_cases(
         # Avoid the traced batch size, which the graph may have kept as a constant.
         batches["shorter sequences"] = _repeat_rows(shorter, TRACED_ROWS + 1 if sizes else 1)
     test_cases = {}
-    for title, batch in batches.items():
+    for case_name, batch in batches.items():
         try:
             with torch.no_grad():  # the module gets a copy, which it may change in place
                 outputs = flat_module.named_outputs(*(tensor.clone() for tensor in batch))
                 tensors = dict(zip(inputs, batch, strict=True)) | outputs
         except Exception:
             # Another input may hold the lengths of the sequences, and squeeze() may take the axis of a single row.
-            if title not in ("shorter sequences", "a batch of 1"):
+            if case_name not in ("shorter sequences", "a batch of 1"):
                 raise
         else:
-            test_cases[title] = {key: tensor.detach().contiguous().numpy() for key, tensor in tensors.items()}
+            test_cases[case_name] = {key: tensor.detach().contiguous().numpy() for key, tensor in tensors.items()}
     return test_cases
 
 

@@ -57,9 +57,11 @@ def values_problem(signature: Signature, name: str, array: NDArray[Any]) -> str 
         must_be_finite = signature.finite and array.dtype.kind == "f"
         if not must_be_finite or np.count_nonzero(np.isfinite(array)) == array.size:
             return None
+    # A plain numeric input may have column names too, although `signature.columns` is empty.
     columns = next((columns for spec, columns in column_inputs(signature) if spec.name == name), ())
     if signature.columns:
         return _columns_problem(columns, array)
+    # What remains is a plain numeric input with a value that is not finite.
     column_hint = ""
     if array.shape[1:2] == (len(columns),):
         first_bad_column = columns[np.argwhere(~np.isfinite(array))[0, 1]]

@@ -40,6 +40,7 @@ def measure_speed() -> NodeSpeed:
     small = _BenchmarkModel(image_side=8, batch_size=1)
     step_s = min(_time_runs(large.step, 0.6 * BUDGET_S))
     forward_s = min(_time_runs(large.forward, 0.2 * BUDGET_S))
+    # The cap keeps the difference below positive, even if the timings are noisy.
     op_overhead_s = min(median(_time_runs(small.step, 0.2 * BUDGET_S)), step_s / 2)
     training_flops_per_s = FORWARD_PASSES_PER_STEP * large.flops / (step_s - op_overhead_s)
     evaluation_flops_per_s = large.flops / forward_s
@@ -47,7 +48,7 @@ def measure_speed() -> NodeSpeed:
 
 
 class _BenchmarkModel:
-    """The standard model and one batch of square images."""
+    """The built-in `cnn` and one batch of square images."""
 
     def __init__(self, image_side: int, batch_size: int) -> None:
         spec = resolve_model({"name": "cnn"}, (1, image_side, image_side), 10)
@@ -62,6 +63,7 @@ class _BenchmarkModel:
     def step(self) -> None:
         named_parameters = dict(self._module.named_parameters())
         gradients = torch.autograd.grad(cross_entropy(self._module(self._x), self._y), list(named_parameters.values()))
+        # The learning rate is 0, so that every run has the same weights. The 1 is the number of the step.
         optimizer_step(named_parameters.items(), gradients, self._optimizer_state, Train(momentum=0.9), 0.0, 1)
 
     def forward(self) -> None:

@@ -22,6 +22,7 @@ import numpy as np
 from fog_learning.core.arrays import Array, Arrays
 
 EPSILON: Final = 1e-300
+"""Guards against a division by zero and the logarithm of zero."""
 
 
 class RowFit(NamedTuple):
@@ -59,7 +60,7 @@ def row_fit(loss: str, outputs: Array, targets: Array, duals: Array) -> RowFit:
         loss=-(targets * log_probabilities).sum(1),
         direction=dual_probabilities - np.exp(log_probabilities),
         duality_gap=np.maximum((dual_probabilities * (np.log(dual_probabilities) - log_probabilities)).sum(1), 0.0),
-        convexity=2.0,
+        convexity=2.0,  # the curvature of the cross-entropy is at most 1/2
     )
 
 
@@ -96,10 +97,12 @@ def ascend(
     for batch in batches:
         _, direction, gap, convexity = row_fit(loss, x[batch] @ local_model.T, targets[batch], duals[batch])
         squared_norms = np.square(direction).sum(1)
+        # A lower bound on the objective is a parabola in the step size, with its peak at slope / curvature.
         slopes = gap + convexity / 2 * squared_norms
         step_sizes = np.minimum(1.0, slopes / (squared_norms * curvature[batch] + EPSILON))
         direction *= step_sizes[:, None]
         sum_change = direction.T @ x[batch]
+        # Each row's step ignores the other rows, so find the peak again along their combined step.
         batch_slope = step_sizes @ slopes
         batch_curvature = convexity * np.vdot(direction, direction) + proximal_weight * np.vdot(sum_change, sum_change)
         batch_step_size = min(1.0, batch_slope / (batch_curvature + EPSILON))

@@ -4,7 +4,8 @@ The matrix W has each node's linear model as a row, and the matrix Ω (the relat
 
     coupling tr(Ω (W Wᵀ + SMOOTHING I)) + ridge |W|²,  with tr Ω⁻¹ = 1.
 
-The server keeps each node's newest sum of duals as a row of V, and the models follow from these:
+Ω⁻¹ is the covariance between the nodes' models. The server keeps each node's newest sum of duals as a row of V,
+and the models follow from these:
 
     W = M V,  where M = (2 coupling Ω + 2 ridge I)⁻¹.
 
@@ -40,9 +41,11 @@ def first_relation(backend: ArrayBackend, task: str, inputs: dict[str, Any], par
 
     The output `weights` is the call for a node that is not among them yet.
     """
-    *_, last_weight, _last_bias = backend.initial_arrays().values()
-    zeros = np.zeros((len(last_weight), last_weight.shape[1] + 1), last_weight.dtype)
+    *_, last_layer_weight, _last_layer_bias = backend.initial_arrays().values()
+    # A model is the last layer, with its bias as an extra column.
+    zeros = np.zeros((len(last_layer_weight), last_layer_weight.shape[1] + 1), last_layer_weight.dtype)
     slot_count = int(params["slots"])
+    # This reach is the value of M for a node on its own, where Ω = 1.
     blank_call = _call_arrays(zeros, zeros, 0.5 / (float(params["coupling"]) + float(params["ridge"])))
     sums = Arrays({"sums": np.zeros((slot_count, *zeros.shape), zeros.dtype)})
     return {"weights": blank_call, "sums": sums, "relation": _relation_arrays(np.eye(slot_count) / slot_count)}, {}
@@ -98,8 +101,8 @@ def take_sums(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: 
 def own_calls(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Return each slot's personalised call, named by the slot's number.
 
-    The reach of slot t is Σ_s |M_ts|. Then diag(reach) - M has no negative eigenvalue, so that the nodes' gains add up
-    whichever of them answer.
+    The reach of slot t is Σ_s |M_ts|. Then diag(reach) - M has no negative eigenvalue, so the dual objective rises by
+    at least the sum of the nodes' local improvements, whichever of them answer.
     """
     sums = inputs["sums"]["sums"]
     mixing = _mixing_matrix(inputs["relation"]["covariance"], params)
