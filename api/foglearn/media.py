@@ -27,7 +27,7 @@ MAX_REQUEST_TEXTS: Final = 4
 
 
 def media_array(rows: Any, signature: Signature) -> Array | None:
-    """Return the given texts, file paths or file contents as an object array, or None if `rows` is anything else."""
+    """Return the examples in `rows` as an object array if they are texts, file paths or file contents, or else None."""
     if not signature.takes_media:
         return None
     if signature.text and hasattr(rows, "keys") and signature.text.column in rows:
@@ -46,16 +46,18 @@ def media_array(rows: Any, signature: Signature) -> Array | None:
 def media_requests(examples: Array, signature: Signature) -> Iterator[Iterator[list[InferTensor]]]:
     """Split the examples into requests, and yield each request's possible encodings with the smallest first.
 
-    A file that cannot be read raises ConfigError.
+    Unless the model takes batches (`signature.batches`), each example is a request of its own. A file that cannot be
+    read raises ConfigError.
     """
     if signature.text:
         max_examples = MAX_REQUEST_TEXTS
     else:
         values_per_example = prod(signature.inputs[0].shape[1:])
         max_examples = min(MAX_MEDIA_ITEMS, MAX_REQUEST_VALUES // values_per_example)
-    step = max(1, max_examples) if signature.batches else 1
+    batch_size = max(1, max_examples) if signature.batches else 1
     return (
-        _request_encodings(examples[start : start + step], start, signature) for start in range(0, len(examples), step)
+        _request_encodings(examples[start : start + batch_size], start, signature)
+        for start in range(0, len(examples), batch_size)
     )
 
 
@@ -78,4 +80,4 @@ def _request_encodings(examples: Array, offset: int, signature: Signature) -> It
             files = [source if isinstance(source, bytes) else source.read_bytes() for source in sources]
     if files and all(file.startswith(FILE_MAGIC_BYTES) for file in files):
         yield [InferTensor(spec.name, "BYTES", (len(files),), pack_bytes(files))]
-    yield [array_tensor(spec, file_rows(sources, signature, offset))]
+    yield [array_tensor(spec, file_rows(sources, signature, offset))]  # the files, decoded into one array

@@ -46,7 +46,7 @@ def coerce_scalars(value: Any, type: Any, number_literals: Mapping[KeyPath, str]
     """Return a copy of the value in which scalars are converted wherever the type accepts only one kind.
 
     `on`, `off`, `yes` and `no` become booleans, numbers become text, and quoted numbers become numbers.
-    `number_literals` holds each number as it was written, because 1.10 and 1.1 are different names.
+    `number_literals` holds each number, quoted or not, as it was written, because 1.10 and 1.1 are different names.
     """
     return _coerce_scalars(value, _type_info(type), number_literals, path)
 
@@ -315,6 +315,7 @@ def _describe_type_info(type_info: kinds.Type) -> str:
 def _format_redacted_value(path: KeyPath, value: Any) -> str:
     """Format a wrong value for an error. Secrets are hidden, because errors end up in logs."""
     name = next((part for part in reversed(path) if isinstance(part, str)), "")
+    # An address, such as that of the MQTT broker, may contain a password.
     if isinstance(value, str) and (name == "broker" or "://" in value):
         value = without_password(value)
     if _SECRET_KEY_PATTERN.search(name) and value is not None:

@@ -1,7 +1,8 @@
 """Lists the supported energy sensors, detects those of this machine, and chooses which ones the agent reads.
 
 A sensor covers the whole "node", the "board" (the machine without its GPUs), or only the GPUs ("cards"). Without any
-sensor, the agent estimates its energy use from CPU time and traffic.
+sensor, the agent (this machine's daemon) estimates its energy use from CPU time and traffic. Detecting a sensor yields
+its reader, the object that takes the readings.
 """
 
 from __future__ import annotations
@@ -52,11 +53,15 @@ class SensorDiscovery:
     """
 
     def __init__(self, config: EnergyConfig, root: Path, wait_s: float) -> None:
-        """Start the detection, waiting at most `wait_s` for each sensor. Raise ConfigError for an unknown reader."""
+        """Start the detection, waiting at most `wait_s` for each sensor. Raise ConfigError for an unknown reader.
+
+        `root` is the root of the file system in which the sensors' files are looked for.
+        """
         check_reader(config.reader)
         self._config = config
         self._root = root
         self._wait_s = wait_s
+        # A sensor may hang. GuardedCaller and GuardedReader therefore call it in a thread, and limit the wait.
         self._pending_probes: dict[str, GuardedCaller[EnergyReader]] = {
             name: GuardedCaller(name, wait_s, keep_late_result=True)
             for name in SENSORS

@@ -29,7 +29,8 @@ def free_slots(entry: JobEntry, node_table: NodeTable, rules: Rules, now: float)
     """Return the slots whose node never came or has been gone for long, in order.
 
     A slot whose data is local to its node is never freed once its task has run. A slot without data is not listed
-    either, because its task moves by itself.
+    either, because its task moves by itself. No slot is free in a job that names its nodes or serves a model. `rules`
+    holds the coordinator's timeouts.
     """
     if entry.file.nodes.select.names or entry.job.serves:
         return []
@@ -101,6 +102,7 @@ def assign_slot(entry: JobEntry, newcomer: Node, open_slots: list[int], node_tab
         slot = len(job.roster)
         log_line = f"{newcomer.node} joins with its own data, slot {slot}"
         job.roster.append(newcomer.node)
+        # A role that is `bound` to "slot" has a task on each slot's node. The parent stays "" until it is set below.
         assignments = [
             node_selection.data_assignment(role.name, slot, newcomer.node, newcomer, role.stateful, "")
             for role in method.roles
@@ -117,11 +119,12 @@ def assign_slot(entry: JobEntry, newcomer: Node, open_slots: list[int], node_tab
     assignments_on_parent = job.assignment_index.in_order(job.assignment_index.on_node(parent_node))
     # Only cluster heads have a `home`, the (site, tier) where they belong.
     head = next((assignment.task for assignment in assignments_on_parent if assignment.home[0]), "")
+    # Without a role for the inner nodes of the tree, the method has no cluster heads.
     if not any(role.bound == "tree" for role in method.roles):
         head = job.root
     for assignment in assignments:
         take_over(job, assignment, newcomer, node_table)
-        if job.tree_view is not UNSET:  # the tree is automatic, and only the search for a new one changes a parent
+        if job.tree_view is not UNSET:  # with `topology: auto`, parents change only when a new tree is formed
             assignment.parent = assignment.parent or job.root
         elif assignment.task != job.root:
             assignment.parent = head or tree.parent_for_new_node(

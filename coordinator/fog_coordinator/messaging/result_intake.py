@@ -55,7 +55,7 @@ class ReceivedResult:
 
     @property
     def kept_models(self) -> dict[int, Blob]:
-        """The models of the earlier rounds that the job keeps, by round. In `refs`, their name is the round."""
+        """The models that the job keeps from earlier rounds, by round. The result names each by its round number."""
         return {int(name): ref for name, ref in self.result.refs.items() if name.isdecimal()}
 
     @property
@@ -100,10 +100,11 @@ class ResultIntake:
         """Create the intake without any inbox.
 
         Args:
+            fleet: The name of this coordinator's group of nodes.
             incarnation: A number that grows with every start of the coordinator.
             publish: Sends an outgoing frame, given as topic and payload.
             address_of: Given a job and a node, returns the node's (site, tier) if it may deliver the result, or else
-                None.
+                None. A site is a local network, and a tier is a kind of node, such as edge or cloud.
             sealer_of: Returns the object that encrypts and decrypts a job's frames, or None if they are not encrypted.
             space: Where large incoming blobs are kept.
         """
@@ -167,7 +168,7 @@ class ResultIntake:
 
     def _open_inbox(self, kind: str) -> None:
         blobs = MemoryBlobs()
-        limits = TransferLimits(unknown_sender_bytes=0)
+        limits = TransferLimits(unknown_sender_bytes=0)  # drop frames from unknown nodes instead of buffering them
         local_address = Address(COORDINATOR, CLOUD_SITE, "cloud", kind)
         job = kind.split("~", 1)[1]
         endpoint = Endpoint(

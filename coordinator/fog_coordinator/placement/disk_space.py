@@ -43,23 +43,26 @@ def disk_requirement(job: Job) -> DiskRequirement:
 
 def _compute_requirement(job: Job) -> DiskRequirement:
     try:
-        file = job_from(job.spec)
-        if job.root_role != "server" or method_of(file).models_differ:
+        job_file = job_from(job.spec)
+        # `models_differ` means that the nodes exchange no weights, so there are none to average.
+        if job.root_role != "server" or method_of(job_file).models_differ:
             return DiskRequirement()
-        spec = planner.model_spec_of(file, job.blocks)
-        update_bytes = large_shared_bytes(file, spec)
+        model_spec = planner.model_spec_of(job_file, job.blocks)
+        update_bytes = large_shared_bytes(
+            job_file, model_spec
+        )  # the part of the model that is sent, or 0 if that is small
     except ConfigError:
         return DiskRequirement()
-    if file.compression:
-        update_bytes = 0
+    if job_file.compression:
+        update_bytes = 0  # compressed updates are not counted
     trainers = max(1, len(job.roster))
-    updates_per_round = trainers if file.participation is None else file.participation.sample_size(trainers)
-    needs_all_updates = not file.averaging.is_streaming
-    return DiskRequirement(checkpoint_bytes(file, spec), update_bytes * updates_per_round, needs_all_updates)
+    updates_per_round = trainers if job_file.participation is None else job_file.participation.sample_size(trainers)
+    needs_all_updates = not job_file.averaging.is_streaming
+    return DiskRequirement(checkpoint_bytes(job_file, model_spec), update_bytes * updates_per_round, needs_all_updates)
 
 
 def free_disk_bytes(node: Node) -> int | None:
-    """Return the node's free disk space, or None if unknown. The heartbeat's newer value overrides the profile's."""
+    """Return the free disk space from the node's heartbeat, or else from its self-description, or None if unknown."""
     reported_bytes = node.gauges.get("disk_free_bytes", -1.0)
     if 0 <= reported_bytes < float("inf"):
         return int(reported_bytes)

@@ -3,7 +3,8 @@
 Operators are the users of the command-line client fogctl. A signed request has a proof: the operator's certificate, a
 signature, and a timestamp that this coordinator has issued, which limits how long it can be replayed. Within that time,
 a repeated write (a request that needs more than the role "read") gets the stored reply and has no further effect. A
-sealed fleet, one that encrypts its jobs end to end, accepts no unsigned writes. This module does no I/O.
+fleet (a coordinator and its nodes) is sealed if it encrypts its jobs end to end. It then accepts no unsigned writes or
+downloads of files. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -57,6 +58,7 @@ class RequestAuthenticator:
         """The recent signed requests by user and request id, oldest first."""
         self._now = 0.0
         self.error_details = ErrorDetailsTable()
+        """The full texts of nodes' errors, which replace the short ones only in encrypted replies."""
 
     def signer_of(self, user: str, request_id: str) -> CertificateHolder | None:
         """Return the holder of the certificate that signed the request, or None if it was not signed."""
@@ -67,6 +69,7 @@ class RequestAuthenticator:
         """Return None if the request should be carried out, and otherwise the reply to send instead.
 
         That reply is a refusal, a fresh timestamp to replace a stale one, or the stored reply to a repeated write.
+        `session` identifies one of the user's connections.
 
         Raises:
             WireError: The request is forged.
@@ -80,6 +83,7 @@ class RequestAuthenticator:
         operator = (
             self._credentials.verify_certificate(proof.certificate, user, "operator") if proof is not None else None
         )
+        # No signature can be checked: the coordinator has no keys, or the request has no proof or a bad certificate.
         if keys is None or proof is None or operator is None:
             if (user, request.id) in self._signed_requests:
                 raise WireError("an unsigned request with the id of a signed one", "wrong_seal")
@@ -117,6 +121,7 @@ class RequestAuthenticator:
         """Return the reply as it is to be sent, which is encrypted for the operator if the request was signed."""
         signed_request = self._signed_requests.get((user, reply.id))
         keys = self._credentials.keys
+        # A reply with an envelope is already encrypted.
         if signed_request is None or keys is None or reply.envelope is not None:
             return _without_vocabulary(reply) if self._credentials.seals_jobs else reply
         stamped_reply = StampedReply(self._timestamp, self.error_details.with_full_texts(reply))

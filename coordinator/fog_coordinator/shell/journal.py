@@ -113,7 +113,7 @@ class Journal:
 
         Args:
             url: The database's SQLAlchemy URL.
-            version_copies: Keeps a copy of each model version's record outside the database.
+            version_copies: Keeps the record of each version in the model registry outside the database as well.
             lease: The lease that this coordinator holds. Every write checks it, and raises LeaseLost if it is gone.
 
         Raises:
@@ -274,7 +274,7 @@ class Journal:
         abandoned = self._abandoned_writes
         with self._engine.begin() as connection:
             if self.lease is not None:
-                self.lease.fence(connection)
+                self.lease.fence(connection)  # raises LeaseLost unless this coordinator still holds the lease
             yield connection
             if abandoned != self._abandoned_writes:
                 raise JournalError("the change has been refused meanwhile")
@@ -289,7 +289,7 @@ class Journal:
         with self._transaction() as connection:
             self._read_meta(connection)
             _metadata.create_all(connection)
-            if self._format_version < FORMAT:  # versions 1 and 2 both stored format 1
+            if self._format_version < FORMAT:  # formats 1 and 2 are both marked as 1
                 _write(connection, journal_migrations.migrate_rows(_load(connection)))
             _set_meta(connection, "format", str(FORMAT))
             _set_meta(connection, "boots", str(self.start_count))

@@ -37,11 +37,12 @@ def _job_violations(entry: JobEntry) -> Iterator[str]:
     assignments_by_task = {assignment.task: assignment for assignment in job.assignments}
     if job.state in PLACED_STATES and entry.assignments != assignments_by_task:
         yield f"the index of assignments ({sorted(entry.assignments)}) differs from the table ({sorted(tasks)})"
+    # Only a job that serves a model may be without tasks.
     if job.state in PLACED_STATES and not (job.assignments or job.serves):
         yield "the job is placed, and has no assignments"
     if job.state == RUNNING and job.started_at is None:
         yield "the job runs, and never started"
-    if job.under_way and (job.state == RUNNING) != (job.paused_at is None):
+    if job.under_way and (job.state == RUNNING) != (job.paused_at is None):  # under way: started and not ended
         yield "the job's clock must stand still exactly while the job does not run"
     if job.paused_at is not None and any(assignment.incarnation for assignment in job.assignments):
         yield "the job's clock stands still, and a task is live"
@@ -78,6 +79,11 @@ def _job_violations(entry: JobEntry) -> Iterator[str]:
 
 
 def _split_violations(job: Job, split_state: SplitState) -> Iterator[str]:
+    """Check a job that serves a split model.
+
+    `entries` has the helpers of each entry task, and its chains for each version of the model. `capacities` has each
+    task's memory for blocks, and `index.partners` the tasks with which it may exchange messages.
+    """
     entry_tasks = {assignment.task for assignment in job.assignments if assignment.slot >= 0}
     helper_tasks = {assignment.task for assignment in job.assignment_index.without_slot}
     if len({assignment.node for assignment in job.assignments}) != len(job.assignments):
@@ -89,18 +95,20 @@ def _split_violations(job: Job, split_state: SplitState) -> Iterator[str]:
     rebuilt_index = HelperIndex(split_state.entries)
     if (split_state.index.partners, split_state.index.chains) != (rebuilt_index.partners, rebuilt_index.chains):
         yield "the index of the helpers is out of date"
-    for entry, cuts in split_state.entries.items():
-        if not helper_tasks.issuperset(cuts.helpers):
-            yield f"{entry} has helpers without an assignment: {cuts.helpers}"
-        for version, choice in cuts.versions.items():
-            if len(choice.older_chains) > MAX_OLDER_CHAINS or len(set(choice.chains)) != len(choice.chains):
+    for entry, routing in split_state.entries.items():
+        if not helper_tasks.issuperset(routing.helpers):
+            yield f"{entry} has helpers without an assignment: {routing.helpers}"
+        for version, version_chains in routing.versions.items():
+            if len(version_chains.older_chains) > MAX_OLDER_CHAINS or len(set(version_chains.chains)) != len(
+                version_chains.chains
+            ):
                 yield f"{entry} has too many chains of version {version}, or one twice"
-            for chain in choice.chains:
+            for chain in version_chains.chains:
                 first_blocks = [hop.first_block for hop in chain.hops]
                 tasks = set(chain.tasks[1:])
                 belongs_here = (chain.entry, chain.version) == (entry, version)
                 is_in_order = first_blocks == sorted(set(first_blocks))
-                has_one_helper_per_hop = len(tasks.intersection(cuts.helpers)) == len(first_blocks)
+                has_one_helper_per_hop = len(tasks.intersection(routing.helpers)) == len(first_blocks)
                 if not (belongs_here and is_in_order and has_one_helper_per_hop):
                     yield (
                         f"{entry} has a chain of version {version} that is not its own, is out of order, "

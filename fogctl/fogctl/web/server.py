@@ -97,6 +97,7 @@ class WebServer:
                 "choose another --port or --host"
             ) from None
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # connections inherit it
+        # The URL needs a name that the certificate covers, and that is not a wildcard.
         if listen_options.host in host_names:
             name = listen_options.host
         else:

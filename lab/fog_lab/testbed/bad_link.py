@@ -2,7 +2,7 @@
 
 Tests and benchmarks attach it to the discrete-event simulator, whose `Kernel` is the virtual clock and event queue.
 Unlike the simulator's usual link, it carries messages segment by segment and serves the node's connections in turn, so
-an agent's heartbeat does not wait behind a worker's model.
+the heartbeat of the node's daemon does not wait behind a model that a job's process is sending.
 
 During an outage nothing gets through, and neither side is notified. If the outage ends before either side times out, it
 only delays messages. Otherwise everything queued on that connection is lost, including a partly sent message.
@@ -143,7 +143,7 @@ class LinkDirection:
         if queue:
             self._queues[connection] = queue
         else:
-            rate.record_idle(0, 0.0)
+            rate.record_idle(0, 0.0)  # the queue has run empty, which ends the current measurement
         self._start_segment()
 
 
@@ -208,6 +208,7 @@ class BadLink:
         self.down.put(connection, packet, on_arrival)
 
     def stats(self, connection: Connection) -> LinkStats:
+        """Return what the client would report. `connection.session` counts how often it has come online."""
         return LinkStats(
             up_bytes_per_s=self.up.measured_bytes_per_s(connection),
             down_bytes_per_s=self.down.measured_bytes_per_s(connection),
@@ -240,7 +241,7 @@ class BadLink:
             if self.up.has_backlog(connection):
                 last_contact_at = unanswered_at = now
             else:
-                last_contact_at = now - (now - sent_at) % PING_S
+                last_contact_at = now - (now - sent_at) % PING_S  # its last message, or the last ping since then
                 unanswered_at = last_contact_at + PING_S
                 if self.down.has_backlog(connection):
                     unanswered_at = min(unanswered_at, now + STALLED_READ_S)

@@ -65,7 +65,8 @@ class ReferenceModel(Struct):
     def is_exact(self) -> bool:
         """Whether w̃ equals w but for rounding. The sender then continues from w̃, and sends no rounding errors.
 
-        `union` sends every changed value, and with `sign` a majority vote has moved all weights by the same amount.
+        Besides `none`, two codecs lose nothing. `union` sends every value that any sparse update has changed. With
+        `sign`, a majority vote has moved all weights by the same amount, so the signs describe the change in full.
         """
         return self.scheme.codec in ("none", "union", "sign")
 
@@ -82,7 +83,7 @@ class ReferenceModel(Struct):
         self.previous_digest = self.current.digest
         self.current = HeldModel.from_op_outputs(refs, metrics)
         self.residual_norm = metrics["left"]
-        if "coded" in refs:
+        if "coded" in refs:  # the compressed change D
             self.log.add(self.current.digest, CodedChange(self.previous_digest, refs["coded"], int(metrics["bytes"])))
             self.log.trim()
 
@@ -162,6 +163,7 @@ class ReplicaChangeLog(Struct):
         """Return the reference model, and the op that computes its values.
 
         Other ops may use the model at once, but messages and checkpoints may do so only after that op has completed.
+        Without a snapshot the op draws the first model, of which it keeps the parts that `layers` selects.
         """
         has_last_change = keeps_last_change and bool(
             self.pages or self.changes or (self.snapshot and self.snapshot.last_change)

@@ -21,7 +21,10 @@ from fog_learning.job.sections import JobFile
 
 OPTIONAL_TRAIN_KEYS: Final = ("schedule", "local_epochs", "clip_norm", "class_weights", "label_smoothing", "precision")
 ROW_MOVEMENT_MODULE: Final = "protocols.offload.movement.row_ops"
-"""The module whose training op replaces all others if training examples arrive during the job (`data.arrive`)."""
+"""The Python module whose training op replaces all others if examples arrive during the job (`data.arrive`).
+
+That op trains on the new examples (rows) of one time interval after another.
+"""
 UNSUPPORTED_BY_MODULE: Final[dict[str, tuple[tuple[str, ...], str]]] = {
     "training.ops": ((), ""),
     "methods.per_fedavg.ops": ((), ""),
@@ -44,7 +47,7 @@ UNSUPPORTED_BY_MODULE: Final[dict[str, tuple[tuple[str, ...], str]]] = {
         "cuts the model, so that no node has the whole training step",
     ),
 }
-"""For each module with a training op, the keys that it does not support, and a reason that follows "method NAME"."""
+"""By Python module, the keys that its training op does not support, and a reason that follows "method NAME"."""
 UNSUPPORTED_BY_DEFAULT: Final = (OPTIONAL_TRAIN_KEYS, "has its own training step")
 
 
@@ -85,7 +88,10 @@ def check_train_options(job: JobFile, ops: tuple[Op, ...]) -> None:
 
 
 def ineffective_keys_of_one_step(job: JobFile, local_steps: int) -> Iterator[IneffectiveKeys]:
-    """Yield the keys that have no effect if a round is a single step, which starts with a fresh optimiser."""
+    """Yield the keys that have no effect if a round is a single step, which starts with a fresh optimiser.
+
+    Nothing is yielded if examples arrive during the job, or if the user supplies the training code (`job.learner`).
+    """
     if local_steps == 1 and job.data.arrive is None and job.learner is UNSET:
         yield IneffectiveKeys(
             "method", ("prox_mu",), "the proximal term is 0 in the first step of a round", "raise method.local_steps"
@@ -155,6 +161,7 @@ def _ineffective_keys(job: JobFile) -> Iterator[IneffectiveKeys]:
         )
 
 
+# Registers these checks with the validation of job files, which applies them to the section `train`.
 FEATURE: Final = Feature(
     "train",
     "Options of the training loop",

@@ -99,12 +99,12 @@ def _is_model_factory(factory: Any, module_name: str) -> bool:
 
 
 def import_factory(spec: ModelSpec) -> Any:
-    """Return the class or function that builds a custom module.
+    """Return the class or function that builds a user's torch model.
 
-    For an installed module, the caller must already have checked the node's allow-list.
+    For installed code, the caller must already have checked the node's allow-list.
     """
     module_name, _, factory_name = spec.factory.partition(":")
-    if isinstance(spec.shipped, str):
+    if isinstance(spec.shipped, str):  # still only a name, which submitting the job would have resolved
         raise ConfigError(NOT_SUBMITTED_MESSAGE)
     if spec.shipped is not None:
         namespace = run_module(spec.shipped)

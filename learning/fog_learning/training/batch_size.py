@@ -36,8 +36,8 @@ _largest_activation: WeakKeyDictionary[Models, int] = WeakKeyDictionary()
 def evaluation_batch_size(backend: TensorBackend) -> int:
     """Return `evaluation.batch_size`, or else the largest power of two up to MAX_BATCH_ROWS that fits the budget.
 
-    `backend` holds the job and its model. If the model is a user's own module (`spec.factory` is set), the first call
-    runs it once, so load its weights afterwards.
+    `backend` holds the job, and in `models` the builder of its torch modules. If the model is a user's own module
+    (`spec.factory` is set), the first call runs it once, so load its weights afterwards.
     """
     job, models = backend.job, backend.models
     if job.evaluation.batch_size is not UNSET:
@@ -68,6 +68,7 @@ def _measure_activation_size(backend: TensorBackend) -> int:
     """Return the number of values per row in a custom module's largest activation, measured on two rows."""
     module = backend.models.module().eval()
     x = torch.zeros(2, *backend.models.spec.input_shape, dtype=backend.dtype, device=backend.device)
+    # fork_rng keeps this trial run from advancing the random numbers that later computations draw.
     with torch.no_grad(), torch.random.fork_rng(devices=[]), _ActivationTracker(x) as tracker:
         module(x)
     return -(-tracker.max_values // len(x))  # rounded up

@@ -46,6 +46,7 @@ class AirUplink:
         The node's transmissions are charged to `energy_account`.
         """
         if self._ops is None or self._ops.backend is not backend:
+            # `method.summed` names the op that produces the updates which may be added over the air.
             self._ops = AirOps(backend, method.summed, self.channel)
         self._energy_accounts[node] = energy_account
         return self._ops
@@ -66,6 +67,7 @@ class AirUplink:
                 self._nodes[node].port.transmit_analog(
                     kernel, transmission.seconds, joules, self._energy_accounts[node]
                 )
+            # Occupy the cell's uplink for that long. `self` is only the key of the flow.
             self._cell.up.carry(kernel, self, lambda: transmission.seconds, lambda: kernel.after(latency_s, done))
 
         kernel.after(latency_s, begin)

@@ -73,6 +73,7 @@ def prepare_for_renewal(config: AgentConfig, state_dir: Path) -> AgentConfig:
 def _with_certificate_path(config: AgentConfig, identity: IdentityConfig, path: Path) -> AgentConfig:
     broker = config.broker
     if broker.tls_cert == identity.certificate:
+        # Without `tls_key`, TLS reads the key from the certificate's file. It must keep using the original for that.
         broker = replace(broker, tls_cert=str(path), tls_key=broker.tls_key or identity.certificate)
     return replace(config, broker=broker, identity=replace(identity, certificate=str(path)))
 
@@ -102,7 +103,10 @@ def _stored_certificate_problem(identity: IdentityConfig, path: Path) -> str | N
 
 
 def _stored_certificate_path(identity: IdentityConfig, state_dir: Path) -> Path:
-    """Return the path of the copy, named by a hash of the configured certificate to exclude earlier enrolments."""
+    """Return the path of the copy.
+
+    Its name has a hash of the configured certificate, so that the copy is ignored once another one is configured.
+    """
     configured = read_certificate_der(identity.certificate, "identity.certificate")
     return state_dir.absolute() / f"certificate-{hashlib.sha256(configured).hexdigest()[:16]}.crt"
 

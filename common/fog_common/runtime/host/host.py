@@ -76,7 +76,7 @@ def task_states(host_state: HostState, now: float) -> tuple[TaskState, ...]:
     """Return the status of each running task, and of each earlier task whose checkpoints are still on this disk."""
     states = []
     for name, task in host_state.tasks.items():
-        job_now = task.job_now(now)
+        job_now = task.job_now(now)  # the time on the job's clock, which the machines use
         history, has_more = host_state.rounds_to_report(task) if name == host_state.table.root else ((), False)
         has_pending_work = bool(task.running_ops or task.pending_writes or task.held_commands or task.pending_result)
         states.append(
@@ -85,6 +85,7 @@ def task_states(host_state: HostState, now: float) -> tuple[TaskState, ...]:
                 since_view=task.peer.since,
                 checkpoint_labels=host_state.checkpoint_index.labels(name),
                 round=task.machine.progress(),
+                # After the root's machine has ended, a collector may still gather the nodes' personalised models.
                 waiting=None if task.finished else (task.collector or task.machine).waiting(job_now),
                 now=job_now,
                 history=history,
@@ -113,6 +114,7 @@ def _store_outputs(
     refs: dict[str, Ref] = {}
     if task is not None and task.epoch == compute.epoch:
         for name, value in outputs.items():
+            # An op that was given a plain Python argument may also return a plain value, which gets no ref.
             if name == "result" and compute.argument is not None:
                 result = value
                 continue
@@ -240,6 +242,7 @@ class Host:
             # `grant` holds the job's encryption key, which a restarted coordinator renews even within the same view.
             if desired.grant is not None:
                 self.endpoint.on_table_changed(now)
+            # A deployment says which versions of a model the job serves.
             deployment_changed = self._serving.deploy(desired.deployment)
             if deployment_changed or desired.grant is not None:
                 self._run_until_idle(now)
@@ -287,7 +290,7 @@ class Host:
         self._host_state.mark_report_changed(urgent=True)
 
     def on_frame(self, now: float, route: topics.Route, payload: bytes) -> str | None:
-        """Handle a frame from the message bus. Return the reason if the endpoint or a session dropped it, or None."""
+        """Handle a frame from the message bus. Return the reason if it was dropped, or None."""
         if route.kind != self.me.kind:
             self._host_state.count("rejected_unknown_topic_total")  # some brokers deliver more than the filters match
             return None
@@ -328,10 +331,10 @@ class Host:
         """Continue after a checkpoint or a replica has been written to the disk with its blobs."""
         host_state = self._host_state
         host_state.event_log.record(now, "replica persisted" if replica else "persisted", record.task, record.label)
-        if not replica and host_state.take_undone(record):
+        if not replica and host_state.take_undone(record):  # a rollback has undone this checkpoint meanwhile
             return
         host_state.end_write(record)
-        page_out(host_state, record)
+        page_out(host_state, record)  # its large blobs are read from the disk from now on
         if replica:
             self._inbound.on_replica_persisted(now, record)
         else:
@@ -385,7 +388,7 @@ class Host:
 
     def on_timer(self, now: float) -> None:
         """Fire the timers that are due. Call this when `next_timer()` is reached. Extra calls do no harm."""
-        self._host_state.sessions.expire(now)
+        self._host_state.sessions.expire(now)  # those of clients that send requests to the job
         self.endpoint.on_timer(now)
         self._barrier.on_timer(now)
         if self._placement_handler.expire_fetches(now):

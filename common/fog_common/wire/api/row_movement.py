@@ -21,6 +21,7 @@ class RowNodeProfile(Struct, frozen=True, kw_only=True):
     """Seconds to process a row."""
     row_bytes: float
     link: NodeLink
+    """The speed and energy costs of the node's connection to its broker."""
     guessed: tuple[str, ...] = ()
     """The properties that were guessed, because they have not been measured yet."""
 
@@ -54,7 +55,7 @@ class RowMovementReport(Struct, frozen=True, kw_only=True):
     discarded: int
     measured: RowCosts
     since: int | None
-    """The first round that was fully planned, or null if there is none."""
+    """The second round with a plan, or null if there is none. In the first, some nodes may not have had it yet."""
     planned: RowCosts | None
     """The planned costs of the rounds from `since` on."""
     measured_since: RowCosts | None

@@ -12,7 +12,7 @@ from fog_lab.papers.fpl.runs import JOINT_ARMS, loss_lines, new_outcome, train_a
 
 
 def run(settings: ExperimentSettings, setup: FiveSourceSetup | None = None) -> ExperimentOutcome:
-    """Run the experiment. Tests override `setup`."""
+    """Run the experiment. Tests override `setup`, which has the data, the model and the training parameters."""
     results = train_all_arms(settings, setup)
     outcome = new_outcome(results)
     epochs = {arm: results.values_by_seed(arm, lambda curve: float(curve.epochs)) for arm in ARMS}
@@ -25,6 +25,7 @@ def run(settings: ExperimentSettings, setup: FiveSourceSetup | None = None) -> E
     outcome.plots = [
         Plot(name="loss", title="Validation loss", x="epoch", y="cross entropy", lines=loss_lines(results))
     ]
+    # `verdict_above` tests whether its first list of values exceeds the second, seed by seed.
     for joint_arm in JOINT_ARMS:
         outcome.findings += [
             verdict_above(f"{joint_arm} needs fewer epochs than {arm}", epochs[arm], epochs[joint_arm], " epochs")

@@ -1,4 +1,4 @@
-"""Generates the random fleets and offloading plans for the experiments on network-aware learning (Tu et al. 2020).
+"""Generates random fleets (networks of nodes) and offloading plans for network-aware learning (Tu et al. 2020).
 
 In each time interval, data points (training examples) arrive at the nodes. A plan says which of them a node processes,
 sends to a neighbour or discards, and each choice has a cost. In array shapes, T counts intervals, n nodes and L links.
@@ -59,12 +59,12 @@ class OffloadingFleet(Struct, frozen=True, kw_only=True):
     static_costs: bool = False
     """Whether costs are drawn once for each node and link, instead of again in each interval."""
     process_within_period: bool = False
-    """Points are processed before the aggregation of their period, so that none is sent in its last interval."""
+    """Whether points must be processed before their period's aggregation, so that none is sent in its last interval."""
 
     @property
     def arrival_settings(self) -> Arrivals:
         """The paper's arrivals: a node gets between 0 and `rows` / (n T) new points in an interval, uniformly."""
-        return Arrivals(self.intervals, "uniform", 0.5)
+        return Arrivals(self.intervals, "uniform", 0.5)  # on average, half of a node's examples arrive
 
     def arrivals(self, seed: int) -> Integers:
         """Return how many points arrive in each interval at each node, with shape [T, n]."""
@@ -89,7 +89,7 @@ class OffloadingFleet(Struct, frozen=True, kw_only=True):
         ).copy()
         if self.process_within_period:
             transfer[self.period - 1 :: self.period] = np.inf
-        max_capacity = 4.0 * counts.max()
+        max_capacity = 4.0 * counts.max()  # the paper's upper limit for a node
         compute_capacity: NDArray[np.float64] | float = np.inf
         transfer_capacity: NDArray[np.float64] | float = np.inf
         if with_capacities:
@@ -188,7 +188,7 @@ def _averaged_problem(problem: MovementProblem, past_window: slice) -> MovementP
 def _apportion(proportions: Integers, total: int) -> Integers:
     """Split `total` into integers in the ratio of `proportions`. If these are all zero, the last gets everything."""
     if not proportions.any():
-        proportions = np.eye(1, len(proportions), len(proportions) - 1, dtype=np.int64)[0]
+        proportions = np.eye(1, len(proportions), len(proportions) - 1, dtype=np.int64)[0]  # [0, …, 0, 1]
     running_totals = np.rint(np.cumsum(proportions) * (total / proportions.sum()))
     counts: Integers = np.diff(running_totals, prepend=0).astype(np.int64)
     return counts

@@ -98,9 +98,9 @@ def encode_min_max_rows(rows: Array) -> bytes | None:
         step = np.maximum((rows.max(axis=1, keepdims=True) - low) / 255, TINY)
     if not np.isfinite(step).all():
         return None
-    steps = rows - low
-    steps /= step
-    return b"".join([low.tobytes(), step.tobytes(), np.rint(steps, out=steps).astype(np.uint8).tobytes()])
+    levels = rows - low
+    levels /= step
+    return b"".join([low.tobytes(), step.tobytes(), np.rint(levels, out=levels).astype(np.uint8).tobytes()])
 
 
 def decode_min_max_rows(content: bytes, count: int) -> Array:
@@ -128,7 +128,7 @@ def _encode_quantized(rows: Array, bits: int) -> list[Array]:
             codes[selection, :size], row_scales = quantizer(rows[selection], bits)
             scales[selection, : row_scales.shape[1]] = row_scales
     header = np.frombuffer(write_scales(scales), np.uint8).reshape(row_count, -1).copy()
-    header[unsigned, 1] |= UNSIGNED_FLAG
+    header[unsigned, 1] |= UNSIGNED_FLAG  # byte 1 is the high byte of the first scale
     return [header, np.frombuffer(write_bit_fields(codes.reshape(-1), bits), np.uint8).reshape(row_count, -1)]
 
 
@@ -140,8 +140,8 @@ def _quantize_unsigned(rows: Array, bits: int) -> tuple[Array, Array]:
     if bits == 2:
         step = np.minimum(step, CLIPPED_STEP_FACTOR * np.einsum("rn,rn->r", rows, rows) / np.maximum(rows.sum(1), TINY))
     step = round_to_bfloat16(step[:, None], round_up=True)
-    steps = rows / np.where(step > 0, step, np.inf)
-    return np.minimum(np.rint(steps, out=steps), max_level, out=steps).astype(np.uint8), step
+    levels = rows / np.where(step > 0, step, np.inf)
+    return np.minimum(np.rint(levels, out=levels), max_level, out=levels).astype(np.uint8), step
 
 
 def _decode_quantized(header: Array, body: Array, size: int, bits: int) -> tuple[Array, Array]:
@@ -151,7 +151,10 @@ def _decode_quantized(header: Array, body: Array, size: int, bits: int) -> tuple
     scales = bfloat16_to_float32(header.view("<u2"))
     codes = FieldReader(body.tobytes()).read_bit_fields(body.size * 8 // bits, bits).reshape(len(body), -1)[:, :size]
     if unsigned.any():
+        # An unsigned 1-bit code selects one of two scales. Doubled, it is the signed 2-bit code of the same value.
+        # Longer unsigned codes are multiples of the first scale.
         rows = dequantize_rows(2 * codes, scales, 2) if bits == 1 else codes * scales[:, :1]
+        # Signed rows use both scales with 2 bits, and otherwise only the first.
         rows[~unsigned] = dequantize_rows(codes[~unsigned], scales[~unsigned, : scales_per_bucket(bits)], bits)
     else:
         rows = dequantize_rows(codes, scales[:, : scales_per_bucket(bits)], bits)

@@ -53,7 +53,7 @@ def answer_stats_query(order: StatsWorkItem, keys: IdentityKeys | None) -> Stats
         )
     if keys is None or operator is None:
         return StatsAnswer(order.node, request.ticket, content)
-    envelope = seal_envelope(keys, operator, request.associated_data("figures"), content)
+    envelope = seal_envelope(keys, operator, request.associated_data("figures"), content)  # figures: the statistics
     return StatsAnswer(order.node, request.ticket, envelope)
 
 
@@ -80,9 +80,11 @@ def _summarise_dataset(order: StatsWorkItem, limits: dict[str, tuple[float, floa
         source = read_dataset_columns(
             request.data, Path(order.path), request.label, config.convert(request.format, TableFormat)
         )
+        # Below `min_rows` no column is described. `withhold_classes` omits the number of rows in each class.
         summary = measure_dataset(source, request.min_rows, limits, order.withhold_classes)
         return msgspec.structs.replace(summary, notes=tuple(map(_without_values, summary.notes)))
     except ConfigError as error:
+        # `unsealed` is the form of the error's text that may travel unencrypted.
         return DatasetSummary(problem=_without_values(problem_of(error).unsealed))
     except Exception as error:  # its text may quote a row, and a crash report would travel unencrypted
         return DatasetSummary(
@@ -99,7 +101,7 @@ def main() -> None:
     os.nice(10)  # the node may be busy with a job
     order = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=StatsWorkItem)
     keys = None
-    if order.identity:
+    if order.identity:  # the paths of the node's CA, certificate and key files
         from fog_common.identity.keyring import Keyring
 
         keys = Keyring.read(IdentityConfig(*order.identity))

@@ -66,14 +66,14 @@ SYNCHRONOUS = replace(
     plan=Plan,
     check=check,
     preflight=preflight,
-    shared=star.shared_layers,
-    own=star.personalised_model_kind,
-    summed="train",  # the tensor computation whose updates the server only needs the mean of
+    shared=star.shared_layers,  # the blocks that the job's resulting model has
+    own=star.personalised_model_kind,  # whether the result also has a personalised model for each node
+    summed="train",  # the computation that makes the updates, of which the server needs only the mean
     refuses={
         "learner": (
             "divides a model by its blocks, whereas a Learner does that itself under fedavg, "
             "by keeping its head in round.state"
         )
     },
-).with_inferred_support()
+).with_inferred_support()  # derives from the fields above which optional features the method supports
 METHOD = with_asynchronous_variant(SYNCHRONOUS)

@@ -96,7 +96,7 @@ class SlotObservation(Struct, frozen=True, array_like=True):
 
     @classmethod
     def from_metrics(cls, seconds: float, metrics: Metrics) -> SlotObservation:
-        """Build an observation from the metrics of the slot's update."""
+        """Build an observation from the metrics of the slot's update. A negative, huge or NaN norm is left out."""
         return cls(max(0.0, seconds), metrics["norm"] if is_plausible(metrics.get("norm"), 0.0) else None)
 
 
@@ -111,7 +111,8 @@ def gain_params(gain: float | UnsetType) -> dict[str, float]:
 def reported_metrics(metrics: Metrics) -> Metrics:
     """Return those metrics of a local training that are sent with its update.
 
-    "norm" is the norm of the update, and "gap" is the duality gap of a primal-dual method.
+    "norm" is the norm of the update, "gap" the duality gap of a primal-dual method, and START_LOSS the loss of the
+    first batch.
     """
     standard_names = ("loss", "norm", "gap", TRAINING_S, START_LOSS)
     return {name: metrics[name] for name in standard_names if name in metrics} | train_metrics(metrics)
@@ -170,7 +171,7 @@ class ClientSampler(Struct, omit_defaults=True):
         for slot in chosen_slots:
             stats = self.standings[slot]
             observation = observations.get(slot)
-            stats.last_called_round = self.round
+            stats.last_called_round = self.round  # the last round in which it was chosen
             if not self.participation.rule.needs_measurements:
                 continue
             if observation is None:

@@ -105,6 +105,7 @@ class Member(Struct):
     slot: int
     examples: int
     live: bool = True
+    """False while it is away after having sent its masked update."""
     offer: KeyOffer | None = None
     """Kept until the set of members in the sum is final."""
     shares: dict[int, bytes] = field(default_factory=dict)
@@ -113,7 +114,10 @@ class Member(Struct):
     """An index into the head's `groups`."""
 
     def as_contributor(self, summed_metrics: Collection[str] | None) -> Contributor:
-        """Describe which of `summed_metrics` the member adds a value to. None stands for all metrics."""
+        """Describe which of `summed_metrics` the member adds a value to. None stands for all metrics.
+
+        A member without training examples adds nothing to the metrics of training.
+        """
         assert self.offer is not None
         names = frozenset(name for name in self.offer.metrics if self.examples or not name.startswith(TRAINING_PREFIX))
         return Contributor(
@@ -320,7 +324,7 @@ class SecureServerChannel(Struct):
             f"{task}: {reason}" for task, reason in self.busy_members.items() if task in self.pending_requests
         ]
         declined_notes = [f"the last sum lacks {task}: {reason}" for task, reason in self.declined.items()]
-        return "; ".join([*clipping_notes, *busy_notes, *declined_notes][:4])
+        return "; ".join([*clipping_notes, *busy_notes, *declined_notes][:4])  # the first few keep it short
 
     # -- answers ---------------------------------------------------------------------------
 
@@ -561,6 +565,7 @@ class SecureClientChannel(Struct):
         """Handle a request or the result of its op. Return None for any other event."""
         match event:
             case Delivered(head, request) if isinstance(request, Request):
+                # Only masking works on the tensors. The param "masks" tells that to the estimate of the op's cost.
                 is_mask_request = isinstance(request, MaskRequest)
                 params: OpParams = {"slot": self.slot, "bound": self.bound, "head": head, "masks": int(is_mask_request)}
                 return [

@@ -23,7 +23,7 @@ named computations whose results come back with the tag of the request:
 
 `pair` makes y from the input, and `mix` does one iteration. `sketch` projects y to a few numbers from which the error
 can be estimated, and `settle` returns y / m, or slice `part` out of `of` slices. `sent` is y as it travels, and `from0`
-is the first neighbour's. `kept0` is the fraction of that neighbour's pull that clipping has left, and `bad` is the
+is the first neighbour's. `kept0` is the fraction of that neighbour's y_j - y_i that clipping has left, and `bad` is the
 position, from 1, of an invalid share. `ops/consensus.py` has the details.
 """
 
@@ -45,7 +45,8 @@ ContactTimes = Annotated[dict[ShortStr, NonNegativeFloat], Meta(max_length=MAX_F
 Epoch = NonNegativeInts
 """The id of an epoch. Ids are ordered, and a later epoch replaces an earlier one.
 
-In `fog` it consists of numbers that rise when the head or one above it restarts or moves, a counter, and the round.
+In `fog` it consists of numbers that rise when the head or one of its ancestors in the aggregation tree restarts or
+moves to another node, then a count of the head's epochs, and then the round.
 """
 
 
@@ -245,6 +246,7 @@ class ConsensusState(Struct):
         self.phase = "waiting"
         assert self.sent_value is not None
         share = ConsensusShare(self.epoch, self.iteration, self.sent_value, self.mass)
+        # With `once`, the tensor is sent without being hashed or stored.
         return [*(Send(name, share, once=True) for name in self.link_weights), *self._mix_if_ready()]
 
     def _current_share(self, name: str) -> ConsensusShare | None:

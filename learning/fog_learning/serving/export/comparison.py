@@ -4,7 +4,7 @@ The original is the module (torch or scikit-learn) of a Learner, the user's own 
 inputs and the module's outputs for them, by tensor name, with one row for each example.
 
 Errors are a `Problem`: the full text, then a form that reveals nothing about the node's data, and optionally one that
-may be sent unencrypted in a job that is not private.
+may be sent unencrypted unless the job promises to keep that data private.
 """
 
 from __future__ import annotations
@@ -49,6 +49,7 @@ def check_against_module(
             if difference is not None and actual.shape == expected.shape:
                 tied = tie_detector.tied_rows(spec.name, feed)
                 # An output without an axis of rows is compared in full, or not at all if any row has a tie.
+                # As an index, True selects the whole array and False nothing.
                 untied = ~tied if actual.shape[:1] == tied.shape else not tied.any()
                 difference = _describe_difference(actual[untied], expected[untied])
             elif difference is not None and tie_detector.is_on_threshold(spec.name, feed):
@@ -164,6 +165,6 @@ def _has_tie(node: NodeProto, scores: Array, chosen: Array) -> Array:
     count = chosen.shape[axis] if node.op_type == "TopK" else 1
     best = ranked.take(range(min(count + 1, ranked.shape[axis])), axis)
     magnitude = np.abs(np.where(np.isfinite(best), best, 0)).max(axis, keepdims=True, initial=0)
-    with np.errstate(invalid="ignore"):  # between two infinite scores
+    with np.errstate(invalid="ignore"):  # two infinite scores differ by NaN, which `~(… > …)` counts as a tie
         ties: Array = ~(np.abs(np.diff(best, axis=axis)) > TIE_TOLERANCE * magnitude)
     return ties

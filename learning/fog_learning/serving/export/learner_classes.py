@@ -4,7 +4,7 @@ A served model can then answer with a class name. An ambiguous match is an error
 a note for the user.
 
 The names may come from private data. An error's text is therefore marked `public` (safe to leave the node), or is a
-`Problem`: the full text, a public form, and a form for jobs that are not private.
+`Problem`: the full text, a public form, and a form for jobs that do not promise to keep their data private.
 """
 
 from __future__ import annotations
@@ -49,6 +49,7 @@ def assign_classes_to_output(
                 f"it has only {_format_names([spec.name for spec in outputs])}"
             )
         )
+    # An output of the right shape that is named "logits" wins, even if others fit too.
     if any(spec.name == "logits" and spec.shape[1:] == (len(names),) for spec in candidates):
         return {"logits": names}, []
     label_output = next((spec for spec in candidates if _is_label_output(spec, bool(output_name))), None)

@@ -65,7 +65,7 @@ def remove_zip_maps(model: ModelProto) -> bool:
         info.type.CopyFrom(helper.make_tensor_type_proto(TensorProto.FLOAT, [None, len(_class_labels(node))]))
     for _, node in zipped:
         node.CopyFrom(helper.make_node("Identity", node.input, node.output, node.name))
-        del graph.value_info[:]
+        del graph.value_info[:]  # the recorded types of intermediate tensors are out of date
         ensure_standard_opset(model)
     return bool(zipped)
 
@@ -178,7 +178,7 @@ def _without_zip_maps(content: bytes) -> bytes:
     model = parse_model(content)
     if all(node.op_type != "ZipMap" for node in model.graph.node):
         return content
-    screen_model(content)
+    screen_model(content)  # refuse an invalid or unsupported graph before rewriting it
     return bytes(model.SerializeToString(deterministic=True)) if remove_zip_maps(model) else content
 
 
@@ -290,7 +290,11 @@ def _with_classes(signature: Signature, text: str | None) -> tuple[Signature, li
 
 
 def _with_label(signature: Signature, graph: GraphProto) -> Signature:
-    """Add the model's label output if it has exactly one, and move the matching scores to the front."""
+    """Add the model's label output if it has exactly one, and move the matching scores to the front.
+
+    A label output has one integer or string for each row. Its scores are a matrix of floats with a column for each
+    class, preferably one that the graph derives from the same tensor as the label.
+    """
     scalar_outputs = (
         spec
         for spec in signature.outputs

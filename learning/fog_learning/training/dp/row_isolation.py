@@ -90,6 +90,7 @@ class _Snapshot:
         ]
         changed_name = None
         for name, container, saved_content in self._containers:
+            # The first test quickly skips empty containers, such as the many dicts of hooks in each layer.
             if (container or saved_content) and _has_changed(container, saved_content):
                 changed_name = name or "the model"
                 container.clear()
@@ -191,6 +192,7 @@ def _checksum(array: Tensor | np.ndarray[Any, Any]) -> int:
         values = array.detach().to_dense().cpu().contiguous()
         if not values.numel():
             return 0
+        # A view as bytes needs stride 1, which `reshape` does not ensure for a tensor with a single value.
         flat_bytes = values.as_strided((values.numel(),), (1,)).view(torch.uint8)
         return zlib.crc32(flat_bytes.numpy().data)
     return zlib.crc32(array.tobytes())
