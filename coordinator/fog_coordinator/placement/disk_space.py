@@ -48,9 +48,7 @@ def _compute_requirement(job: Job) -> DiskRequirement:
         if job.root_role != "server" or method_of(job_file).models_differ:
             return DiskRequirement()
         model_spec = planner.model_spec_of(job_file, job.blocks)
-        update_bytes = large_shared_bytes(
-            job_file, model_spec
-        )  # the part of the model that is sent, or 0 if that is small
+        update_bytes = large_shared_bytes(job_file, model_spec)  # the part that is sent, or 0 if it is small
     except ConfigError:
         return DiskRequirement()
     if job_file.compression:

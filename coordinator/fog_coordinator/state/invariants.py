@@ -98,12 +98,10 @@ def _split_violations(job: Job, split_state: SplitState) -> Iterator[str]:
     for entry, routing in split_state.entries.items():
         if not helper_tasks.issuperset(routing.helpers):
             yield f"{entry} has helpers without an assignment: {routing.helpers}"
-        for version, version_chains in routing.versions.items():
-            if len(version_chains.older_chains) > MAX_OLDER_CHAINS or len(set(version_chains.chains)) != len(
-                version_chains.chains
-            ):
+        for version, routes in routing.versions.items():
+            if len(routes.older_chains) > MAX_OLDER_CHAINS or len(set(routes.chains)) != len(routes.chains):
                 yield f"{entry} has too many chains of version {version}, or one twice"
-            for chain in version_chains.chains:
+            for chain in routes.chains:
                 first_blocks = [hop.first_block for hop in chain.hops]
                 tasks = set(chain.tasks[1:])
                 belongs_here = (chain.entry, chain.version) == (entry, version)
