@@ -110,7 +110,7 @@ class Keyring:
         return verify_certificate(certificate, self._ca)
 
     def derive_secret(self, purpose: str) -> bytes:
-        private_bytes = self._key.private_numbers().private_value.to_bytes(32)
+        private_bytes = self._key.private_numbers().private_value.to_bytes(32, "big")
         return PRIMITIVES.derive_key(private_bytes, b"foglearn secret: " + purpose.encode())
 
     def sign(self, statement: bytes) -> bytes:

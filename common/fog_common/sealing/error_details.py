@@ -32,7 +32,7 @@ ErrorDetails = Annotated[dict[_Text, _Text], Meta(max_length=MAX_ERRORS)]
 
 def new_reference(keys: IdentityKeys) -> str:
     """Return a new reference. It is random, because a digest of the text would let the broker test guesses."""
-    return f" (error {int.from_bytes(keys.primitives.random_bytes(4)):010d})"
+    return f" (error {int.from_bytes(keys.primitives.random_bytes(4), 'big'):010d})"
 
 
 def seal_error_details(

@@ -146,7 +146,9 @@ class Sealer:
         payload = bytearray(len(frame) + SEAL_OVERHEAD_BYTES)
         payload[: HEADER.size] = header
         associated_data = header + topic_suffix
-        subkey.seal_into(counter.to_bytes(NONCE_BYTES), frame, associated_data, memoryview(payload)[HEADER.size :])
+        subkey.seal_into(
+            counter.to_bytes(NONCE_BYTES, "big"), frame, associated_data, memoryview(payload)[HEADER.size :]
+        )
         return payload
 
     def open(self, now: float, route: Route, payload: Buffer) -> bytes:
@@ -177,7 +179,7 @@ class Sealer:
         subkey = cached_subkey or self._derive_subkey(key, cipher_index, ingress_user, route.sender, incarnation, salt)
         topic_suffix = f"{route.plane}/{route.scope}/{route.target}/{sender}/{route.kind}".encode()
         associated_data = bytes(payload_memory[: HEADER.size]) + topic_suffix
-        frame = subkey.open(counter.to_bytes(NONCE_BYTES), payload_memory[HEADER.size :], associated_data)
+        frame = subkey.open(counter.to_bytes(NONCE_BYTES, "big"), payload_memory[HEADER.size :], associated_data)
         if cached_subkey is None:  # cached only once verified, so that forged headers evict no subkey
             self._cache_subkey(cache_key, subkey)
         return frame

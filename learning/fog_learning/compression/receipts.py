@@ -86,7 +86,7 @@ class ReceiptTracker(Struct):
             self.count_update(slot, update_round, fingerprint)
             slots_by_age.setdefault(round_number - update_round, []).append(slot)
         history = repr((self.newest.history_hash, round_number, counted)).encode()
-        history_hash = int.from_bytes(hashlib.blake2b(history, digest_size=4).digest()) or 1  # 0 means unknown
+        history_hash = int.from_bytes(hashlib.blake2b(history, digest_size=4).digest(), "big") or 1  # 0 means unknown
         ages = range(max(slots_by_age, default=-1) + 1)
         # One bitmap of senders for the updates that were on time, one for those that were a round late, and so on.
         bitmaps = tuple(Slots.of(*slots_by_age.get(age, ())).bits() for age in ages)

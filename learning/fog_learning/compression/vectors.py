@@ -114,4 +114,4 @@ def digest_of(*values: Mapping[str, Array] | None) -> int:
         for name, tensor in sorted((value or {}).items()):
             hasher.update(name.encode())
             hasher.update(np.ascontiguousarray(tensor).reshape(-1).view(np.uint8).data)
-    return int.from_bytes(hasher.digest(6)) or 1
+    return int.from_bytes(hasher.digest(6), "big") or 1

@@ -46,7 +46,7 @@ def load_in_hash_order(seed: int, read: Callable[..., Dataset], *arguments: Any)
         name = dataset.class_names[label] if dataset.has_class_names else label
         row_digest = blake3(f"{seed}/{name}/".encode() + row.tobytes()).digest()
         duplicate_counts[row_digest] += 1
-        hashes.append(blake3(row_digest + duplicate_counts[row_digest].to_bytes(8)).digest())
+        hashes.append(blake3(row_digest + duplicate_counts[row_digest].to_bytes(8, "big")).digest())
     return dataset.select_training_rows(np.array(sorted(range(len(hashes)), key=hashes.__getitem__)))
 
 

@@ -58,7 +58,7 @@ SAMPLING_RULES: Final[dict[str, SamplingRule]] = {
 def random_draw(seed: int, round_number: int, slot: int) -> float:
     """Return a uniform number from 0 to 1 that depends only on the arguments, not on which other nodes are present."""
     digest = blake2b(f"participation/{seed}/{round_number}/{slot}".encode(), digest_size=8).digest()
-    return int.from_bytes(digest) / 2**64
+    return int.from_bytes(digest, "big") / 2**64
 
 
 class Participation(Struct, frozen=True, forbid_unknown_fields=True):

@@ -43,7 +43,7 @@ class SegmentChain(Struct, frozen=True, dict=True):
     @cached_property
     def key(self) -> int:
         """The chain's id in messages. It is a hash of the chain, so a restarted coordinator computes the same id."""
-        return int.from_bytes(blake3(msgspec.msgpack.encode(self)).digest(6))
+        return int.from_bytes(blake3(msgspec.msgpack.encode(self)).digest(6), "big")
 
     @property
     def tasks(self) -> tuple[str, ...]:

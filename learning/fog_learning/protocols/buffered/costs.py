@@ -157,7 +157,7 @@ def traffic(
         return None
     updates = sum(record.updates for record in records)
     # `unchosen` is a bitmap of the live nodes that had no update in the round.
-    other_trainers = max(0, int.from_bytes(records[-1].unchosen).bit_count() - job.held_out)
+    other_trainers = max(0, int.from_bytes(records[-1].unchosen, "big").bit_count() - job.held_out)
     buffer_size = max(1, records[-1].updates)
     trainer_count = buffer_size + other_trainers
     full_bytes, _ = _model_bytes(job, plan, spec, buffer_size)

@@ -59,7 +59,7 @@ def traffic(
     not used here, but every learning method's `traffic` function takes it.
     """
     # `record.unchosen` is a bitmap of the trainers that a round left out.
-    trainer_counts = (record.updates + int.from_bytes(record.unchosen).bit_count() for record in records)
+    trainer_counts = (record.updates + int.from_bytes(record.unchosen, "big").bit_count() for record in records)
     trainer_count = job.nodes.count or max(trainer_counts, default=1)
     bytes_per_value = job_value_bytes(job)
     # `nominal_steps` is the job's `local_steps`, or the first round's if they are chosen automatically.

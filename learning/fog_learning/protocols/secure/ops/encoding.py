@@ -65,8 +65,8 @@ def metric_names(update: LocalUpdate) -> tuple[str, ...]:
 def add_to_big_int(big_int_bytes: Array, addend: int) -> None:
     """Add to the big-endian integer in these bytes, in place and with wrap-around."""
     size = len(big_int_bytes)
-    total = (int.from_bytes(big_int_bytes.tobytes()) + addend) & ((1 << 8 * size) - 1)
-    big_int_bytes[:] = np.frombuffer(total.to_bytes(size), np.uint8)
+    total = (int.from_bytes(big_int_bytes.tobytes(), "big") + addend) & ((1 << 8 * size) - 1)
+    big_int_bytes[:] = np.frombuffer(total.to_bytes(size, "big"), np.uint8)
 
 
 class FixedPointEncoding:
@@ -147,7 +147,7 @@ class FixedPointEncoding:
 
     def decode_metrics(self, total: Arrays, members: int) -> SummedMetrics:
         """Return the metrics of an unmasked sum. Raise OpError if masks are left in it."""
-        packed = int.from_bytes(total[METRICS].tobytes())
+        packed = int.from_bytes(total[METRICS].tobytes(), "big")
         digits = {}
         for name, bits in reversed(self._digit_bits.items()):
             half = 1 << (bits - 1)

@@ -39,7 +39,7 @@ def add_masked(backend: ArrayBackend, task: str, inputs: dict[str, Any], params:
     # An encoded update has integer arrays for the model (VECTORS), and its metrics packed into one big integer.
     for name in VECTORS:
         total[name] += masked_update[name]
-    add_to_big_int(total[METRICS], int.from_bytes(masked_update[METRICS].tobytes()))
+    add_to_big_int(total[METRICS], int.from_bytes(masked_update[METRICS].tobytes(), "big"))
     return {"sum": total}, {}
 
 

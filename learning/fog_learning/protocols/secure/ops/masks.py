@@ -91,7 +91,7 @@ class GroupKeys:
                     else:
                         np.subtract(block, mask, out=block)
         metric_zeros = bytes(len(encoded[METRICS]))
-        metrics_mask = sum(sign * int.from_bytes(stream.update(metric_zeros)) for stream, sign in streams)
+        metrics_mask = sum(sign * int.from_bytes(stream.update(metric_zeros), "big") for stream, sign in streams)
         add_to_big_int(encoded[METRICS], metrics_mask)
 
     def _agree_key(self, key: X25519PrivateKey, public: bytes, purpose: str) -> bytes:

@@ -134,7 +134,7 @@ def answer_head(backend: MemberBackend, task: str, inputs: dict[str, Any], param
             require_matching_tensors(weights, template)
             # `scale` has the sum's numbers of members and examples. Each change of a weight is clipped at `bound`.
             encoding = FixedPointEncoding(template, backend.untrained_tensors, request.scale, float(params["bound"]))
-            rounding_rng = np.random.default_rng(int.from_bytes(secrets.random_bytes(16)))
+            rounding_rng = np.random.default_rng(int.from_bytes(secrets.random_bytes(16), "big"))
             encoded = encoding.encode(weights, update, rounding_rng)
             state = _with_masked(state, request, encoded, secrets)
             outputs = {"masked": encoded}
